@@ -23,6 +23,8 @@ _QUEUE: Final = "archive"
 _SEGMENT: Final = 16 * KIB
 _REMEMBERED: Final = 200
 """Bytes that a batch may take in the journal while the broker deduplicates it, and to spare."""
+_SNAPSHOT: Final = 5 * KIB
+"""Each segment begins with a header of 4 KiB and the topology, which are neither live nor dead."""
 
 
 @dataclass
@@ -76,8 +78,10 @@ class LongBacklog(Feature):
         for _ in range(40):
             if (engine := self.world.broker.engine) is not None:
                 waiting = sum(each.bytes + _REMEMBERED * each.batches for each in engine.queues())
+                stats = engine.stats()
                 record.allowed = 2 * (waiting + _REMEMBERED * len(batches) + segment)
-                record.size = int(engine.stats()["journal_size"])
+                record.allowed += _SNAPSHOT * int(stats["journal_segments"])
+                record.size = int(stats["journal_size"])
                 if record.size <= record.allowed:
                     return
             await asyncio.sleep(0.25)

@@ -25,7 +25,7 @@ from simulation.receivers import InboxReceiver
 
 _EXCHANGE: Final = "orders"
 _KEYS: Final = ("eu", "eu.de", "us.de")
-_MATCHES: Final = {
+_MATCHES: Final[dict[str, dict[str, tuple[str, ...]]]] = {
     "direct": {key: (key,) for key in _KEYS},
     "topic": {
         "eu.#": ("eu", "eu.de"),
@@ -80,7 +80,7 @@ class ChangingBindings(Feature):
         record.kind = self.choices.choice(("direct", "topic", "topic"))
         queues = (*_CHANGING, _REST)
         async with as_receiver(self.world) as client:
-            await client.declare_exchange(_EXCHANGE, record.kind)  # type: ignore[arg-type]
+            await client.declare_exchange(_EXCHANGE, record.kind)
             await asyncio.gather(*map(client.declare_queue, queues))
             for _ in range(3):
                 await self._change(client)
