@@ -610,7 +610,9 @@ async def test_a_relay_survives_constant_disconnects(
     payloads = [b"%05d" % number * 100 for number in range(4000)]
     async with LossyProxy(broker.port) as proxy:
         alice = await join("alice", proxy.url)
-        chopping = asyncio.create_task(proxy.chop(5, shortest=0.03, longest=0.1))
+        chopping = asyncio.create_task(
+            proxy.chop(5, lambda: broker.counter("publishes"), shortest=0.03, longest=0.1)
+        )
         with Outbox(path) as outbox:
             async with alice.relay(outbox) as relay:
                 for start in range(0, 4000, 100):

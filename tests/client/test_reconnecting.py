@@ -232,7 +232,11 @@ async def test_constant_disconnects_lose_and_duplicate_nothing(
     seen: list[bytes] = []
     async with LossyProxy(broker.port) as proxy:
         alice, receiving = await join("alice", proxy.url), await join("bob", proxy.url)
-        chopping = asyncio.create_task(proxy.chop(seed, shortest=0.05, longest=0.3))
+        chopping = asyncio.create_task(
+            proxy.chop(
+                seed, lambda: (len(seen), broker.counter("publishes")), shortest=0.05, longest=0.3
+            )
+        )
 
         async def receive() -> None:
             with Inbox(tmp_path / "inbox.db") as inbox:

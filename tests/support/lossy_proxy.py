@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Callable
 from types import TracebackType
 from typing import Self
 
@@ -62,11 +63,27 @@ class LossyProxy:
         for writer in list(self._writers):
             writer.transport.abort()
 
-    async def chop(self, seed: int, *, shortest: float = 0.02, longest: float = 0.2) -> None:
-        """Cut repeatedly until cancelled, sometimes after discarding the broker's last replies."""
-        chance = random.Random(seed)
+    async def chop(
+        self,
+        seed: int,
+        progress: Callable[[], object],
+        *,
+        shortest: float = 0.02,
+        longest: float = 0.2,
+    ) -> None:
+        """Cut repeatedly until cancelled, sometimes after discarding the broker's last replies.
+
+        A loaded machine may need longer than `longest` to connect. So the pauses double while
+        clients connect and the value of `progress` stays the same.
+        """
+        chance, stretch = random.Random(seed), 1
         while True:
-            await asyncio.sleep(chance.uniform(shortest, longest))
+            before, connections = progress(), self.connections
+            await asyncio.sleep(stretch * chance.uniform(shortest, longest))
+            if progress() != before:
+                stretch = max(1, stretch // 2)
+            elif self.connections > connections:
+                stretch *= 2
             try:
                 if chance.random() < 0.5:
                     self.answers = False
