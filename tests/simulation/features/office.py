@@ -70,6 +70,8 @@ class Office(Feature):
         super().__init__(world)
         self.ca = CaOperator(world)
         self.hours_pass = self.choices.random() < 0.5
+        self.owner_receives = self.choices.random() < 0.5
+        """Otherwise its client never looks at its own key record."""
         self.needs_connections = False
         """Whether something counts only from the clients' next connections, or within the hour."""
         self.needs_group_renewal = False
@@ -215,10 +217,14 @@ class Clerk(InboxReceiver, SendingApplication):
         """The newest record of the group that a call has returned to it."""
         self.uses_outbox = name == SENDER and self.choices.random() < 0.5
         self.queues = [self.identity, *([GROUP] if self.identity in (MEMBER, LEAVER) else [])]
+        if name == OWNER and not office.owner_receives:
+            self.queues.clear()
         self.destinations: dict[str, str] = {}
         """By queue, the client or group for which it seals."""
         if name in (OWNER, SENDER):
-            others = [OWNER] * (name != OWNER) + [LEAVER] * (not self.uses_outbox)
+            others = [] if self.uses_outbox else [LEAVER]
+            if name == SENDER and office.owner_receives:
+                others.append(OWNER)
             self.destinations = {each: each for each in (GROUP, MEMBER, *others)}
         self.is_last_round = False
         self._unreached: list[str] = []
