@@ -64,7 +64,14 @@ _SHORT: Final = 1.0
 
 class Office(Feature):
     share = 0.05
-    only_with = (*LIFE_OF_KEYS, "audit-trail", "forged-answers", "forged-records", "good-behaviour")
+    only_with = (
+        *LIFE_OF_KEYS,
+        "audit-trail",
+        "files",
+        "forged-answers",
+        "forged-records",
+        "good-behaviour",
+    )
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
