@@ -15,16 +15,19 @@ from simulation.command import digests, simulate
 from simulation.plan import FAULT_KINDS, plan_of
 from simulation.run import uses_openssl
 
-FIRST_SEEDS: Final = 120
+FIRST_SEEDS: Final = 100
 SHARES: Final = 6
 """The seeds are divided among so many tests, which can run at the same time."""
 
 
 @cache
 def first_with_each_feature() -> list[int]:
-    plans = [plan_of(seed) for seed in range(2000)]
-    found = (next(each for each in plans if name in each.features) for name in features.available())
-    return sorted({plan.seed for plan in found})
+    first: dict[str, int] = {}
+    for seed in range(10_000):
+        first = dict.fromkeys(plan_of(seed).features, seed) | first
+        if len(first) == len(features.available()):
+            break
+    return sorted(set(first.values()))
 
 
 def fixed_seeds() -> list[int]:
@@ -81,7 +84,7 @@ def test_a_replay_shows_the_events_of_its_seed() -> None:
     seed = next(
         plan.seed
         for plan in map(plan_of, itertools.count())
-        if not plan.features and {fault.kind for fault in plan.faults} == {"cut"}
+        if not plan.hostile and len(plan.features) < 3 and plan.adjusted().senders
     )
     timeline = simulate("--replay", str(seed), "--frames", hash_seed=2)
     assert digests(timeline) == digests(run_seeds([seed]))

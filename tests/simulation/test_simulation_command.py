@@ -120,8 +120,9 @@ def test_shrinking_leaves_only_what_a_failure_needs_and_the_result_replays() -> 
     plan = next(
         each
         for each in map(plan_of, itertools.count())
-        if each.features == ("delays",) and len(each.senders) == 2 and len(each.faults) > 2
-        if each.seconds <= 2 and [fault.kind for fault in each.faults].count("stall") == 1
+        if len(each.senders) == 2 and len(each.faults) > 2 and each.seconds <= 2
+        if each.features and each.faults == each.adjusted().faults
+        if [fault.kind for fault in each.faults].count("stall") == 1
     )
     number = next(fault.number for fault in plan.faults if fault.kind == "stall")
     options = "--replay", str(plan.seed), "--shrink", "--jobs", "1"
