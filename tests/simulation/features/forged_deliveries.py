@@ -110,7 +110,7 @@ class ForgedDeliveries(Tricks):
     def sending(self, application: Application, sent: Sent) -> None:
         if application.name == DIRECT_SENDER and self._large:
             self._large -= 1
-            sent.resize(MIB + 2000)
+            sent.resize(MIB + MIB // 8)
 
     async def beside(self, application: Application, client: ciphermq.Client) -> None:
         plan = self.world.plan

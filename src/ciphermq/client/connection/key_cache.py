@@ -18,6 +18,7 @@ from ciphermq.client.connection.records import client_record, group_record
 from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.client.context import ClientContext
 from ciphermq.crypto import group_records, key_records
+from ciphermq.crypto.group_records import VerifiedGroup
 from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.sealing.seal import ReceiverKey
@@ -30,6 +31,9 @@ _log = get_logger("client")
 class _VerifiedKey(NamedTuple):
     key: ReceiverKey
     expires_ms: int
+    record: VerifiedRecord | VerifiedGroup
+    crls: tuple[RevocationList, ...]
+    """The CRLs that were in use when it was asked for."""
     members: tuple[str, ...] = ()
     """The members, if this is a group's key."""
     exposed: bool = False
@@ -44,8 +48,6 @@ class KeyCache:
         self._cache = FetchCache(self._fetch, lifetime)
         self._lifetime_ms = round(lifetime * 1000)
         self.discard = self._cache.discard
-        self._crls: tuple[RevocationList, ...] = ()
-        """The CRLs by which the cached keys were verified."""
         self._warned: dict[str, int] = {}
         """Record versions for which the warning about their expiry was logged, by client."""
 
@@ -57,22 +59,38 @@ class KeyCache:
         Raises `UnknownReceiver` or another `KeyRecordError`; `Unavailable`; `WaitTimeout` without a
         connection.
         """
-        if (crls := self._context.identity.verifier.revocation_lists) is not self._crls:
-            # A newer CRL may have revoked the certificate behind a cached key.
-            self._crls = crls
-            self._cache.clear()
         now = now_ms()
         keys: list[ReceiverKey] = []
         for client in clients:
-            cached = self._cache.get(client)
+            cached = self._cached(client)
             if cached is None or now > cached.expires_ms or cached.exposed:
-                fetched = while_unavailable(lambda: asyncio.gather(*map(self._key, clients)), retry)
-                return list(await fetched)
+                return await self._fetch_all(clients, retry)
             keys.append(cached.key)
         return keys
 
-    async def _key(self, client: str) -> ReceiverKey:
+    def _cached(self, client: str) -> _VerifiedKey | None:
         cached = self._cache.get(client)
+        return cached if cached is not None and self._is_current(cached) else None
+
+    def _is_current(self, verified: _VerifiedKey) -> bool:
+        """False once any part of this client, such as a receiver, has seen a newer record, or a
+        newer CRL, which may revoke the certificate behind the key."""
+        identity, record = self._context.identity, verified.record
+        return verified.crls is identity.verifier.revocation_lists and not (
+            identity.trust.is_superseded(
+                verified.key.client, record.certificate_key_sha256, record.version
+            )
+        )
+
+    async def _fetch_all(self, clients: Sequence[str], retry: float) -> list[ReceiverKey]:
+        while True:
+            found = await while_unavailable(lambda: asyncio.gather(*map(self._key, clients)), retry)
+            # While one key was fetched, a member may have been removed from the group of another.
+            if all(map(self._is_current, found)):
+                return [each.key for each in found]
+
+    async def _key(self, client: str) -> _VerifiedKey:
+        cached = self._cached(client)
         if cached is None or now_ms() > cached.expires_ms or cached.exposed:
             cached = await self._cache.fetch(client)
         if cached.exposed:
@@ -81,23 +99,24 @@ class KeyCache:
                 f"is sealed to it until {ids.group_owner(client)!r} has connected, or has run "
                 "`ciphermq groups renew`"
             )
-        return cached.key
+        return cached
 
     async def _fetch(self, client: str) -> _VerifiedKey:
         # The cache's own clock stands still while the machine is suspended. And after a jump ahead,
         # the fetch waits for a connection, without which a wrong clock would date the batch.
         until_ms = now_ms() + self._lifetime_ms
+        crls = self._context.identity.verifier.revocation_lists
         if ids.group_owner(client) is not None:
             group = await group_record(self._context, client, retry=False)
             self._warn(client, group.version, group_records.warning(group, now_ms()))
-            crls = self._context.identity.verifier.revocation_lists
             exposed = any(not crl.serials.isdisjoint(group.certificates) for crl in crls)
             key = ReceiverKey(client, group.key_id, group.suite, group.public_key)
-            return _VerifiedKey(key, min(group.not_after_ms, until_ms), group.clients, exposed)
+            expires_ms = min(group.not_after_ms, until_ms)
+            return _VerifiedKey(key, expires_ms, group, crls, group.clients, exposed)
         record = await client_record(self._context, client, retry=False)
         self._warn(client, record.version, key_records.warning(record, now_ms()))
         key = ReceiverKey(client, record.key_id, record.suite, record.public_key)
-        return _VerifiedKey(key, min(record.not_after_ms, until_ms))
+        return _VerifiedKey(key, min(record.not_after_ms, until_ms), record, crls)
 
     def _warn(self, name: str, version: int, warning: str | None) -> None:
         if warning and self._warned.get(name) != version:
@@ -118,7 +137,7 @@ class KeyCache:
             return True
         if ids.group_owner(name) is None:
             return False
-        cached = self._cache.get(name)
+        cached = self._cached(name)
         if cached is not None and client in cached.members:
             return True
         fetch = partial(self._cache.fetch, name)

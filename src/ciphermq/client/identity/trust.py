@@ -65,10 +65,20 @@ class TrustFile:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._lock = path.with_name(f"{path.name}.lock")
+        self._latest: dict[str, KnownClient] = {}
+        """The clients and groups in the file when this object last had its lock."""
 
     def known(self, client: str) -> KnownClient | None:
         """What is remembered of the client or group `client`; None when it was never seen."""
         return self._read().clients.get(client)
+
+    def is_superseded(self, name: str, certificate_key_sha256: bytes, version: int) -> bool:
+        """Whether a newer record of a client or group was accepted, or another certificate key is
+        trusted. This alone doesn't read the file, so it may miss what other processes have seen."""
+        seen = self._latest.get(name)
+        return seen is not None and (
+            seen.version > version or seen.pin != certificate_key_sha256.hex()
+        )
 
     def clients(self) -> dict[str, KnownClient]:
         """All clients ever seen, by name."""
@@ -173,6 +183,7 @@ class TrustFile:
             try:
                 return change(content)
             finally:
+                self._latest = content.clients
                 if msgspec.json.encode(content) != before:
                     self._write(content)
 

@@ -157,6 +157,10 @@ class ArrivalQueue:
             self.fetching = False
 
     def _refuse(self, arrival: UnsealedBatch, error: BatchError | NotFound) -> None:
+        # Otherwise a sender could fill the disk with payloads that no application gets to see.
+        if self._kept is not None and isinstance(parts := self._kept[1], FileAssembly):
+            in_background(parts.remove)
+            self._kept = None
         self.drop()
         code = error.code if isinstance(error, BatchError) else PayloadIncomplete.code
         _log.warning(

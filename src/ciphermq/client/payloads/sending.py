@@ -34,6 +34,7 @@ from ciphermq.errors import (
     CipherMQError,
     ConflictingDuplicate,
     Refused,
+    RemoteProtocolError,
     ResourceLimit,
     Unavailable,
     UsageError,
@@ -224,7 +225,12 @@ class PayloadSender:
         if record.resumed:
             rows = await self._ask(frames.List, what="queues", prefix=queue)
             if rows:
-                stored = int(rows[0]["messages_ready"])
+                stored = rows[0].get("messages_ready")
+                if type(stored) is not int or not 0 <= stored <= -(-size // record.piece_size):
+                    raise RemoteProtocolError(
+                        f"the broker's count of the chunks in {queue!r} doesn't fit a payload of "
+                        f"{size} bytes"
+                    )
             elif record.batch_id and await self._ask(frames.Trace, batch_id=record.batch_id):
                 return None
             else:

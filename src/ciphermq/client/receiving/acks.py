@@ -215,6 +215,11 @@ class AckFlusher:
                 bits |= settling.open | settling.acked
         return bits
 
+    def holds_another(self, origin: DeliveryInfo) -> bool:
+        """Whether the receiver has another batch to which the sender has given the same id."""
+        held = self._by_batch.get(_batch_of(origin), ())
+        return any(each.origin.digest != origin.digest for each in held)
+
     def _let_go(self, settling: BatchAcks) -> None:
         if self._held.pop(id(settling), None) is None or self.memory is None:
             return

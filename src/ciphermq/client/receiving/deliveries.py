@@ -114,7 +114,7 @@ class ConsumerDeliveries:
         former = self._latest.get(delivery.batch) if delivery.batch else None
         if former is None or former.live != delivery.live:
             return False
-        del self.held[former.tag]
+        self.held.pop(former.tag, None)  # a hostile broker may have used the tag twice
         # The broker counts the old delivery as unacked until it is settled.
         self.connection.requeue_later(former.tag, b"", delay_ms=None, tried=False)
         former.frame = delivery.frame

@@ -29,7 +29,7 @@ import os
 import sqlite3
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import groupby
 from pathlib import Path
 from typing import Final, NamedTuple, Self
@@ -322,6 +322,11 @@ class Inbox:
         for arrival in arrivals:
             try:
                 fresh = arrival.live & ~self._rows.admitted(arrival.origin)
+                # The tables know a batch only once a message of it is done.
+                if teller.holds_another(arrival.origin):
+                    raise DuplicateConflict(
+                        f"{arrival.origin.sender or 'somebody'} has given two batches one id"
+                    )
             except (DuplicateConflict, BatchTooOld) as error:
                 _refuse(arrival, error)
             else:
@@ -364,7 +369,10 @@ class Inbox:
         """
         with self._store.transaction():
             for settling, bits in done:
-                self._mark(settling.origin, bits)
+                # Another receiver has done another batch of that id meanwhile. That fault of the
+                # sender must not undo the commit of the other messages.
+                with suppress(DuplicateConflict):
+                    self._mark(settling.origin, bits)
 
     def next_due(self, queue: str) -> float | None:
         """Look up when a stored batch is to be delivered again.

@@ -43,6 +43,8 @@ from ciphermq.errors import (
     RevocationListStale,
     RouteNotAllowed,
     SenderNotAllowed,
+    TransportError,
+    Unavailable,
     UnknownKey,
 )
 from ciphermq.protocol.bitmap import Bitmap
@@ -197,7 +199,7 @@ class Unsealer:
 
         If this machine has the key of its newest record and has lost no former one, it has every
         key that an honest sender could use. Then the sender invented the key, and must not be able
-        to stop this receiver.
+        to stop this receiver. So the batch is requeued while the broker can't be asked.
         """
         try:
             return await self._open(delivery, queue, acceptance)
@@ -205,6 +207,8 @@ class Unsealer:
             identity = self._context.identity
             try:
                 newest = await KeyCache(self._context).record(identity.name)
+            except (TransportError, Unavailable):
+                return Postponed(counted=False)
             except CipherMQError:
                 raise missing from None
             if newest.key_id not in identity.keyring or identity.keys.lost():
@@ -297,7 +301,7 @@ def _first_group(delivery: BrokerDelivery) -> str:
 
 
 def _requeue(delivery: BrokerDelivery, postponed: Postponed) -> None:
-    """Requeue a batch that waits for a group's record or key, with a longer delay each time."""
+    """Requeue a batch that waits for a record or a group's key, with a longer delay each time."""
     pause = GROUP_RECORD_FRESH * 2.0 ** min(delivery.frame.redeliveries, 10)
     delivery.requeue_later(
         delivery.live, delay=min(pause, GROUP_KEY_PAUSE), tried=postponed.counted
