@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 import ciphermq.sync
 from ciphermq import amqp
-from ciphermq._common import limits
+from ciphermq._common import clock, limits
 from ciphermq.amqp.directory import Directory
 from ciphermq.amqp.records import FolderRecords, export_records
 from ciphermq.errors import (
@@ -59,6 +61,21 @@ def test_nothing_is_sealed_to_a_cached_key_that_is_revoked(
     with pytest.raises(KeyRecordRevoked):
         to_billing.seal(b"after")
     assert company.opener("eve").open(to_eve.seal(b"after").body).body == b"after"
+
+
+def test_a_record_ages_while_the_machine_is_suspended(
+    company: Company, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = Mock(wraps=FolderRecords(company.keys))
+    directory = Directory(company.deployment.load("shop"), source)
+    for _ in range(2):
+        directory._get("billing")
+    assert source.record.call_count == 1
+    suspended = Mock(wraps=time)
+    suspended.clock_gettime_ns = lambda which: time.clock_gettime_ns(which) + 3600 * 10**9
+    monkeypatch.setattr(clock, "source", suspended)
+    directory._get("billing")
+    assert source.record.call_count == 2
 
 
 def test_a_crl_counts_that_another_user_of_the_identity_has_installed(company: Company) -> None:

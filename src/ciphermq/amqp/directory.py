@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
 from ciphermq._common import limits
-from ciphermq._common.clock import now_ms
+from ciphermq._common.clock import SteadyClock, now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.amqp.records import RecordSource, source_of
 from ciphermq.client.connecting import load_identity
@@ -42,7 +41,7 @@ class _Known(NamedTuple):
     """A group's keys, if this identity is a member."""
     certificates: tuple[int, ...]
     """The serial numbers of the members' certificates that have had a group's present key."""
-    fetched: float
+    fetched_ms: int
     state: object
     """`Directory.state` when the record was verified."""
 
@@ -57,6 +56,7 @@ class Directory:
         """Counts the changes that `refresh` has found: see `state`."""
         self._source = source
         self._known: dict[str, _Known] = {}
+        self._clock = SteadyClock()  # records also age while the machine is suspended
 
     @property
     def state(self) -> object:
@@ -175,7 +175,7 @@ class Directory:
         known = self._known.get(name)
         if known is None:
             return self._fetch(name)
-        fresh = time.monotonic() - known.fetched <= limits.KEY_CACHE_LIFETIME
+        fresh = self._clock() - known.fetched_ms < limits.KEY_CACHE_LIFETIME * 1000
         if fresh and known.state == self.state:
             return known
         try:
@@ -186,19 +186,19 @@ class Directory:
             # The source is unavailable. Its last record holds if it passes today's checks: whoever
             # can block the source must not keep a revoked key in use.
             _log.warning("a key record can't be renewed", name=name, reason=str(error))
-            return self._accept(name, known.record, known.fetched)
-        return self._accept(name, record, time.monotonic())
+            return self._accept(name, known.record, known.fetched_ms)
+        return self._accept(name, record, self._clock())
 
     def _fetch(self, name: str) -> _Known:
-        return self._accept(name, self._source.record(name), time.monotonic())
+        return self._accept(name, self._source.record(name), self._clock())
 
-    def _accept(self, name: str, data: bytes, fetched: float) -> _Known:
+    def _accept(self, name: str, data: bytes, fetched_ms: int) -> _Known:
         """Verify a record, and cache it."""
         identity, state = self.identity, self.state
         if ids.group_owner(name) is None:
             record = identity.accept(data, name, now_ms())
             key = ReceiverKey(name, record.key_id, record.suite, record.public_key)
-            found = _Known(key, data, (name,), None, (), fetched, state)
+            found = _Known(key, data, (name,), None, (), fetched_ms, state)
         else:
             group = identity.accept_group(data, name, now_ms())
             key = ReceiverKey(name, group.key_id, group.suite, group.public_key)
@@ -208,7 +208,7 @@ class Directory:
                 own = identity.keyring.find(member.secret.key_id)
                 opened = open_keys(group, identity.name, member.secret, own)
                 keyring = Keyring(each.opener() for each in opened if fips.allows(each.suite))
-            found = _Known(key, data, group.clients, keyring, group.certificates, fetched, state)
+            found = _Known(key, data, group.clients, keyring, group.certificates, fetched_ms, state)
         self._known[name] = found
         return found
 
