@@ -45,7 +45,8 @@ class UncheckedConnection:
 
     async def ask(self, kind: type[frames.Request], **members: Any) -> frames.Ok | frames.Error:
         """The answer to a request."""
-        return await self._answer(None, self.send(kind, **members))
+        answer: frames.Ok | frames.Error = await self._answer(None, self.send(kind, **members))
+        return answer
 
     async def result(self, kind: type[frames.Request], **members: Any) -> Any:
         """The result of a request; None if it is refused."""

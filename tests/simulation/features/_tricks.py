@@ -54,8 +54,9 @@ class Tricks(Feature):
 
     def question(self, connection: TappedConnection, frame: Frame) -> Frame | None:
         """The request that a frame answers, if it answers one."""
-        answers = isinstance(frame, Ok | Error)
-        return self._asked.get((connection, frame.request)) if answers else None
+        if isinstance(frame, Ok | Error):
+            return self._asked.get((connection, frame.request))
+        return None
 
     def later(self, connection: TappedConnection, frame: Frame, seconds: float) -> tuple[()]:
         """Hold a frame back. Returns the frames to send now."""

@@ -145,6 +145,7 @@ class FaultyBatches(Intrusion):
         name, queue = self._target()
         key, invented = self.key_of(name), _forgery.invented_key(name)
         other = self.choices.choice((_TRUDY, f"{_TRUDY}/none", f"{name}/none"))
+        changes: Any
         key, changes = self.choices.choice(
             (
                 *[(invented, {})] * 3,
@@ -219,8 +220,8 @@ class FaultyBatches(Intrusion):
     def from_client(self, connection: TappedConnection, frame: Frame) -> Iterable[Frame]:
         """Let it win the race for an id: its batch is stored before the one that has arrived."""
         engine = self.world.broker.engine
-        wanted = "reuse-id" in self.chosen and isinstance(frame, frames.PublishFrame)
-        if wanted and engine and is_honest(connection.client) and self.chance(0.3):
+        wanted = "reuse-id" in self.chosen and is_honest(connection.client)
+        if wanted and engine and isinstance(frame, frames.PublishFrame) and self.chance(0.3):
             theirs = envelope.read_header(frame.sealed)
             name = theirs.receivers[0].client
             if name in self.world.plan.receivers:

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -38,7 +38,20 @@ from simulation.broker import TappedConnection
 from simulation.features._tricks import EXTREMES, Tricks, write_unchecked
 
 _CODES: Final = (*sorted(REFUSALS), "", "protocol", "\x1b[2J")
-_RESULTS: Final = (None, True, 1.5, "text", b"", b"bytes", [], [1], [{}], {}, {"a": 1}, *EXTREMES)
+_RESULTS: Final[tuple[Any, ...]] = (
+    None,
+    True,
+    1.5,
+    "text",
+    b"",
+    b"bytes",
+    [],
+    [1],
+    [{}],
+    {},
+    {"a": 1},
+    *EXTREMES,
+)
 _OF_ANSWERS: Final = ("late-answer", "no-answer", "second-answer", "unknown-number")
 
 
@@ -59,7 +72,7 @@ class ForgedAnswers(Tricks):
         receivers = self.world.plan.receivers
         if "wrong-result" not in self.tricks or application.name not in receivers:
             return
-        calls = (
+        calls: tuple[Callable[[], Awaitable[object]], ...] = (
             *[partial(client.queue_info, client.name)] * 3,
             partial(client.peek, client.name),
             partial(client.trace, ids.message_id(ids.new_batch_id(now_ms()), 0)),
@@ -112,8 +125,8 @@ class ForgedAnswers(Tricks):
                 return replace(frame, **{name: pick(EXTREMES)})
         elif isinstance(frame, Error | Return):
             return self._opposite(frame) if self.plays("success-for-error") else frame
-        elif frame.kind is ConfirmKind.PUBLISH and self.plays("false-return"):
-            return self._opposite(frame)
+        elif isinstance(frame, ConfirmFrame) and frame.kind is ConfirmKind.PUBLISH:
+            return self._opposite(frame) if self.plays("false-return") else frame
         return frame
 
     def _opposite(self, frame: Frame) -> Frame:
@@ -125,7 +138,9 @@ class ForgedAnswers(Tricks):
                 return Ok(request=frame.request, result=self.choices.choice((None, 7, b"")))
             case Return():
                 return ConfirmFrame(ConfirmKind.PUBLISH, frame.seq)
-        return Return(seq=frame.number, code=code, message="hostile")
+            case ConfirmFrame():
+                return Return(seq=frame.number, code=code, message="hostile")
+        return frame
 
     def _other_than(self, result: Any) -> Any:
         """A value of any type, or `result` with one member missing or changed."""

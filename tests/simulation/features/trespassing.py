@@ -161,8 +161,8 @@ class Trespassing(Intrusion):
             if is_honest((header := envelope.read_header(sealed)).sender):
                 batches.append(sealed)
                 if naming.parse_queue(header.routing_key):
-                    changes = {"routing_key": header.routing_key, "batch_id": header.batch_id}
-                    batches.append(self._sound_batch(**changes))
+                    queue, batch_id = header.routing_key, header.batch_id
+                    batches.append(self._sound_batch(routing_key=queue, batch_id=batch_id))
         for sealed in batches:
             if await connection.publish(sealed):
                 header = envelope.read_header(sealed)
@@ -300,7 +300,7 @@ class Trespassing(Intrusion):
         held = pick(connection.deliveries[-4:]) if connection.deliveries else None
         tag, consumer = (held.tag, held.consumer) if held else (number, number)
         target = pick((*_OWN_QUEUES, naming.queue_of(_MALLORY, self._payload), None))
-        properties = pick(
+        properties: Any = pick(
             (
                 {pick(QUEUE_PROPERTIES): pick((*_NUMBERS, text, None, 1.5, True, []))},
                 {"dead_letter_exchange": pick(("", _OWN_EXCHANGE)), "dead_letter_key": target},
@@ -311,7 +311,7 @@ class Trespassing(Intrusion):
         nack = {"tag": tag, "bitmap": pick(_BITMAPS), "requeue": flag(), "tried": flag()}
         consume = {"queue": queue, "name": pick(("", "same", text)), "instance": text}
         binding = {"exchange": _OWN_EXCHANGE, "queue": queue, "routing_key": pick((queue, text))}
-        return pick(
+        request: Any = pick(
             (
                 (frames.Declare, {"queue": {"name": _MALLORY + "." + text, **properties}}),
                 (frames.Declare, {"queue": {"name": queue}, "route": route}),
@@ -337,6 +337,8 @@ class Trespassing(Intrusion):
                 (frames.CheckAccess, {"client": _MALLORY, "action": "purge", "object": text}),
             )
         )
+        kind, members = request
+        return kind, members
 
 
 def _achieved(ledger: Ledger, promise: Checker) -> Iterator[str]:
