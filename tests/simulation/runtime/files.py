@@ -17,9 +17,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
+from greenlet import GreenletExit
+
 from ciphermq._common import system
 from simulation.runtime.process import Process
 from simulation.runtime.scheduler import Scheduler
+from simulation.runtime.threads import in_simulated_thread
 from simulation.runtime.unsynced import UnsyncedChanges
 
 OperationKind = Literal["read", "change", "statement", "commit"]
@@ -53,8 +56,8 @@ class FileObserver(Protocol):
 class FaultyFiles:
     """The files below one directory.
 
-    A process that is killed at an operation runs on to its next wait, but reaches neither a file
-    nor the network any more.
+    A task that is killed at an operation runs on to its next wait, but reaches neither a file nor
+    the network any more.
     """
 
     def __init__(self, scheduler: Scheduler, top: Path, observer: FileObserver) -> None:
@@ -110,10 +113,12 @@ class FaultyFiles:
             process.on_kill.append(partial(self._killed, process.machine.name))
         with self.unwatched():
             code = self._observer.before(process, operation) if process.alive else 0
+            _end_dead_thread(process)
             if code := code if process.alive else errno.EIO:
                 raise OSError(code, os.strerror(code), str(operation.path))
             yield process.machine.name
             self._observer.after(process, operation)
+            _end_dead_thread(process)
 
     def watched(self, path: object) -> Path | None:
         """The file that a path or a descriptor names, if a process uses it and it is watched."""
@@ -207,6 +212,12 @@ class FaultyFiles:
         connection.files, connection.path = self, path
         self._unsynced.synced(path.parent)  # as SQLite does when it makes its log
         return connection
+
+
+def _end_dead_thread(process: Process) -> None:
+    """Unwind the calling thread if its process is dead, which also releases its lock files."""
+    if not process.alive and in_simulated_thread():
+        raise GreenletExit
 
 
 def _opening(path: Path, *, new: bool, writes: bool) -> FileOperation:
