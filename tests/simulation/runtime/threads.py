@@ -19,6 +19,7 @@ class _Stack(greenlet):  # type: ignore[misc]
     """The stack of a simulated thread. It is used again, since a new one costs system calls."""
 
     idle: ClassVar[list[_Stack]] = []
+    work: Callable[[], None]
 
     def run(self) -> None:
         while True:
@@ -134,7 +135,7 @@ class SimulatedThread:
             _Stack.taking(run).switch()
 
         def run() -> None:
-            process.on_dispose.append(unwind := partial(_unwind, getcurrent()))
+            process.on_dispose.append(unwind := partial(_unwind, getcurrent(), run))
             try:
                 self._work()
             except Exception as error:  # noqa: BLE001 - reported as a fault
@@ -152,9 +153,10 @@ class SimulatedThread:
         self._ended.wait_for(lambda: self._done)
 
 
-def _unwind(stack: greenlet) -> None:
-    with suppress(Exception):
-        stack.throw()
+def _unwind(stack: _Stack, work: Callable[[], None]) -> None:
+    if stack.work is work:  # otherwise the thread has ended, and its stack may be another's
+        with suppress(Exception):
+            stack.throw()
 
 
 class SimulatedEvent:
