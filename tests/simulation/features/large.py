@@ -54,7 +54,7 @@ class LargePayloads(Feature):
 
     def _size(self) -> int:
         self.world.timeline.counts["large"] += 1
-        return self.choices.choice((MIB + 100, MIB + 100, 2 * MIB + 100))
+        return self.choices.choice((9 * MIB // 8, 9 * MIB // 8, 17 * MIB // 8))
 
     def receiver_options(
         self, application: Application, queue: str, options: dict[str, Any]

@@ -36,7 +36,7 @@ class Requests(Feature):
         to = self.choices.choice(self.world.plan.receivers)
         large = self._large and "large" in self.world.plan.features
         self._large = False
-        sent = self.world.ledger.new(DIRECT_SENDER, (to,), MIB if large else 8, None)
+        sent = self.world.ledger.new(DIRECT_SENDER, (to,), 9 * MIB // 8 if large else 8, None)
         timeout = self.choices.choice((0.02, 0.3, 3, 3))
         try:
             async with asyncio.timeout(self.choices.choice((None, None, None, 0.001, 0.02))):
