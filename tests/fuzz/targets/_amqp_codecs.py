@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from types import SimpleNamespace
 
+import msgspec
 import pamqp.frame
 from aiormq.abc import DeliveredMessage
 from aiormq.exceptions import InvalidFrameError
@@ -17,6 +18,7 @@ from ciphermq.amqp import property_list
 from ciphermq.cluster.engine import messages
 from ciphermq.cluster.engine.node_connection import NodeSocket
 from ciphermq.errors import AmqpFault, BodyRefused, CipherMQError, MoveError
+from ciphermq.protocol.topology import DeadInfo
 from ciphermq.proxy.amqp import methods, properties, tuning
 from ciphermq.proxy.amqp.frames import Fragmenter, FrameReader
 from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
@@ -27,6 +29,7 @@ from fuzz.targets._steps import CONTENT, FRAME, RAW, START_OK, script
 Steps = list[tuple[int, bytes]]
 
 _ADDED = property_list.text_field(property_list.SENDER, "shop")
+_DELIVER = FRAME, b"\0\1\0\x3c\0\x3c\1t" + bytes(7) + b"\1\0\1x\1k"
 
 
 def _own_headers(encoded: bytes) -> list[bytes]:
@@ -139,7 +142,11 @@ def cluster(options: bytes, described: Steps) -> None:
             return delivered, None
         return delivered, bytes(others._buffer)
 
-    stream = steps.amqp_stream(described)[:20_000]
+    if options[1] & 1 and described:  # the first step is a state's JSON, which `mutate` can change
+        headers = steps.long(b"\x08ciphermqS" + steps.long(described[0][1]))
+        stream = steps.amqp_stream([_DELIVER]) + steps.content(1, b"\x20\0" + headers, b"body")
+    else:
+        stream = steps.amqp_stream(described)[:20_000]
     (delivered, others), (split, split_others) = read(b"\0"), read(options[2:])
     assert [each.body for each in delivered] == [each.body for each in split]
     assert others == split_others
@@ -167,19 +174,17 @@ def seeds() -> Iterator[bytes]:
     login = b"\0a=S1,capabilities=F,a=t\1,,connection_name=Sme|%b|%b|en"
     yield script((START_OK, login % (b"PLAIN", b"\0a\0b")), options=b"\1")
     yield script((START_OK, login % (b"AMQPLAIN", b"\5LOGINS\0\0\0\1a")), options=b"\1")
-    deliver = FRAME, b"\0\1\0\x3c\0\x3c\1t" + bytes(7) + b"\1\0\1x\1k"
     message = CONTENT, b"\1\x10" + sealed % every + b"|" + 40 * b"b"
-    yield script(deliver, message, (CONTENT, b"\1\0|" + 100 * b"b"), options=b"\2\0\5\x30")
+    yield script(_DELIVER, message, (CONTENT, b"\1\0|" + 100 * b"b"), options=b"\2\0\5\x30")
     returned, got = b"\0\1\0\x3c\0\x32\1\x38\2no\1x\1k", b"\0\1\0\x3c\0\x47" + bytes(15)
     blocked, confirm = b"\0\0\0\x0a\0\x3c\3why", b"\0\1\0\x3c\0\x50" + bytes(9)
     plain = CONTENT, b"\1\0atext;ca=S1,x-death=A,=F,queue=Sq,,,ciphermq-to=A,=Sq;lu;j1|body"
     for part in (b"\3\0\5\x30", b"\4\0\5\x30"):
-        yield script(deliver, plain, (FRAME, confirm), (FRAME, blocked), options=part)
+        yield script(_DELIVER, plain, (FRAME, confirm), (FRAME, blocked), options=part)
         yield script((FRAME, returned), plain, (RAW, methods.close(320, "bye")), options=part)
         yield script((FRAME, got), plain, options=part)
-    state = messages.BatchState(
-        "0" * 32, "alice", 3, 1, "k", 2, b"\5", 3, {1: b"\1"}, {1: b"\4"}, None, 4
-    )
-    header = ContentHeader(0, 4, messages.properties(state, "id", expires_in_ms=1, copies=["q"]))
-    stored = b"\1\1" + pamqp.frame.marshal(header, 1)[7:-1]
-    yield script(deliver, (FRAME, stored), (FRAME, b"\2\1body"), options=b"\4")
+    for dead in (None, DeadInfo("q", "rejected", "why", 5)):
+        state = messages.BatchState(
+            "0" * 32, "alice", 3, 1, "k", 2, b"\5", 3, {1: b"\1"}, {1: b"\4"}, dead, 4
+        )
+        yield script((RAW, msgspec.json.encode(state)), options=b"\4\1")
