@@ -91,7 +91,7 @@ def _other_key(argument: bytes) -> amqp_format.DataKey:
     directory = _parties().lenient.directory
     hours, text = heads(argument, 1)
     created, session_key = now_ms() + (hours - 128) ** 3 * 10_000, secrets.token_bytes(32)
-    rule, vhost = (each.decode(errors="replace") for each in parts(text, 2))
+    rule, vhost = (each.decode(errors="replace") for each in parts(text[:600], 2))
     batch = seal(
         [OutgoingMessage(b"", {"rule": rule, "vhost": vhost}, sent_ms=created)],
         sender="shop", signer=directory.identity.signer, receivers=directory.keys(["shop"]),
