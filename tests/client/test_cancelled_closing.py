@@ -57,3 +57,18 @@ async def test_the_sends_that_a_closed_client_still_had_fail(
         await alice.close()
         assert all(answer.done() for answer in answers)
         assert [type(answer.exception()) for answer in answers] == [ConnectionLost] * 3
+
+
+async def test_subscriptions_that_close_together_requeue_what_came_on_the_other_one(
+    broker: Broker, bob: Client
+) -> None:
+    await bob.declare_exchange("prices", "topic")
+    first, second = await bob.subscribe("prices", "eu"), await bob.subscribe("prices", "us")
+    async with first, second:
+        await broker.until(lambda _: broker.consumers == 2)
+        for _ in range(4):  # the broker gives them to the two consumers in turn
+            await bob.sender("bob", exchange="prices", routing_key="us").send(b"price")
+        await broker.reaches("bob", 0, 4)
+        await bob.queue_info("bob")  # its answer comes after the deliveries
+        await asyncio.gather(first.close(), second.close())
+    assert broker.queue("bob") == (4, 0)

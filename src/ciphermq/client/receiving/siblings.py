@@ -47,6 +47,8 @@ class Siblings:
     """One client's subscriptions of one queue."""
 
     reading: list[SiblingSubscription] = field(default_factory=list)
+    closing: list[SiblingSubscription] = field(default_factory=list)
+    """Subscriptions that read no more, and whose consumers may still have others' deliveries."""
     orphans: list[ConsumerDeliveries] = field(default_factory=list)
     """Consumers of closed subscriptions, with deliveries that others have not settled."""
     ended: dict[SubscribedRoute, None] = field(default_factory=dict)
@@ -134,7 +136,7 @@ class SiblingSubscription(QueueSubscription):
         siblings.orphans = [
             each for each in siblings.orphans if each.held and each.connection.alive
         ]
-        readers = dict.fromkeys([self, *siblings.reading])
+        readers = dict.fromkeys([self, *siblings.reading, *siblings.closing])
         return [*siblings.orphans, *(each for reader in readers for each in reader._consumers)]
 
     def renew(self) -> None:
@@ -157,9 +159,11 @@ class SiblingSubscription(QueueSubscription):
                 self._siblings.ended[self._route] = None
         consumers = self._all_consumers()
         if any(consumer not in self._consumers for consumer in consumers):
+            self._siblings.closing.append(self)
             try:
                 await self.end(limit)
             finally:
+                self._siblings.closing.remove(self)
                 self._requeue_own()
         await super().stop(limit)
 
