@@ -107,6 +107,7 @@ class Intrusion(Feature):
     """
 
     broker = "honest"
+    excludes: ClassVar[tuple[str, ...]] = ("access-rules",)  # they would grant it other rights
     client: ClassVar[str]
     attacks: ClassVar[tuple[str, ...]]
 

@@ -66,5 +66,6 @@ class Tricks(Feature):
 
 def write_unchecked(connection: FrameConnection, frame: Frame) -> None:
     """Send a frame that the connection's own state machine would refuse to send."""
-    data = b"".join(encode(frame))
-    connection._write([data], len(data))
+    if connection.open:  # otherwise TLS may have been shut down
+        data = b"".join(encode(frame))
+        connection._write([data], len(data))

@@ -66,7 +66,7 @@ class FaultyEffects:
 class FaultyBatches(Intrusion):
     share = 0.08
     needs = ("requests",)
-    excludes = ("dead-letters",)  # it redrives until no dead letter is left
+    excludes = (*Intrusion.excludes, "dead-letters")  # it redrives until no dead letter is left
     client = _TRUDY
     attacks = (
         *("faulty-body", "faulty-seal", "odd-headers", "faulty-payload", "faulty-payload"),

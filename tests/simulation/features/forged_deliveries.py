@@ -7,6 +7,7 @@ what it can't do.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import itertools
 import random
 from collections.abc import Iterable, Iterator
@@ -98,14 +99,18 @@ class ForgedDeliveries(Tricks):
         self._delivered: set[bytes] = set()
         self._tags = itertools.count(1 << 32)
         self._large = 2 * ("swap-chunk" in self.tricks)
-        self._clocks_agree = all("clock" not in each.kind for each in world.plan.faults)
+        if "outlast-batch" in self.tricks:
+            self.tricks["outlast-batch"] = 1  # few batches have a time to live
 
     # --- batches for it to play with --------------------------------------------------------------
 
     @classmethod
     def adjust(cls, plan: Plan, choices: random.Random) -> Plan:
-        swaps = any(each.kind == "swap-chunk" for each in plan.faults)
-        return plan.with_actors(DIRECT_SENDER) if swaps else plan
+        kinds = {each.kind for each in plan.faults}
+        if "outlast-batch" in kinds:  # a receiver whose clock is behind may take such a batch
+            faults = tuple(each for each in plan.faults if "clock" not in each.kind)
+            plan = dataclasses.replace(plan, faults=faults)
+        return plan.with_actors(DIRECT_SENDER) if "swap-chunk" in kinds else plan
 
     def sending(self, application: Application, sent: Sent) -> None:
         if application.name == DIRECT_SENDER and self._large:
@@ -164,7 +169,7 @@ class ForgedDeliveries(Tricks):
         left = (header.expires_ms - now_ms()) / 1000
         is_new = header.batch_id not in self._delivered
         if header.batch_id in self._record.expired or (
-            is_new and 0 < left < 1 and self._clocks_agree and self.plays("outlast-batch")
+            is_new and 0 < left < 1 and self.plays("outlast-batch")
         ):
             self._record.expired.add(header.batch_id)
             return self.later(connection, frame, left + 0.01)
