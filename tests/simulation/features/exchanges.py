@@ -123,7 +123,7 @@ class ChangingBindings(Feature):
     def finish(self) -> None:
         for sent in _routed(self.world.ledger):
             for queue in sent.queues:
-                if {True} not in self._record.states(sent, queue):
+                if not any(all(states) for states in self._record.states(sent, queue)):
                     sent.excuse(_UNBOUND, queue)
 
 
