@@ -51,6 +51,7 @@
     │   ├── AlgorithmNotApproved       FIPS 140 mode excludes it
     │   ├── InboxError
     │   └── Requeue                    a handler raises it when it can't work at the moment
+    │       └── PartlyDone             the Inbox has the effects of some of these messages
     ├── KeyRecordError                 a receiver's public key can't be trusted
     │   ├── UnknownReceiver
     │   ├── KeyRecordMalformed
@@ -349,6 +350,11 @@ class InboxError(ReceiverFault):
 class Requeue(ReceiverFault):
     """A handler raises this when it can't work at the moment. The message is delivered again, and
     no delivery attempt is counted."""
+
+
+class PartlyDone(Requeue):
+    """Another receiver has done some messages of a transaction, so its block didn't run. Give each
+    message a transaction of its own, or let the others be delivered again."""
 
 
 # --- key records --------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from ciphermq.client import Batch, Inbox
 from ciphermq.client.receiving.acks import AckFlusher, DeliveryInfo
 from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.inbox import UnsealedBatch
-from ciphermq.errors import AlreadyDone, InboxError, UsageError
+from ciphermq.errors import AlreadyDone, InboxError, PartlyDone, UsageError
 from ciphermq.protocol import bitmap, body, ids
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.body import Body
@@ -204,6 +204,20 @@ def test_duplicates_in_one_transaction_are_done_once(path: Path) -> None:
         with inbox.transaction(*twins):
             assert [batch.payloads for batch in twins] == [[b"1.0", b"1.1"], [b"1.2"]]
         assert admit(inbox, arrival()) == []
+
+
+def test_a_transaction_of_several_messages_repeats_no_effect_of_another_receiver(
+    path: Path,
+) -> None:
+    with Inbox(path) as slow, Inbox(path) as quick:
+        (batch,) = admit(slow, arrived := arrival())
+        first, second, _ = batch
+        do(quick, arrival(live=0b001))
+        with pytest.raises(PartlyDone), slow.transaction(first, second):
+            pytest.fail("the block would repeat the first message's effect")
+        batch.settling._flusher.flush()
+        assert delivered(arrived).acked == 0b001
+        assert [slow.apply(each, lambda _: None) for each in (first, second)] == [False, True]
 
 
 def test_a_completed_batch_is_acked_and_not_delivered(path: Path) -> None:

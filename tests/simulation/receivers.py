@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 import ciphermq
-from ciphermq.errors import AlreadyDone, Requeue
+from ciphermq.errors import AlreadyDone, PartlyDone, Requeue
 from simulation.applications import Application
 from simulation.ledger import Handled
 from simulation.plan import EXCHANGE
@@ -164,7 +164,7 @@ class InboxReceiver(Application):
         try:
             with inbox.transaction(*work):
                 pass  # no crash can come between the commit and the next statement
-        except AlreadyDone:
+        except (AlreadyDone, PartlyDone):
             self.world.happened("already done")
             return False
         self._record(records)

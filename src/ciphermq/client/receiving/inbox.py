@@ -50,6 +50,7 @@ from ciphermq.errors import (
     BatchTooOld,
     DuplicateConflict,
     InboxError,
+    PartlyDone,
     UsageError,
 )
 from ciphermq.protocol.bitmap import Bitmap
@@ -174,6 +175,8 @@ class Inbox:
         Raises:
             AlreadyDone: All of `work` was done before, for example by a receiver that shares this
                 Inbox. The block doesn't run, and the messages are acked.
+            PartlyDone: A `Message` was done before, and other `work` was not. The block doesn't
+                run, since it would repeat that message's effect. What was done is acked.
             InboxError: The Inbox can't be written.
             UsageError: A message came through another Inbox, a transaction is open already, or the
                 block has committed or rolled back.
@@ -185,20 +188,31 @@ class Inbox:
         fresh: list[Bitmap] = []
         taken: dict[tuple[str, str | None, bytes], Bitmap] = {}
         with self._store.transaction() as connection:
-            for each in work:
+            done = [each.bits & self._rows.done(each.settling.origin) for each in work]
+            # A batch leaves out what is done. The block can't tell that of a single message.
+            partly = done != asked and any(
+                bits and isinstance(each, Message) for each, bits in zip(work, done, strict=True)
+            )
+            for each, bits in zip(work, done, strict=True) if not partly else ():
                 origin = each.settling.origin
                 batch = inbox_store.queue_of(origin), origin.sender, origin.batch_id
-                known = self._rows.done(origin) | taken.get(batch, 0)
-                fresh.append(each.bits & ~known)
                 # Two deliveries may have brought the same message.
-                taken[batch] = known | fresh[-1]
+                fresh.append(each.bits & ~bits & ~taken.get(batch, 0))
+                taken[batch] = taken.get(batch, 0) | fresh[-1]
                 if isinstance(each, Batch):
                     each.narrow(fresh[-1])
             if any(fresh):
                 yield connection
-            for each, bits in zip(work, fresh, strict=True):
-                if bits:
-                    self._mark(each.settling.origin, bits)
+                for each, bits in zip(work, fresh, strict=True):
+                    if bits:
+                        self._mark(each.settling.origin, bits)
+        if partly:
+            for each, bits in zip(work, done, strict=True):
+                each.settling.forget(bits)
+            raise PartlyDone(
+                "another receiver that shares this Inbox has completed some of these messages: "
+                "give each a transaction of its own"
+            )
         for each, bits, before in zip(work, fresh, asked, strict=True):
             each.settling.committed |= bits
             each.settling.forget(before & ~bits)
