@@ -129,9 +129,11 @@ class PublishHandler:
         except BadRequest as error:
             # The sender gives such a batch up for good, so the fault must not be this machine's.
             clock.check()  # it may have jumped within the last second
-            if clock.is_in_doubt:
+            now_ms, back_ms = self._context.now_ms(), clock.set_back_ms
+            # A batch that the time before the jump also refuses would block an Outbox for nothing.
+            if clock.expiry_paused or (back_ms and _is_timely(header, now_ms + back_ms)):
                 raise Unavailable(f"{error}; the broker's clock may be the wrong one") from error
-            _check_times(header, self._context.now_ms(), clock.unconfirmed_ms)
+            _check_times(header, now_ms, clock.unconfirmed_ms)
 
     def _check_due(self, due_ms: int, header: Header) -> None:
         if 0 < header.expires_ms <= due_ms:
@@ -191,6 +193,14 @@ class PublishHandler:
             Return(seq=seq, code=error.code, message=str(error), maybe_stored=error.maybe_stored)
         )
         self._confirms.settle(seq, confirmed=False)
+
+
+def _is_timely(header: Header, now_ms: int) -> bool:
+    try:
+        _check_times(header, now_ms, 0)
+    except BadRequest:
+        return False
+    return True
 
 
 def _check_times(header: Header, now_ms: int, unconfirmed_ms: int) -> None:

@@ -126,6 +126,20 @@ async def test_a_clock_that_jumps_back_refuses_no_batch_for_good(
     assert await alice.send(too_new, restart=True) == BadRequest.code
 
 
+async def test_a_batch_that_is_wrong_by_both_times_is_refused_for_good(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An Outbox would retry it, and hold back all later ones, until another client connects."""
+    clock, alice = rig.broker.engine.clock, await rig.client(hello=Hello(now_ms=now_ms()))
+    await alice.ask(Declare, queue={"name": "q"})
+    monkeypatch.setattr(clock, "_system", lambda: now_ms() - 2000)
+    earlier = now_ms() - HOUR * 1000
+    expired = batch(to="q", created_ms=earlier, expires_ms=earlier + 60_000)
+    assert await alice.send(expired) == BadRequest.code
+    too_new = batch(to="q", created_ms=now_ms() + HOUR * 1000)
+    assert await alice.send(too_new, restart=True) == BadRequest.code
+
+
 async def test_a_clock_that_is_wrong_at_the_start_refuses_no_batch_for_good(rig: Rig) -> None:
     theirs = now_ms() - HOUR * 1000
     alice = await rig.client(hello=Hello(now_ms=theirs))

@@ -84,9 +84,9 @@ class BrokerClock:
         return max(0, expires_ms - self.trusted())
 
     @property
-    def is_in_doubt(self) -> bool:
-        """Whether no client has agreed with the clock since the start, or since it jumped back."""
-        return self.expiry_paused or self.offset_ms < self._agreed_ms - _MIN_JUMP_MS
+    def set_back_ms(self) -> int:
+        """How far the clock has jumped backwards since a client agreed with it."""
+        return max(0, self._agreed_ms - self.offset_ms)
 
     def times(self) -> Times:
         """Return what the broker's state machine needs to know."""
