@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import socket
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -12,8 +13,11 @@ from kombu.exceptions import ChannelError, OperationalError
 
 import ciphermq.kombu  # noqa: F401 - a test may import too little of Kombu
 from ciphermq import sync
-from ciphermq.errors import ConnectFailed, IdentityNotFound, Unroutable, UsageError
+from ciphermq.errors import ConnectFailed, IdentityNotFound, Unavailable, Unroutable, UsageError
 from ciphermq.kombu.connection import ConnectionSettings, read_settings
+from ciphermq.protocol.cmq2.frames import Sealed
+from ciphermq.protocol.envelope import Header
+from ciphermq.server.publishing import PublishHandler
 from ciphermq.testing.processes import free_port
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 from support.background import background_broker
@@ -63,6 +67,32 @@ def test_what_leads_nowhere_is_an_error_only_if_it_must_last(connect: Connect) -
     producer.publish({}, exchange=listeners)
     with pytest.raises(ChannelError, match=r"NOT_FOUND.*'missing'"):
         Queue("missing")(connection).queue_declare(passive=True)
+
+
+@client_only
+def test_routing_goes_on_after_an_attempt_without_an_answer(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connection = connect(path="doubt")
+    queue = Queue("q")(connection)
+    queue.declare()
+    listeners = Exchange("listeners", "fanout")(connection)
+    listeners.declare()
+    check, attempts = PublishHandler._check, itertools.count()
+
+    def leave_every_other_in_doubt(handler: PublishHandler, sealed: Sealed) -> Header:
+        if next(attempts) % 2:
+            return check(handler, sealed)
+        error = Unavailable("RabbitMQ has not confirmed it")
+        error.maybe_stored = True
+        raise error
+
+    monkeypatch.setattr(PublishHandler, "_check", leave_every_other_in_doubt)
+    producer = Producer(connection)
+    # A transient message is offered to a short-lived queue of that name first.
+    producer.publish("found", routing_key="q", delivery_mode=1)
+    producer.publish("for nobody", exchange=listeners)
+    assert drained(connection, queue, count=1) == ["found"]
 
 
 @client_only

@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from ciphermq._common import limits
-from ciphermq.errors import AccessRefused, NotFound, Unroutable
+from ciphermq.errors import AccessRefused, ConnectionLost, NotFound, Unroutable
 from ciphermq.kombu import results
 from ciphermq.kombu.link import BrokerLink
 from ciphermq.kombu.payload import encode, eta_of
@@ -44,7 +44,7 @@ async def _send(
 ) -> None:
     payload, ttl = encode(message), _time_to_live(message)
     due = _due(message) if ttl is None else None
-    missing: Unroutable | NotFound | None = None
+    missing: Exception | None = None
     for place, place_key in await link.topology.destinations(exchange, key, transient=transient):
         sender = link.client.sender(
             link.settings.to or link.client.name, exchange=place, routing_key=place_key
@@ -52,13 +52,14 @@ async def _send(
         try:
             await sender.send(payload, ttl=ttl, at=due)
             return
-        except Unroutable as error:
-            missing = missing or error
-        except (NotFound, AccessRefused) as error:  # either, for an exchange that doesn't exist
-            if await link.topology.declare_broadcast(exchange):
+        except (Unroutable, NotFound, AccessRefused, ConnectionLost) as error:
+            # After an attempt that had no answer, the refusal is the cause of a `ConnectionLost`.
+            refusal = error.__cause__ if isinstance(error, ConnectionLost) else error
+            no_exchange = isinstance(refusal, NotFound | AccessRefused)  # the broker may say either
+            if no_exchange and await link.topology.declare_broadcast(exchange):
                 await _send(link, message, exchange, key, transient=transient)
                 return
-            if isinstance(error, AccessRefused):
+            if not isinstance(refusal, Unroutable | NotFound):
                 raise
             missing = missing or error
     if missing is not None and not transient and await link.topology.needs_queue(exchange):
