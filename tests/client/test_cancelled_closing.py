@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 
 import pytest
 
+from ciphermq._common.limits import MIB
 from ciphermq.client import Client
 from ciphermq.errors import ConnectionLost
+from ciphermq.protocol.cmq2.frames import Ok
 from support.broker import Broker
 from support.clients import Join
+from support.engines import client_only
 from support.lossy_proxy import LossyProxy
 
 
@@ -43,6 +47,55 @@ async def test_a_receiver_whose_close_is_cancelled_is_no_consumer_any_more(
     await broker.until(lambda _: broker.consumers == 0)
     await broker.reaches("bob", 1, 0)
     assert bob.connections == 1
+
+
+@client_only
+@pytest.mark.parametrize("answered", [False, True])
+async def test_a_receiver_whose_close_times_out_is_no_consumer_any_more(
+    broker: Broker, alice: Client, join: Join, monkeypatch: pytest.MonkeyPatch, answered: bool
+) -> None:
+    bob = await join("bob", close_timeout=1e-9)
+    connection = bob._context.connection.current
+    assert connection is not None
+    take_answer, late = connection._answered, asyncio.Queue[Ok]()
+
+    def hold_back(frame: Ok) -> None:
+        (late.put_nowait if frame.request in connection._consuming else take_answer)(frame)
+
+    monkeypatch.setattr(connection, "_answered", hold_back)
+    async with bob.receiver() as receiver:
+        answer = await late.get()
+        monkeypatch.undo()
+        if answered:
+            take_answer(answer)
+            await broker.until(lambda _: receiver.source.consuming)
+    if not answered:
+        await asyncio.sleep(0)
+        take_answer(answer)
+    await alice.sender("bob").send(b"one")
+    await broker.until(lambda _: broker.consumers == 0)
+    await broker.reaches("bob", 1, 0)
+    assert bob.connections == 1
+
+
+@client_only
+@pytest.mark.parametrize("way", ["send", "send_file", "send_many"])
+@pytest.mark.usefixtures("bob")
+async def test_a_send_that_waits_for_a_connection_fails_when_its_client_is_closed(
+    broker: Broker, join: Join, tmp_path: Path, way: str
+) -> None:
+    large = bytes(2 * MIB)
+    (tmp_path / "large").write_bytes(large)
+    what = {"send": large, "send_file": tmp_path / "large", "send_many": [b"small"]}[way]
+    async with LossyProxy(broker.port) as proxy:
+        alice = await join("alice", proxy.url, close_timeout=0.01, send_timeout=3600)
+        proxy.answers = proxy.open = False
+        sending = asyncio.create_task(getattr(alice.sender("bob"), way)(what))
+        proxy.cut()
+        await broker.until(lambda _: not alice.connected)
+        await alice.close()
+        with pytest.raises(ConnectionLost):
+            await sending
 
 
 async def test_the_sends_that_a_closed_client_still_had_fail(

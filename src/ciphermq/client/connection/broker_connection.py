@@ -227,7 +227,7 @@ class BrokerConnection:
         shares: bool = False,
     ) -> None:
         """Start a consumer. Deliveries go to `sink`, even those that arrive before the caller runs
-        again."""
+        again. The consumer is ended if the caller is cancelled or the answer comes too late."""
         members = {
             "queue": queue,
             "name": name,
@@ -237,10 +237,30 @@ class BrokerConnection:
         }
         number = self._send_request(frames.Consume, members)
         self._consuming[number] = sink
+        answer = self._requests[number]
         try:
-            await self._answer(number, frames.Consume)
+            await self._in_time(asyncio.shield(answer), frames.Consume)
+        except BaseException:
+            answer.add_done_callback(self._started_for_nobody)
+            raise
         finally:
             self._consuming.pop(number, None)
+
+    def _started_for_nobody(self, answer: asyncio.Future[int]) -> None:
+        if answer.exception() is None:
+            self._cancel_without_waiting(answer.result())
+
+    def abandon(self, consumer: int) -> None:
+        """End a consumer without waiting, unless it has ended. Its unacked messages return."""
+        if consumer in self._sinks:
+            self._cancel_without_waiting(consumer)
+
+    def _cancel_without_waiting(self, consumer: int) -> None:
+        self._sinks.pop(consumer, None)
+        if self.alive:
+            number = self._send_request(frames.Cancel, {"consumer": consumer, "release": True})
+            # The broker refuses this if it has ended the consumer itself.
+            self._requests[number].add_done_callback(asyncio.Future.exception)
 
     async def cancel(self, consumer: int, *, release: bool) -> None:
         """End a consumer. With `release` its unacked messages return to the queue."""

@@ -147,11 +147,11 @@ class PayloadSender:
 
         The message is sent when the tasks in `after` have ended.
         """
-        await self._check_all(content, message, ttl)
-        record = UploadRecord()
-        return await self._send(
-            content, message, ttl, manifest_stream, progress, record, due_ms, after
-        )
+        with self._publisher.sending():
+            await self._check_all(content, message, ttl)
+            return await self._send(
+                content, message, ttl, manifest_stream, progress, UploadRecord(), due_ms, after
+            )
 
     async def _send(
         self,

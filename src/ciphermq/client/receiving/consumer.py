@@ -166,6 +166,9 @@ class QueueSubscription:
         finally:
             if self._serving is not None:
                 self._serving.cancel()
+            for consumer in self._consumers:
+                # After a timeout the broker would go on giving it messages that nobody takes.
+                consumer.connection.abandon(consumer.number)
             self._context.connection.remove_listener(self)
             self._context.consumers.pop(self.stop, None)
             self._buffer.clear()

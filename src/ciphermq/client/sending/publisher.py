@@ -7,7 +7,8 @@ waiting callers.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final, NamedTuple, Self
 
 from ciphermq._common import limits
@@ -22,6 +23,7 @@ from ciphermq.errors import (
     ConflictingDuplicate,
     ConnectionLost,
     Refused,
+    UsageError,
     WaitTimeout,
 )
 from ciphermq.protocol.cmq2.frames import PublishFrame
@@ -196,7 +198,18 @@ class OrderedPublisher:
         if self._timer is not None:
             self._timer.cancel()
         for batch in list(self._waiting):
-            self.abandon(batch, ConnectionLost("the client was closed before the confirmation"))
+            self.abandon(batch, _closed_meanwhile())
+
+    @contextmanager
+    def sending(self) -> Iterator[None]:
+        """Wrap a send that began while the client was open. If it then finds the connection closed,
+        that is no mistake of its caller, and a part of it may be stored."""
+        try:
+            yield
+        except UsageError as error:
+            if not self._closed:
+                raise
+            raise _closed_meanwhile() from error
 
     # --- sending --------------------------------------------------------------------------------
 
@@ -308,3 +321,7 @@ class OrderedPublisher:
         )
         doubt.__cause__ = error
         return doubt
+
+
+def _closed_meanwhile() -> ConnectionLost:
+    return ConnectionLost("the client was closed before the confirmation")

@@ -417,9 +417,10 @@ class Sender:
                 content = await in_thread(FileContent, file)
                 stack.callback(content.close)
                 if await content.reading(partial(content.has_size_above, _SURELY_LARGE)):
-                    sent = await self._payloads.send_file(
-                        content, message, ttl, self._stream, progress, due
-                    )
+                    with self._publisher.sending():
+                        sent = await self._payloads.send_file(
+                            content, message, ttl, self._stream, progress, due
+                        )
                     if sent is not None:
                         return sent
                 source = SourceReader(stack.enter_context(content.as_file_object()), str(file))
@@ -533,7 +534,8 @@ class Sender:
             delay=delay,
             at=at,
         )
-        return await bulk.send(chunks)
+        with self._publisher.sending():
+            return await bulk.send(chunks)
 
     @property
     def refusal(self) -> Refused | None:
