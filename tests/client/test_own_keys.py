@@ -146,6 +146,17 @@ def test_a_former_key_is_kept_until_its_owner_deletes_it(keys: SealingKeys) -> N
     assert keys.prune(NOW_MS * 2) == []
 
 
+def test_a_key_is_deleted_with_the_copy_that_a_killed_writer_left(keys: SealingKeys) -> None:
+    former = keys.directory / f"{keys.current.key_id.hex()}.key"
+    secret, unrelated = former.read_bytes(), keys.directory / f".{former.name}.note"
+    unrelated.touch()
+    (keys.directory / f".{former.name}.0123456789abcdef").write_bytes(secret)
+    keys.rotate()
+    assert len(keys.prune(NOW_MS)) == 1
+    assert all(each.read_bytes() != secret for each in keys.directory.iterdir())
+    assert unrelated.exists()
+
+
 def test_a_process_notices_a_key_that_another_took_into_use(keys: SealingKeys) -> None:
     other = reopened(keys)
     record(keys)

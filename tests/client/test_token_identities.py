@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from pkcs11 import exceptions
 
-from ciphermq._common import limits
+from ciphermq._common import disk, limits
 from ciphermq.client import Client
 from ciphermq.client.identity import bundle, enrol, tokens, view
 from ciphermq.client.identity import files as layout
@@ -671,6 +671,22 @@ def test_wrapping_that_was_stopped_leaves_nothing_in_the_clear(
     assert len(files) == 2
     assert all(b"ENCRYPTED" in file.read_bytes() for file in files)
     Identity.load(path, "mine").ssl_context()
+
+
+def test_wrapping_deletes_the_keys_that_a_killed_unwrapping_left_in_the_clear(
+    deployment: Deployment, hsm: SoftHsm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, token = deployment.identity("alice"), hsm.token()
+    for file in (path / "key.pem", *(path / "sealing").glob("*.key")):
+        with monkeypatch.context() as killed:  # before the rename, and without a clean-up
+            killed.setattr(Path, "replace", lambda *_: None)
+            killed.setattr(Path, "unlink", lambda *_, **__: None)
+            disk.write_file(file, file.read_bytes(), replace=True)
+    copies = list(path.rglob(".*key*"))
+    assert len(copies) == 2
+    tokens.wrap_identity(path, token, token.make_p256("k", may=("derive",)), phrase=None)
+    assert not any(each.exists() for each in copies)
+    Identity.load(path).ssl_context()
 
 
 def test_a_wrapped_identity_needs_its_token(

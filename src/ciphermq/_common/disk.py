@@ -22,6 +22,7 @@ PUBLIC: Final = 0o644
 _PRIVATE_DIRECTORY: Final = 0o700
 _IGNORE_ALL: Final = b"# Private keys are in here: nothing of it belongs into a repository.\n*\n"
 _FORBIDDEN: Final = stat.S_IWGRP | stat.S_IRWXO
+_TEMPORARY_DIGITS: Final = 16
 
 
 _incomplete: Final[set[Path]] = set()
@@ -63,7 +64,7 @@ def write_file(path: Path, data: bytes, *, mode: int = PRIVATE, replace: bool = 
     Without `replace` an existing file is an error (`FileExistsError`), even if it appears
     meanwhile. The file has its mode from the start.
     """
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
+    temporary = _temporary_name(path)
     synced = _incomplete.isdisjoint(path.parents)
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     try:
@@ -82,6 +83,20 @@ def write_file(path: Path, data: bytes, *, mode: int = PRIVATE, replace: bool = 
         temporary.unlink(missing_ok=True)
     if synced:
         sync_directory(path.parent)
+
+
+def _temporary_name(path: Path) -> Path:
+    return path.with_name(f".{path.name}.{secrets.token_hex(_TEMPORARY_DIGITS // 2)}")
+
+
+def remove_temporaries(directory: Path, pattern: str) -> None:
+    """Delete the copies that `write_file` has left in a crash, of the files that match `pattern`.
+
+    A secret would otherwise outlast its deletion or its encryption. The caller should hold the
+    writers' lock: a `write_file` that is under way fails, though it harms nothing.
+    """
+    for each in list(directory.glob(f".{pattern}.{'[0-9a-f]' * _TEMPORARY_DIGITS}")):
+        each.unlink(missing_ok=True)
 
 
 @contextmanager
@@ -108,7 +123,7 @@ def new_directory(path: Path) -> Iterator[Path]:
     if path.exists() or path.is_symlink():
         raise FileExistsError(errno.EEXIST, "it exists already", str(path))
     make_private_directory(path.parent)
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
+    temporary = _temporary_name(path)
     temporary.mkdir(mode=_PRIVATE_DIRECTORY)
     synced = _incomplete.isdisjoint(path.parents)
     _incomplete.add(temporary)

@@ -228,6 +228,7 @@ def renew_with_new_key(
     key = keyfile.new_key(KEY_CURVE)
     certificate = authority.issue_client(name, key.public_key(), now_ms=now_ms, replace=True)
     _rotate_sealing_key(path, settings, secret)
+    disk.remove_temporaries(path, files.KEY)
     # After a crash between the two writes, key and certificate don't fit, and loading reports it;
     # the same command again repairs it.
     keyfile.write_key(path / files.KEY, key, secret, replace=True)
@@ -325,6 +326,7 @@ def install_certificate(answered: Bundle, path: Path, now_ms: int) -> x509.Certi
         # After a crash between these two, key and certificate don't fit, and loading reports it;
         # importing the same file again repairs it.
         if new_key:
+            disk.remove_temporaries(path, files.KEY)
             with suppress(FileNotFoundError):
                 (path / files.NEXT_KEY).replace(path / files.KEY)
         _write_certificate(path, certificate, second)

@@ -134,7 +134,7 @@ class SealingKeys:
         """Start to use a new key, of `suite` or else of the former one's; the former is
         retained.
         """
-        with self._locked():
+        with locked(self.directory):
             state = read_state(self.directory)
             opener = self._make(suite or self._current.suite)
             state.current = opener.key_id.hex()
@@ -159,7 +159,7 @@ class SealingKeys:
 
         Keys on a token stay there: they may have other uses.
         """
-        with self._locked():
+        with locked(self.directory):
             state = read_state(self.directory)
             gone = [
                 key_id
@@ -193,7 +193,7 @@ class SealingKeys:
         self, signer: Signer, client: str, now_ms: int, not_after_ms: int, *, after: int = 0
     ) -> bytes:
         """A new record of the current key, with a higher version than all before."""
-        with self._locked():
+        with locked(self.directory):
             # Another process may have made a new key since this one loaded.
             self._load()
             state = read_state(self.directory)
@@ -253,10 +253,14 @@ class SealingKeys:
 
         return decode_reference(data, str(path), self._token)
 
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        with disk.writing(self.directory), disk.locked(self.directory / _LOCK):
-            yield
+
+@contextmanager
+def locked(directory: Path) -> Iterator[None]:
+    """Hold the lock for changes of the keys in `directory`, and delete the copies of keys that a
+    killed holder has left."""
+    with disk.writing(directory), disk.locked(directory / _LOCK):
+        disk.remove_temporaries(directory, f"*{KEY_SUFFIX}")
+        yield
 
 
 class _UnapprovedKey:

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from ciphermq._common import disk, limits
 from ciphermq._common.installed import needing
-from ciphermq.client.identity import files
+from ciphermq.client.identity import files, sealing_keys
 from ciphermq.client.identity.files import IdentitySettings, TokenSettings
 from ciphermq.client.identity.sealing_keys import KEY_SUFFIX
 from ciphermq.crypto.keystore import passphrase
@@ -202,16 +202,20 @@ def _uses_token(path: Path, settings: IdentitySettings) -> bool:
 
 def _rewrite(path: Path, before: bytes | None, after: bytes | None) -> None:
     """Encrypt the key files, which `before` opens, with `after`; None: not encrypted."""
+    for name in (files.KEY, files.TLS_KEY, files.WRAPPED, files.HSM_WRAPPED):
+        disk.remove_temporaries(path, name)
     for name in (files.KEY, files.TLS_KEY):
         if (path / name).exists():
             key = keyfile.read_key(path / name, before)
             keyfile.write_key(path / name, key, after, replace=True)
-    for file in sorted((path / files.SEALING).glob(f"*{KEY_SUFFIX}")):
-        data = disk.read_private(file, limit=limits.MAX_KEY_FILE)
-        if not is_elsewhere(data):
-            opener = decode_key(data, str(file), before)
-            text = encode_key(opener.suite, opener.private_bytes(), after, passphrase.CHEAP)
-            disk.write_file(file, text, replace=True)
+    # Without the lock, a key that is being pruned could be written again.
+    with sealing_keys.locked(path / files.SEALING):
+        for file in sorted((path / files.SEALING).glob(f"*{KEY_SUFFIX}")):
+            data = disk.read_private(file, limit=limits.MAX_KEY_FILE)
+            if not is_elsewhere(data):
+                opener = decode_key(data, str(file), before)
+                text = encode_key(opener.suite, opener.private_bytes(), after, passphrase.CHEAP)
+                disk.write_file(file, text, replace=True)
 
 
 def wrap_file(path: Path, to: Path, token: Token, key_id: bytes, *, pkcs1: bool = False) -> None:
