@@ -198,6 +198,20 @@ def test_a_lost_connections_messages_are_delivered_again(path: Path) -> None:
         assert delivered(again).nacked == []
 
 
+def test_an_ack_that_is_not_committed_yet_counts_against_an_unmarked_duplicate(path: Path) -> None:
+    """A hostile broker doesn't mark it as redelivered, nor does one that has stored it twice."""
+    with Inbox(path) as inbox:
+        buffer, first, again = ReceiveBuffer("bob", inbox, None), arrival(), arrival()
+        buffer.admit([first])
+        batch = buffer.next_batch()
+        assert batch is not None
+        batch.ack()
+        delivered(first).lost = True
+        buffer.admit([again])
+        assert buffer.next_batch() is None
+        assert delivered(again).acked == 0b111
+
+
 def test_duplicates_in_one_transaction_are_done_once(path: Path) -> None:
     with Inbox(path) as inbox:
         twins = [*admit(inbox, arrival(live=0b011)), *admit(inbox, arrival(live=0b110))]

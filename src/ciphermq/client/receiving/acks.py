@@ -215,6 +215,10 @@ class AckFlusher:
                 bits |= settling.open | settling.acked
         return bits
 
+    def has_unflushed(self, origin: DeliveryInfo, bits: Bitmap) -> bool:
+        """Whether the ack of one of these messages waits for the Inbox's commit."""
+        return any(each.acked & bits for each in self._by_batch.get(_batch_of(origin), ()))
+
     def holds_another(self, origin: DeliveryInfo) -> bool:
         """Whether the receiver has another batch to which the sender has given the same id."""
         held = self._by_batch.get(_batch_of(origin), ())

@@ -137,8 +137,12 @@ class ReceiveBuffer:
                 for arrival in arrivals
             ]
         else:
-            if any(arrival.origin.redelivered for arrival in arrivals):
-                # Finished messages among these may not be in the Inbox yet.
+            # Finished messages among these may not be in the Inbox yet. A duplicate is not marked
+            # as redelivered if the broker has stored it twice, or is hostile.
+            if any(
+                each.origin.redelivered or self._flusher.has_unflushed(each.origin, each.live)
+                for each in arrivals
+            ):
                 self._flusher.flush()
             self._ready += self._inbox.admit(arrivals, self._flusher)
         self._opened = []
