@@ -9,6 +9,7 @@
     ├── ConfigError                    a setting: names file, key, value and what is allowed
     ├── IdentityError                  certificates and private keys on this machine
     │   ├── IdentityNotFound
+    │   ├── IdentityNotWritten         a full or read-only disk; also an OSError
     │   ├── PassphraseError
     │   │   └── SecretDamaged          an encrypted secret that no passphrase opens
     │   ├── CertificateError           expired, not yet valid, wrong usage, wrong name
@@ -102,6 +103,7 @@
     ├── ClusterError                   RabbitMQ, when the queues are there: an address, a log-in
     ├── AuditError                     an audit trail that can't be read
     ├── StoreError                     Inbox and Outbox files on a client's machine
+    │   └── StoreNotWritten            a full or read-only disk; also an OSError
     ├── TableError                     a hash table in a mapped file
     │   ├── TableFull                  no slot for another key: make a larger one
     │   ├── TableInUse                 another process writes to it
@@ -172,6 +174,10 @@ class IdentityError(CipherMQError):
 
 class IdentityNotFound(IdentityError):
     """No identity of that name at that place."""
+
+
+class IdentityNotWritten(IdentityError, OSError):
+    """A key or a group's record can't be written, as on a full disk. `errno` has the cause."""
 
 
 class PassphraseError(IdentityError):
@@ -585,6 +591,10 @@ class AuditError(CipherMQError):
 
 class StoreError(CipherMQError):
     """An Outbox or trust file on a client's machine can't be read or written."""
+
+
+class StoreNotWritten(StoreError, OSError):
+    """The trust file or an Outbox's lock can't be written. `errno` has the cause."""
 
 
 class TableError(CipherMQError):

@@ -111,16 +111,19 @@ async def test_a_full_disk_raises_the_products_own_errors(
     await bob.register_key()
     with monkeypatch.context() as patch:
         patch.setattr(disk, "write_file", no_space)
-        with pytest.raises(StoreError):
+        with pytest.raises(StoreError) as trust:
             await alice.sender("bob").send("x")
-        with pytest.raises(IdentityError):
+        with pytest.raises(IdentityError) as key:
             await alice.rotate_key()
-        with pytest.raises(IdentityError):
+        with pytest.raises(IdentityError) as group:
             await alice.groups.create("alice/team", [])
         patch.setattr(disk, "claim", no_space)
-        with ciphermq.Outbox(tmp_path / "outbox") as outbox, pytest.raises(StoreError):
+        with ciphermq.Outbox(tmp_path / "outbox") as outbox, pytest.raises(StoreError) as lock:
             async with alice.relay(outbox):
                 pass
+    for raised in (trust, key, group, lock):  # as programs for earlier releases expect
+        assert isinstance(raised.value, OSError)
+        assert raised.value.errno == errno.ENOSPC
     await alice.sender("bob").send("y")
     assert [message.text for message in await bob.fetch()] == ["y"]
 

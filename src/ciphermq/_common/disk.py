@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from ciphermq._common import system
-from ciphermq.errors import CipherMQError, IdentityError
+from ciphermq.errors import IdentityError, IdentityNotWritten, StoreNotWritten
 
 PRIVATE: Final = 0o600
 PUBLIC: Final = 0o644
@@ -100,15 +100,21 @@ def remove_temporaries(directory: Path, pattern: str) -> None:
 
 
 @contextmanager
-def writing(path: Path, failure: type[CipherMQError] = IdentityError) -> Iterator[None]:
+def writing(
+    path: Path, failure: type[IdentityNotWritten | StoreNotWritten] = IdentityNotWritten
+) -> Iterator[None]:
     """Turn an `OSError` in the block, such as that of a full disk, into a `failure` about `path`.
 
-    Retries and clean-ups catch our own errors, and so do applications.
+    Retries and clean-ups catch our own errors, and programs for earlier releases catch `OSError`.
     """
     try:
         yield
+    except failure:
+        raise
     except OSError as error:
-        raise failure(f"{path} can't be written: {error.strerror or error}") from error
+        raised = failure(f"{path} can't be written: {error.strerror or error}")
+        raised.errno = error.errno
+        raise raised from error
 
 
 @contextmanager

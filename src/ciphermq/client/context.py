@@ -31,6 +31,7 @@ from ciphermq.errors import (
     NotFound,
     PreconditionFailed,
     Refused,
+    StoreError,
     TlsFailed,
     TokenAway,
     WaitTimeout,
@@ -293,6 +294,8 @@ class ClientContext:
             return record
         try:
             newest = self.identity.accept(known, self.name, now_ms())
+        except StoreError:
+            raise
         except CipherMQError:
             return record  # what the broker has is no record of ours
         if newest.version <= keyrecord.parse(record).record.version:

@@ -34,6 +34,8 @@ STORED: Final = 6
 INTERRUPTED: Final = 130
 
 _STATUSES: Final[tuple[tuple[type[errors.CipherMQError], int], ...]] = (
+    (errors.IdentityNotWritten, OTHER),
+    (errors.StoreNotWritten, OTHER),
     (errors.UsageError, USAGE),
     (errors.ConfigError, USAGE),
     (errors.CertificateError, TRUST),

@@ -138,7 +138,7 @@ class KeyCache:
         if ids.group_owner(name) is None:
             return False
         cached = self._cached(name)
-        if cached is not None and client in cached.members:
+        if cached is not None and client in cached.members and now_ms() <= cached.expires_ms:
             return True
         fetch = partial(self._cache.fetch, name)
         return client in (await while_unavailable(fetch, self._context.timeouts.send)).members

@@ -25,7 +25,7 @@ from ciphermq.crypto.group_records import VerifiedGroup
 from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.verify import ChainVerifier
-from ciphermq.errors import CertificateKeyChanged, RevocationListStale, StoreError
+from ciphermq.errors import CertificateKeyChanged, RevocationListStale, StoreError, StoreNotWritten
 from ciphermq.protocol import ids
 
 T = TypeVar("T")
@@ -177,7 +177,7 @@ class TrustFile:
         The changed content is written even when `change` raises. Raises `StoreError` if it can't
         be written.
         """
-        with disk.writing(self.path, StoreError), disk.locked(self._lock):
+        with disk.writing(self.path, StoreNotWritten), disk.locked(self._lock):
             content = self._read()
             before = msgspec.json.encode(content)
             try:

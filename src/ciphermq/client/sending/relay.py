@@ -45,6 +45,7 @@ from ciphermq.errors import (
     Refused,
     ResourceLimit,
     StoreError,
+    StoreNotWritten,
     UsageError,
     WaitTimeout,
 )
@@ -487,4 +488,6 @@ def _lock(path: Path) -> int:
             "time, or its messages would lose their order"
         ) from error
     except OSError as error:
-        raise StoreError(f"the outbox {path} can't be locked: {error.strerror}") from error
+        failure = StoreNotWritten(f"the outbox {path} can't be locked: {error.strerror}")
+        failure.errno = error.errno
+        raise failure from error
