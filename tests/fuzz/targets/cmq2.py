@@ -37,6 +37,8 @@ COVERS = (
     "ciphermq.server.broker.topology",
 )
 
+WORDS = (b"\x81\xa7version\x03",)  # encoders leave out the usual version
+
 _FROM_SERVER, _RAW = 1, 2
 _SCRATCH = new_scratch()
 
