@@ -5,8 +5,6 @@ from __future__ import annotations
 import argparse
 import runpy
 import sys
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 
 from simulation.history.edits import PastFault, past_faults
 from simulation.history.search import find
@@ -19,7 +17,7 @@ def main() -> int:
     add = parser.add_argument
     add("faults", nargs="*", metavar="FAULT", help="names in faults.toml; by default all")
     add("--most", type=int, default=300, metavar="N", help="seeds for each fault, from 0 (300)")
-    add("--jobs", type=int, default=1, metavar="N", help="faults at the same time (1)")
+    add("--jobs", type=int, default=1, metavar="N", help="seeds at the same time (1)")
     add("--replay", nargs=argparse.REMAINDER, help="SEED and options of `make simulate`")
     arguments = parser.parse_args()
     if unknown := [name for name in arguments.faults if name not in known]:
@@ -41,19 +39,21 @@ def _table(faults: list[PastFault], seeds: range, jobs: int) -> int:
     width = max(len(fault.name) for fault in faults)
     print(f"{'fault':{width}}  commit    seeds  broken promise", flush=True)
     missed = 0
-    with ThreadPoolExecutor(jobs) as pool:
-        for fault, found in zip(faults, pool.map(partial(find, seeds=seeds), faults), strict=True):
-            row = f"{fault.name:{width}}  {fault.commit}"
-            if found is None:
-                missed += 1
-                print(f"{row}  {f'>{len(seeds)}':>5}  not found", flush=True)
-            else:
-                print(f"{row}  {found.seed + 1:5}  {found.promise}")
-                # Shows whether the failure is this fault's, or that of an edit that no longer fits.
-                print(f"    seed {found.seed}: {found.how.strip().splitlines()[-1]}", flush=True)
+    for fault in faults:
+        row = f"{fault.name:{width}}  {fault.commit}"
+        if (found := find(fault, seeds, jobs)) is None:
+            missed += 1
+            print(f"{row}  {f'>{len(seeds)}':>5}  not found", flush=True)
+        else:
+            print(f"{row}  {found.seed + 1:5}  {found.promise}")
+            # Shows whether the failure is this fault's, or that of an edit that no longer fits.
+            print(f"    seed {found.seed}: {found.how.strip().splitlines()[-1]}", flush=True)
     print(f"{len(faults) - missed} of {len(faults)} faults found")
     return int(bool(missed))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit(130)

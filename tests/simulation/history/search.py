@@ -1,12 +1,14 @@
 """Runs seeds until one finds a fault.
 
-The product is imported only in child processes, each of which has one fault or none.
+Each fault gets a new process. That imports this module first, so the product must not be imported
+at its top.
 """
 
 from __future__ import annotations
 
 import multiprocessing
 from concurrent.futures import ProcessPoolExecutor
+from itertools import takewhile
 from typing import NamedTuple
 
 from simulation.history.edits import PastFault
@@ -20,28 +22,24 @@ class Finding(NamedTuple):
     how: str
 
 
-def find(fault: PastFault, seeds: range) -> Finding | None:
+def find(fault: PastFault, seeds: range, jobs: int) -> Finding | None:
     """The first seed that fails with the fault, and passes without it."""
-    while (found := _in_new_process(fault, seeds)) is not None:
-        if _in_new_process(None, range(found.seed, found.seed + 1)) is None:
-            return found
-        print(f"seed {found.seed} fails without {fault.name} too, and doesn't count", flush=True)
-        seeds = range(found.seed + 1, seeds.stop)
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), fault.put_back) as faulty:
+        while (found := faulty.submit(_first_failure, seeds, jobs).result()) is not None:
+            if _first_failure(range(found.seed, found.seed + 1), 1) is None:
+                return found
+            print(f"    seed {found.seed} fails without {fault.name} too", flush=True)
+            seeds = range(found.seed + 1, seeds.stop)
     return None
 
 
-def _in_new_process(fault: PastFault | None, seeds: range) -> Finding | None:
-    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
-        return process.submit(_first_failure, fault, seeds).result()
-
-
-def _first_failure(fault: PastFault | None, seeds: range) -> Finding | None:
-    if fault is not None:
-        fault.put_back()
+def _first_failure(seeds: range, jobs: int) -> Finding | None:
     from simulation.plan import plan_of
-    from simulation.run import run
+    from simulation.workers import worker_pool
 
-    for seed in seeds:
-        if violations := run(plan_of(seed)).violations:
-            return Finding(seed, violations[0].promise, violations[0].how)
-    return None
+    found: list[Finding] = []
+    with worker_pool(jobs) as pool:
+        # Runs that have begun go on after a failure, since a lower seed may fail later.
+        for report in pool.reports(map(plan_of, takewhile(lambda _: not found, seeds))):
+            found += [Finding(report.plan.seed, *each) for each in report.violations[:1]]
+    return min(found, default=None)
