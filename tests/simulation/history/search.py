@@ -41,5 +41,5 @@ def _first_failure(seeds: range, jobs: int) -> Finding | None:
     with worker_pool(jobs) as pool:
         # Runs that have begun go on after a failure, since a lower seed may fail later.
         for report in pool.reports(map(plan_of, takewhile(lambda _: not found, seeds))):
-            found += [Finding(report.plan.seed, *each) for each in report.violations[:1]]
+            found.extend(Finding(report.plan.seed, *each) for each in report.violations[:1])
     return min(found, default=None)
