@@ -77,7 +77,8 @@ def connect(
         passphrase: Opens the identity's keys. The default is `$CIPHERMQ_PASSPHRASE`.
         wait: How long to retry while the broker is unreachable; `math.inf` retries forever. By
             default the first failure is raised. Errors that waiting can't fix, such as an unknown
-            host or a refused certificate, are raised at once.
+            host or a refused certificate, are raised at once. So is the timeout of a TLS handshake,
+            which mostly means a wrong port.
         connect_timeout: The timeout for each step of one attempt: TCP, TLS and HELLO.
         request_timeout: The timeout for the answer to a request, including the wait for a
             connection.
