@@ -161,6 +161,11 @@ class TappedConnection(FrameConnection):
         self._name = f"{client}:{self._port}"
         self._published: dict[int, bytes] = {}
 
+    def machine(self) -> str | None:
+        """The client's machine, unless the connection has broken."""
+        ends = (end for end in self._world.network.connections() if end.address[1] == self._port)
+        return next((end.process.machine.name for end in ends), None)
+
     def attach(self, on_frame: OnFrame, *others: Any, **more: Any) -> None:
         def received(frame: Frame) -> None:
             ledger = self._world.ledger

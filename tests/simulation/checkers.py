@@ -124,6 +124,13 @@ def a_returned_batch_is_in_no_queue(ledger: Ledger) -> Iterator[str]:
         yield f"batch {batch_id.hex()} was delivered, although each publish of it was returned"
 
 
+@with_any_broker
+def drain_returns_once_all_is_confirmed(ledger: Ledger) -> Iterator[str]:
+    """So does `Relay.drained`. A program may end then."""
+    for count in ledger.left_in_outbox:
+        yield f"it returned with {count} messages in the Outbox"
+
+
 @with_an_honest_broker
 def everything_drains_once_the_faults_stop(ledger: Ledger) -> Iterator[str]:
     """The broker serves again, every send ends, and the Outbox and all queues become empty."""
@@ -182,6 +189,11 @@ def _stored_after_all(ledger: Ledger) -> None:
 @breach_of(a_returned_batch_is_in_no_queue)
 def _returned_and_delivered(ledger: Ledger) -> None:
     ledger.delivered_though_returned.append(bytes(16))
+
+
+@breach_of(drain_returns_once_all_is_confirmed)
+def _returned_early(ledger: Ledger) -> None:
+    ledger.left_in_outbox.append(1)
 
 
 @breach_of(everything_drains_once_the_faults_stop)

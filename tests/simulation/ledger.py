@@ -120,6 +120,8 @@ class Ledger:
     """The ids of batches that the broker delivered while that number was 0."""
     batch_ids: dict[int, bytes] = field(default_factory=dict)
     """The batch of each message that a `send` has confirmed, by the message's number."""
+    left_in_outbox: list[int] = field(default_factory=list)
+    """How many messages were unconfirmed, each time that an Outbox was wrongly called drained."""
     errors: list[str] = field(default_factory=list)
     """Exceptions that no documentation allows, with their tracebacks."""
     fatal: list[tuple[str, BaseException]] = field(default_factory=list)

@@ -119,7 +119,9 @@ class InboxReceiver(Application):
 
     async def _fetch(self, client: ciphermq.Client, queue: str, options: dict[str, Any]) -> None:
         accepted = {name: options[name] for name in ("senders", "routes")}
-        messages = await client.fetch(queue, self.choices.choice((1, 10)), **accepted)
+        messages = await self._with_timeouts(
+            lambda: client.fetch(queue, self.choices.choice((1, 10)), **accepted)
+        )
         for message in messages:
             await self._handle(None, message)
             message.ack()
@@ -167,6 +169,9 @@ class InboxReceiver(Application):
         except (AlreadyDone, PartlyDone):
             self.world.happened("already done")
             return False
+        if isinstance(work[0], ciphermq.Batch):  # it has only the messages that were not done
+            left = {Handled.payload_of(each) for each in work[0]}
+            records = [each for each in records if each.payload in left]
         self._record(records)
         return True
 

@@ -107,13 +107,19 @@ class OutboxSender(SendingApplication):
                     count = self._commit(outbox)
                     with suppress(Refused, StoreError, WaitTimeout):
                         await client.drain(outbox, limit=self.choices.choice((0.01, 0.2, 2)))
+                        self._check_drained(outbox)
                     await self.pause(count)
                 async with client.relay(outbox) as relay:
                     while self.world.busy:
                         await self.pause(self._commit(outbox))
                     await relay.drained()
+                    self._check_drained(outbox)
         self.finished = True
         await idle()
+
+    def _check_drained(self, outbox: ciphermq.Outbox) -> None:
+        if left := outbox.promised:
+            self.world.ledger.left_in_outbox.append(left)
 
     def _commit(self, outbox: ciphermq.Outbox) -> int:
         route = self.choices.choice(self.world.routes)

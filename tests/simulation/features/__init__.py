@@ -214,8 +214,13 @@ def chosen_by(seed: int, *, hostile: bool, forced: Collection[str] = ()) -> tupl
     names = list(filter(drawn, fitting))
     for name in names:  # grows
         names += [each for each in fitting[name].needs if each in fitting and each not in names]
-    # Of two that exclude each other, the forced or else the rarer one stays.
-    for name in sorted(names, key=lambda each: (each not in forced, fitting[each].share, each)):
+
+    # Of two that exclude each other, the forced one stays, or else one with `only_with` (it would
+    # hardly ever stay otherwise), or else the rarer one.
+    def rank(name: str) -> tuple[bool, bool, float, str]:
+        return name not in forced, fitting[name].only_with is None, fitting[name].share, name
+
+    for name in sorted(names, key=rank):
         if name in names:
             names = [each for each in names if fitting[name].goes_with(fitting[each])]
     return complete(names)

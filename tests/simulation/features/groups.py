@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import shutil
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -10,8 +11,10 @@ from typing import Final
 
 import ciphermq
 from ciphermq.errors import CipherMQError, UsageError
-from ciphermq.protocol.cmq2.frames import DeliverFrame, Frame
+from ciphermq.protocol import grouprecord
+from ciphermq.protocol.cmq2.frames import DeliverFrame, Frame, KeyPut
 from ciphermq.protocol.envelope import read_header
+from ciphermq.protocol.grouprecord import GroupRecord
 from simulation.applications import Application, idle
 from simulation.broker import TappedConnection
 from simulation.features import Feature
@@ -61,6 +64,8 @@ class Groups(Feature):
         self._removals: list[_Removal] = []
         self._seen: dict[int, int] = {}
         """By a message's number, the newest record that its sender had seen."""
+        self._published: list[GroupRecord] = []
+        """What the broker has received from the owner's first program, during its latest call."""
         self._second = self.choices.choice((None, "process", "machine"))
         others = {"key-changes", "months", "restore", "revocation"} & {*world.plan.features}
         if self._second == "machine" and (others or world.plan.hostile):
@@ -79,7 +84,8 @@ class Groups(Feature):
         if application.name in (OWNER, _SECOND):
             member = LEAVER if application.name == OWNER else SENDER
             while self.world.busy or member in self._unconfirmed:
-                await asyncio.sleep(self.choices.uniform(0, self.world.plan.seconds / 2))
+                longest = self.choices.choice((0.4, self.world.plan.seconds / 2))
+                await asyncio.sleep(self.choices.uniform(0, longest))
                 if self.world.busy or member in self._unconfirmed:
                     await self._change(application, client, member)
         elif isinstance(application, Clerk) and application.name == SENDER:
@@ -100,12 +106,22 @@ class Groups(Feature):
             for removal in self._removals:
                 if removal.member == member and removal.records is None:
                     removal.records = len(office_of(self.world).records)
+        if owner.name == OWNER:
+            self._published.clear()
+        # A change takes three round trips, and may be cancelled anywhere in them.
+        usual = 4 * self.world.plan.settings.network_latency + 0.003
+        change = client.groups.add if adding else client.groups.remove
         try:
-            record = await (client.groups.add if adding else client.groups.remove)(GROUP, member)
-        except CipherMQError as error:
+            async with asyncio.timeout(
+                self.choices.uniform(0, usual) if self.chance(0.5) else None
+            ):
+                record = await change(GROUP, member)
+        except (CipherMQError, TimeoutError) as error:
             self.world.happened(f"a change of members raises {type(error).__name__}", str(error))
             if isinstance(error, UsageError) and not adding:
                 self._unconfirmed.discard(member)  # it is no member
+            elif isinstance(owner, Clerk) and not adding:
+                self._count_failed_removal(owner, member)
             return
         self._unconfirmed.discard(member)
         self.world.happened("added a member" if adding else "removed a member", member)
@@ -116,6 +132,19 @@ class Groups(Feature):
                 _Removal(member, record.version, self.world.operator.machine.slept)
             )
             self._shut_out.add(member)
+
+    def _count_failed_removal(self, owner: Clerk, member: str) -> None:
+        """Once it is signed, it counts for the owner's senders. Another machine may undo it."""
+        if self._published and self._second != "machine":
+            record = self._published[-1]
+            if member not in record.clients:
+                owner.seen_version = max(owner.seen_version, record.version)
+                self._removals.append(_Removal(member, record.version, slept=math.inf))
+
+    def from_client(self, connection: TappedConnection, frame: Frame) -> Iterable[Frame]:
+        if isinstance(frame, KeyPut) and frame.group and connection.machine() == OWNER:
+            self._published.append(grouprecord.parse(frame.record).record)
+        return (frame,)
 
     def broker_was_restored(self) -> None:
         """Removed members may receive again, until the owner has renewed the group."""

@@ -63,7 +63,7 @@ _SHORT: Final = 1.0
 
 
 class Office(Feature):
-    share = 0.05
+    share = 0.08
     only_with = (
         *LIFE_OF_KEYS,
         "audit-trail",

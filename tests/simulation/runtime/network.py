@@ -222,6 +222,8 @@ class Network:
         self.descriptor = descriptor
         self.whole_writes = 0
         """How many of each end's first writes are never split."""
+        self.on_connection: list[Callable[[], None]] = []
+        """Each is called once, when a client has connected and the broker has yet to accept."""
         self._scheduler = scheduler
         self._latency = latency
         self._listener: ListeningSocket | None = None
@@ -253,6 +255,8 @@ class Network:
         self._clients.append(client)
         listener.backlog.append(server)
         listener.poll()
+        if self.on_connection:
+            self.on_connection.pop(0)()
         return client
 
     def break_connection(self, client: Endpoint, *, told: tuple[Endpoint, ...]) -> None:
