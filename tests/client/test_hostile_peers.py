@@ -17,7 +17,7 @@ from ciphermq.client.payloads.record import FileRecord
 from ciphermq.client.receiving.deliveries import BrokerDelivery, ConsumerDeliveries
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.sealing.seal import ReceiverKey, seal
-from ciphermq.errors import RemoteProtocolError, WaitTimeout
+from ciphermq.errors import NotFound, RemoteProtocolError, WaitTimeout
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.message import OutgoingMessage
@@ -146,6 +146,21 @@ async def test_a_broker_may_give_two_deliveries_one_tag(alice: Client) -> None:
     got[1].ack(1)
     consumer.deliver(frames.DeliverFrame(1, 8, 1, True, 0, b"", b"", one))
     assert consumer.held == {8: got[0]}
+
+
+@pytest.mark.parametrize("result", [7, {}])
+async def test_a_success_after_a_refusal_starts_no_consumer(alice: Client, result: object) -> None:
+    connection = alice._context.connection.current
+    started: list[object] = []
+    sink = SimpleNamespace(started=lambda *arguments: started.append(arguments))
+    consuming = asyncio.create_task(connection.consume("missing", "", 1, sink))
+    await asyncio.sleep(0)
+    (number,) = connection._consuming
+    connection.on_frame(frames.Error(request=number, code=NotFound.code, message=""))
+    connection.on_frame(frames.Ok(request=number, result=result))
+    with pytest.raises(NotFound):
+        await consuming
+    assert not started
 
 
 async def test_a_refused_payload_leaves_no_file(

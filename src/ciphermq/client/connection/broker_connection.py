@@ -447,6 +447,7 @@ class BrokerConnection:
 
     def _refused(self, request: int, error: Refused) -> None:
         self._kinds.pop(request, None)
+        self._consuming.pop(request, None)  # a hostile broker may answer again, with anything
         answer = self._requests.pop(request, None)
         if answer is not None and not answer.done():
             answer.set_exception(error)
