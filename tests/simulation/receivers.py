@@ -32,6 +32,8 @@ class InboxReceiver(Application):
         """Or "fetch", which has no Inbox."""
         self.concurrency = 1
         """How many handlers run at a time, in the style "handler"."""
+        self.uses_transactions = True
+        """Otherwise an ack alone tells the Inbox that a message is done."""
         self.receivers: dict[str, ciphermq.Receiver] = {}
         """The latest one of each queue."""
         self.inbox: ciphermq.Inbox
@@ -106,7 +108,7 @@ class InboxReceiver(Application):
                     message.ack()
             else:
                 while (batch := await self._with_timeouts(receiver.next_batch)) is not None:
-                    await self._handle(inbox, *batch)
+                    await self._handle(inbox, *batch, batch=batch)
                     batch.ack()
 
     async def _with_timeouts(self, call: Callable[[], Awaitable[_Work]]) -> _Work:
@@ -140,10 +142,13 @@ class InboxReceiver(Application):
         try:
             await asyncio.sleep(self._work_time * self.choices.random())
             left = [each for each in messages if not await self._settled_by_a_feature(each)]
+            if batch and left and self._batch_is_settled_by_a_feature(batch, left):
+                left = []
             records = [Handled.of(self.identity, each, world.scheduler.now) for each in left]
-            if inbox is None or not left:
+            whole = batch and len(left) == len(batch) and self.choices.random() < 0.7
+            if inbox is None or not left or not self.uses_transactions:
                 self._record(records)
-            elif not self._commit(inbox, [batch] if batch and left == [*batch] else left, records):
+            elif not self._commit(inbox, [batch] if whole else left, records):
                 for message, record in zip(left, records, strict=True):
                     self._commit(inbox, [message], [record])
             for message in left:
@@ -161,6 +166,13 @@ class InboxReceiver(Application):
             if await feature.handling(self, message, sent):
                 return True
         return False
+
+    def _batch_is_settled_by_a_feature(
+        self, batch: ciphermq.Batch, left: list[ciphermq.Message]
+    ) -> bool:
+        origins = map(self.world.ledger.origin, map(Handled.payload_of, left))
+        sent = [each for each in origins if each is not None]
+        return any(feature.handling_batch(batch, sent) for feature in self.world.features)
 
     def _commit(self, inbox: ciphermq.Inbox, work: list[Any], records: list[Handled]) -> bool:
         try:

@@ -63,7 +63,14 @@ class SendingApplication(Application):
 
     async def post(self, sender: ciphermq.Sender, sent: Sent) -> asyncio.Future[str]:
         """Hand a message over. Its outcome is recorded when it is known."""
-        answer = await sender.post(sent.payload, headers=sent.headers, **sent.options)
+        try:
+            answer = await sender.post(sent.payload, headers=sent.headers, **sent.options)
+        except (Refused, WaitTimeout) as error:  # the buffer has stayed full
+            sent.outcome, sent.answered_at = "not stored", self.world.scheduler.now
+            self.world.happened("not queued", f"{sent}: {error!r}")
+            answer = asyncio.get_running_loop().create_future()
+            answer.cancel()
+            return answer
         answer.add_done_callback(partial(self.answered, sent))
         for feature in self.world.features:
             feature.posted(sent, answer)
@@ -82,9 +89,7 @@ class SendingApplication(Application):
         elif isinstance(error, _NOT_STORED) or _SAYS_NOT_STORED.search(str(error)):
             sent.outcome = "not stored"
             self.world.happened("not stored", f"{sent}: {error!r}")
-        elif isinstance(error, CipherMQError) and (
-            not isinstance(error, UsageError) or "is closed" in str(error)
-        ):
+        elif isinstance(error, CipherMQError) and not isinstance(error, UsageError):
             self.world.happened("may be stored", f"{sent}: {error!r}")
         else:
             self.world.unexpected(error)

@@ -136,6 +136,10 @@ class Feature:
         """See a message before its effect. Return True after settling it without an effect."""
         return False
 
+    def handling_batch(self, batch: ciphermq.Batch, unsettled: list[Sent]) -> bool:
+        """See a batch after `handling`. Return True after settling the rest without effects."""
+        return False
+
     async def handled(self, application: Application, message: ciphermq.Message) -> None:
         """See a message after its effect, before its ack."""
 

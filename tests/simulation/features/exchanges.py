@@ -1,4 +1,4 @@
-"""Messages go through a topic or direct exchange, whose bindings change meanwhile."""
+"""Messages go through a topic or direct exchange, which is changed and deleted meanwhile."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import product
 from typing import Any, Final
 
 import ciphermq
@@ -70,6 +71,7 @@ class BindingTimes:
 
 class ChangingBindings(Feature):
     broker = "honest"
+    _deletions_in_doubt = 0
 
     @classmethod
     def adjust(cls, plan: Plan, choices: random.Random) -> Plan:
@@ -102,10 +104,33 @@ class ChangingBindings(Feature):
             for queue in (*_CHANGING, _REST):
                 tasks.create_task(application.consume(client, queue))
             while await pause(self.world, 6):
-                await self._change(client)
-            for binding in _MATCHES[self._record.kind]:
-                self._record.changes[_REST, binding].append((self.world.scheduler.now, None))
+                await (self._replace if self.chance(0.1) else self._change)(client)
+            await self._bind_the_rest(client)
+            while self._deletions_in_doubt:  # they may reach the broker at any later time
+                await asyncio.sleep(4)
+                await self._bind_the_rest(client)
+
+    async def _bind_the_rest(self, client: ciphermq.Client) -> None:
+        await until_answered(partial(client.declare_exchange, _EXCHANGE, self._record.kind))
+        for binding in _MATCHES[self._record.kind]:
+            self._record.changes[_REST, binding].append((self.world.scheduler.now, None))
+            with suppress(NotFound):
                 await until_answered(partial(client.bind, _EXCHANGE, _REST, binding))
+
+    async def _replace(self, client: ciphermq.Client) -> None:
+        """Delete the exchange and declare it again. None of its bindings may come back."""
+        bindings = product(_CHANGING, _MATCHES[self._record.kind])
+        known = [each for key in bindings if (each := self._record.changes[key])[-1][1] is not None]
+        for changes in known:
+            changes.append((self.world.scheduler.now, None))
+        self._deletions_in_doubt += 1
+        with suppress(NotFound, TransportError, Unavailable):
+            await client.delete_exchange(_EXCHANGE)
+            self._deletions_in_doubt -= 1
+            for changes in known:
+                changes.append((self.world.scheduler.now, False))
+            self.world.happened("deleted an exchange")
+        await until_answered(partial(client.declare_exchange, _EXCHANGE, self._record.kind))
 
     async def _change(self, client: ciphermq.Client) -> None:
         queue = self.choices.choice(_CHANGING)

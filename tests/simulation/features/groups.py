@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import ciphermq
+from ciphermq._common.limits import MIB
 from ciphermq.errors import CipherMQError, UsageError
 from ciphermq.protocol import grouprecord
 from ciphermq.protocol.cmq2.frames import DeliverFrame, Frame, KeyPut
@@ -190,7 +191,8 @@ class Groups(Feature):
         if ledger.left_over:
             return
         handled = (ledger.origin(each.payload) for each in ledger.handled if each.queue == GROUP)
-        everything = {sent.number for sent in handled if sent is not None}
+        # `opens` doesn't join the chunks of a large payload.
+        everything = {sent.number for sent in handled if sent and len(sent.payload) < MIB}
         last = max(office.records, key=lambda record: record.version)
         for name, is_member in (self._wanted | {MEMBER: True}).items():
             if is_member and name not in office.gone:

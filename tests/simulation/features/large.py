@@ -7,6 +7,7 @@ import math
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 import ciphermq
@@ -40,7 +41,7 @@ class ChunkQueues:
 
 
 class LargePayloads(Feature):
-    share = 0.07
+    share = 0.06
     _left = 1
     _in_file: Sent | None = None
 
@@ -51,6 +52,10 @@ class LargePayloads(Feature):
     def prepare(self) -> None:
         self._way = self.choices.choice(("memory", "memory", "file"))
         self._in_files = self.choices.random() < 0.3 and not self.world.plan.settings.store_payloads
+        # The checker of dead letters counts all nacks.
+        self._requeues = (
+            self.choices.random() < 0.3 and "dead-letters" not in self.world.plan.features
+        )
 
     def _size(self) -> int:
         self.world.timeline.counts["large"] += 1
@@ -72,6 +77,16 @@ class LargePayloads(Feature):
             self._left -= self.choices.random() < 0.7
             sent.resize(self._size())
             sent.excuse(_OVERTAKEN)
+
+    async def handling(
+        self, application: Application, message: ciphermq.Message, sent: Sent | None
+    ) -> bool:
+        if sent is None or len(sent.payload) < MIB or not self._requeues:
+            return False
+        self._requeues = False
+        self.world.happened("requeues a large payload", str(sent))
+        self.choices.choice((message.nack, message.release, partial(message.nack, delay=0)))()
+        return True
 
     async def beside(self, application: Application, client: ciphermq.Client) -> None:
         if self._way != "file" or not isinstance(application, DirectSender):

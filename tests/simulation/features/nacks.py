@@ -42,3 +42,16 @@ class Nacks(Feature):
         else:
             message.release(delay=self.choices.choice((0, 0.5)))
         return True
+
+    def handling_batch(self, batch: ciphermq.Batch, unsettled: list[Sent]) -> bool:
+        if not self.chance(0.1):
+            return False
+        for sent in unsettled:
+            sent.excuse(NACKED)
+        if self.chance(0.6):
+            self.world.happened("nacks a batch")
+            batch.nack(delay=self.choices.choice((None, 0, 0.5)))
+        else:
+            self.world.happened("releases a batch")
+            batch.release(delay=self.choices.choice((0, 0.5)))
+        return True

@@ -71,6 +71,7 @@ class Office(Feature):
         "forged-answers",
         "forged-records",
         "good-behaviour",
+        "group-requests",
     )
 
     def __init__(self, world: World) -> None:
