@@ -1,4 +1,4 @@
-"""A message whose state can't be decoded is another program's, and must not stop its queue."""
+"""Another program's message must not stop its queue, whatever its headers are."""
 
 from __future__ import annotations
 
@@ -17,3 +17,16 @@ from ciphermq.cluster.engine import messages
 )
 def test_a_state_that_can_not_be_decoded_is_none(text: str | bytes) -> None:
     assert messages.read(Basic.Properties(headers={messages.HEADER: text})) is None
+
+
+def nested(depth: int) -> list:
+    value: list = []
+    for _ in range(depth):
+        value = [value]
+    return value
+
+
+@pytest.mark.parametrize("value", [1e300, nested(2000)], ids=["large double", "deeply nested"])
+def test_a_header_that_can_not_be_written_again_is_left_out(value: object) -> None:
+    found = Basic.Properties(headers={"odd": value, "plain": 1})
+    assert messages.foreign_properties(found, "id").headers == {"plain": 1}

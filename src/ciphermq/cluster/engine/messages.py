@@ -215,7 +215,7 @@ def foreign_properties(found: Basic.Properties, message_id: str) -> Basic.Proper
     """Return the properties for storing another program's message.
 
     Properties that would make RabbitMQ reroute, expire or refuse it are left out. So are headers
-    with text that isn't UTF-8, which can be read but not written.
+    that can be read but not written: text that isn't UTF-8, or a double that fits no float.
     """
     headers = {
         name: value
@@ -235,7 +235,7 @@ def foreign_properties(found: Basic.Properties, message_id: str) -> Basic.Proper
 def _can_be_written(name: str, value: Any) -> bool:
     try:
         encode.field_table({name: value})
-    except (TypeError, ValueError, struct.error):
+    except (TypeError, ValueError, OverflowError, RecursionError, struct.error):
         return False
     return True
 
