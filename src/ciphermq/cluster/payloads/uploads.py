@@ -197,9 +197,7 @@ class PayloadUploads:
         await asyncio.wait([first])
         if first.cancelled() or first.exception() is not None:
             with Uncertainty(maybe_stored=True):
-                raise Unavailable(
-                    "an earlier publish of this message has failed; send it again"
-                )
+                raise Unavailable("an earlier publish of this message has failed; send it again")
         return Published(duplicate=True, queues=0)
 
     async def _confirm(self, name: str, sending: Awaitable[Published]) -> Published:
