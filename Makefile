@@ -57,7 +57,7 @@ simulate: $(VENV)/.dev ## the queue under seeded faults, on virtual time, until 
 simulate-history: $(VENV)/.dev ## put back faults of the past, one at a time, and count the seeds until each is found
 	@PYTHONPATH=tests $(BIN)/python -m simulation.history $(ARGS)
 
-simulate-branches: $(VENV)/.dev ## the branches of client and server that no seed reaches (ARGS='--seeds 0-99')
+simulate-branches: $(VENV)/.dev ## the branches of client and server that no seed reaches (ARGS='--most 100')
 	@PYTHONPATH=tests $(BIN)/python -m simulation.branches $(ARGS)
 
 fuzz: $(VENV)/.fuzz ## our parsers under a coverage-guided fuzzer, ten CPU-minutes each (ARGS='cmq2 --minutes 1')

@@ -76,8 +76,10 @@ def main() -> int:
     folder = options.folder.resolve()
     if options.replay is not None:
         named = options.targets or [p.name for p in options.replay.parents if p.name in available]
-        if len(named) != 1 or not options.replay.is_file():
-            parser.error("--replay needs a file, and one target unless the file's path names it")
+        if not options.replay.is_file():
+            parser.error(f"there is no file {options.replay}")
+        if len(named) != 1:
+            parser.error("--replay needs one target, unless the file's path names it")
         own = Results(folder / named[0]).folder
         return int(start("replay", named[0], own, options.replay, log=None) != 0)
 

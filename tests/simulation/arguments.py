@@ -97,7 +97,8 @@ def _mistake_in_features(forced: tuple[str, ...]) -> str | None:
     known = features.available()
     if unknown := [name for name in forced if name not in known]:
         return f"there is no feature {unknown[0]}, only {','.join(known)}"
-    for one, other in itertools.combinations((known[name] for name in forced), 2):
+    wanted = (known[name] for name in features.with_needs(forced))
+    for one, other in itertools.combinations(wanted, 2):
         if not one.goes_with(other) or {one.broker, other.broker} == {"honest", "hostile"}:
             return f"no seed can have both {one.name} and {other.name}"
     return None

@@ -116,6 +116,7 @@ def plan_of(seed: int, forced: Collection[str] = ()) -> Plan:
     """
     choices = random.Random(f"{seed}/plan")
     hostile, large = seed % 5 == 4, choices.random() < 0.03
+    forced = features.with_needs(forced)
     brokers = {features.available()[name].broker for name in forced}
     hostile = "hostile" in brokers or (hostile and "honest" not in brokers)
     seconds = choices.choice((6.0, 12.0) if large else (1.0, 2.0, 4.0))

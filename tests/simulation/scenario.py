@@ -53,6 +53,7 @@ def play(world: World) -> None:
     for feature in features:
         feature.finish()
     world.programs[BROKER].process.kill()
+    world.timeline.counts["frames searched for plaintext"] += len(world.ledger.seen_by_broker)
     files = sorted(path for path in world.deployment.server_dir.rglob("*") if path.is_file())
     world.ledger.seen_by_broker += [*world.drive.contents().values(), *map(Path.read_bytes, files)]
     logs = (each.detail for each in world.timeline.entries if each.who == BROKER)

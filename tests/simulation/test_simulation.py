@@ -46,6 +46,11 @@ def test_the_seeds_have_every_fault_and_feature_and_both_kinds_of_broker_and_tls
     assert kinds == set(itertools.product((False, True), repeat=2))
 
 
+def test_a_forced_feature_is_in_every_seed() -> None:
+    for name, seed in itertools.product(features.available(), range(10)):
+        assert name in plan_of(seed, [name]).adjusted().features, seed
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("share", range(SHARES))
 def test_the_seeds_keep_every_promise(share: int) -> None:
@@ -58,6 +63,7 @@ def test_the_seeds_keep_every_promise(share: int) -> None:
     rows = (re.fullmatch(r" *(\d+)  (.*)", line) for line in lines)
     counts = {row[2]: int(row[1]) for row in rows if row}
     assert counts["handled"] > 5 * len(seeds)
+    assert counts["frames searched for plaintext"] > 20 * len(seeds)
     assert counts["engine: checkpoints"] > 0
     assert counts["engine: compaction_dropped_segments"] > 0
     assert sum(count for what, count in counts.items() if what.startswith("FAULT")) > len(seeds)

@@ -147,6 +147,7 @@ def test_shrinking_leaves_only_what_a_failure_needs_and_the_result_replays() -> 
         ("--minutes nan", "'nan'"),
         ("--timeout 1e99", "'1e99'"),
         ("--with nothing", "no feature nothing"),
+        ("--with groups,delays", "both delays and office"),
         ("--shrink", "--shrink needs --replay"),
         ("--replay 1 --seeds 2", "--seeds doesn't go with --replay"),
         ("--replay 1 --without 99", "can't lose 99"),

@@ -200,6 +200,14 @@ def available() -> dict[str, type[Feature]]:
     }
 
 
+def with_needs(names: Iterable[str]) -> tuple[str, ...]:
+    """`names`, and the features that they need."""
+    found = list(names)
+    for name in found:  # grows
+        found += [each for each in available()[name].needs if each not in found]
+    return tuple(found)
+
+
 def chosen_by(seed: int, *, hostile: bool, forced: Collection[str] = ()) -> tuple[str, ...]:
     """The features of a seed. Each is drawn apart, so that a new one changes no other."""
     fitting = {

@@ -27,6 +27,7 @@ class Delays(Feature):
         if application.name in self.world.plan.senders and self.chance(0.2):
             sent.options["delay"] = delay = self.choices.uniform(0.05, self.world.plan.seconds)
             sent.excuse(_OVERTAKEN)
+            # A due time is a time of day, so nothing is early or late once a clock is wrong.
             if all(fault.kind != "clock-step" for fault in self.world.plan.faults):
                 sent.due = self.world.scheduler.now + delay - _ROUNDING
             self.world.timeline.counts["delayed"] += 1
@@ -42,4 +43,5 @@ def a_delayed_message_is_not_early(ledger: Ledger) -> Iterator[str]:
 
 @breach_of(a_delayed_message_is_not_early)
 def _due_later(ledger: Ledger) -> None:
+    """Change `ledger.sound_ledger()`, so that the checker must fail."""
     ledger.sent[0].due = 2
