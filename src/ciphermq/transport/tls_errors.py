@@ -91,12 +91,14 @@ _RECORD_START: Final = re.compile(rb"[\x14-\x17]\x03")
 """Type and version of a TLS record (RFC 8446 section 5.1)."""
 
 _OLD_TLS: Final = frozenset({"UNSUPPORTED_PROTOCOL", "VERSION_TOO_LOW"})
+_TLS_EOF: Final = ssl.SSLEOFError | ssl.SSLZeroReturnError
+"""The peer has ended the connection. Which of the two a handshake raises depends on the Python."""
 
 
 def explain(error: BaseException, peer: Role, where: str) -> TlsFailed:
     """The `TlsFailed` for `error`, raised in the handshake or later, with the `peer` at `where`."""
     failure = TlsFailed(f"TLS with the {peer.value} at {where} failed: {_sentence(error, peer)}")
-    failure.unfinished = isinstance(error, ConnectionError | EOFError | ssl.SSLEOFError)
+    failure.unfinished = isinstance(error, ConnectionError | EOFError | _TLS_EOF)
     return failure
 
 
@@ -142,7 +144,7 @@ def _explain_ssl_error(error: ssl.SSLError, peer: Role) -> str:
         return f"{who} doesn't speak TLS 1.3, which is required"
     if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
         return f"{who} sent no certificate, which is required"
-    if reason == "UNEXPECTED_EOF_WHILE_READING" or isinstance(error, ssl.SSLEOFError):
+    if reason == "UNEXPECTED_EOF_WHILE_READING" or isinstance(error, _TLS_EOF):
         return f"{who} ended the connection{where_to_look(peer)}"
     return f"{who}: {reason.lower().replace('_', ' ') or error}"
 
