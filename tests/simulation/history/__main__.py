@@ -18,6 +18,7 @@ def main() -> int:
     add("faults", nargs="*", metavar="FAULT", help="names in faults.toml; by default all")
     add("--most", type=int, default=300, metavar="N", help="seeds for each fault, from 0 (300)")
     add("--jobs", type=int, default=1, metavar="N", help="seeds at the same time (1)")
+    add("--with", dest="forced", default="", metavar="FEATURE[,…]", help="in every seed")
     add("--replay", nargs=argparse.REMAINDER, help="SEED and options of `make simulate`")
     arguments = parser.parse_args()
     if unknown := [name for name in arguments.faults if name not in known]:
@@ -26,7 +27,12 @@ def main() -> int:
         parser.error("--most and --jobs must be at least 1")
     faults = [known[name] for name in arguments.faults or known]
     if arguments.replay is None:
-        return _table(faults, range(arguments.most), arguments.jobs)
+        from simulation.features import available  # a faulty process imports this module, too
+
+        forced = arguments.forced.replace(",", " ").split()
+        if unknown := [name for name in forced if name not in available()]:
+            parser.error(f"there is no feature {unknown[0]}, only {', '.join(available())}")
+        return _table(faults, range(arguments.most), arguments.jobs, forced)
     if len(faults) != 1:
         parser.error("--replay needs one fault")
     faults[0].put_back()
@@ -35,13 +41,13 @@ def main() -> int:
     return 0
 
 
-def _table(faults: list[PastFault], seeds: range, jobs: int) -> int:
+def _table(faults: list[PastFault], seeds: range, jobs: int, forced: list[str]) -> int:
     width = max(len(fault.name) for fault in faults)
     print(f"{'fault':{width}}  commit    seeds  broken promise", flush=True)
     missed = 0
     for fault in faults:
         row = f"{fault.name:{width}}  {fault.commit}"
-        if (found := find(fault, seeds, jobs)) is None:
+        if (found := find(fault, seeds, jobs, forced)) is None:
             missed += 1
             print(f"{row}  {f'>{len(seeds)}':>5}  not found", flush=True)
         else:

@@ -22,24 +22,25 @@ class Finding(NamedTuple):
     how: str
 
 
-def find(fault: PastFault, seeds: range, jobs: int) -> Finding | None:
-    """The first seed that fails with the fault, and passes without it."""
+def find(fault: PastFault, seeds: range, jobs: int, forced: list[str]) -> Finding | None:
+    """The first seed that fails with the fault, and passes without it. `forced`: features."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), fault.put_back) as faulty:
-        while (found := faulty.submit(_first_failure, seeds, jobs).result()) is not None:
-            if _first_failure(range(found.seed, found.seed + 1), 1) is None:
+        while (found := faulty.submit(_first_failure, seeds, jobs, forced).result()) is not None:
+            if _first_failure(range(found.seed, found.seed + 1), 1, forced) is None:
                 return found
             print(f"    seed {found.seed} fails without {fault.name} too", flush=True)
             seeds = range(found.seed + 1, seeds.stop)
     return None
 
 
-def _first_failure(seeds: range, jobs: int) -> Finding | None:
+def _first_failure(seeds: range, jobs: int, forced: list[str]) -> Finding | None:
     from simulation.plan import plan_of
     from simulation.workers import worker_pool
 
     found: list[Finding] = []
     with worker_pool(jobs) as pool:
         # Runs that have begun go on after a failure, since a lower seed may fail later.
-        for report in pool.reports(map(plan_of, takewhile(lambda _: not found, seeds))):
+        plans = (plan_of(seed, forced) for seed in takewhile(lambda _: not found, seeds))
+        for report in pool.reports(plans):
             found.extend(Finding(report.plan.seed, *each) for each in report.violations[:1])
     return min(found, default=None)
