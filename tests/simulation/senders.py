@@ -103,6 +103,8 @@ class OutboxSender(SendingApplication):
         self.path = world.directory / f"{name}.outbox"
         self.drains = self.choices.random() < 0.25
         """Whether it calls `drain` now and then, instead of running a relay."""
+        self._waits = self.choices.choice((0, 0, 0.3))
+        """The share of its commits after which it waits for the relay."""
 
     async def work(self) -> None:
         self.finished = False
@@ -116,7 +118,12 @@ class OutboxSender(SendingApplication):
                     await self.pause(count)
                 async with client.relay(outbox) as relay:
                     while self.world.busy:
-                        await self.pause(self._commit(outbox))
+                        count = self._commit(outbox)
+                        if self.choices.random() < self._waits:
+                            with suppress(Refused, WaitTimeout):
+                                await relay.drained(0.2)
+                                self._check_drained(outbox)
+                        await self.pause(count)
                     await relay.drained()
                     self._check_drained(outbox)
         self.finished = True

@@ -22,10 +22,20 @@ NACKED: Final = excuse(
 class Nacks(Feature):
     share = 0.2
 
+    def prepare(self) -> None:
+        self._late: set[int] = set()
+
+    def _fails_late(self, sent: Sent) -> bool:
+        """Whether a message fails once while all drains, when no later one wakes its receiver."""
+        if self.world.busy or sent.number in self._late:
+            return False
+        self._late.add(sent.number)
+        return self.choices.random() < 0.3
+
     async def handling(
         self, application: Application, message: ciphermq.Message, sent: Sent | None
     ) -> bool:
-        if sent is None or not self.chance(0.15):
+        if sent is None or not (self.chance(0.15) or self._fails_late(sent)):
             return False
         ways = ["nacks", "nacks", "releases"]
         if isinstance(application, InboxReceiver) and application.style in ("handler", "loop"):
