@@ -70,7 +70,7 @@ class Expiry(Feature):
         steady = all(each.kind != "clock-step" for each in self.world.plan.faults)
         if isinstance(frame, DeliverFrame) and frame.sealed and steady and not self.world.skipped:
             header = read_header(frame.sealed)
-            if 0 < header.expires_ms < now_ms() - _LATE_MS:
+            if 0 < header.expires_ms < now_ms() - _LATE_MS and not frame.dead:
                 self._record.delivered.append(header.batch_id.hex())
         return (frame,)
 

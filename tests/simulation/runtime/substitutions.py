@@ -79,7 +79,7 @@ def _seams(scheduler: Scheduler, network: Network, stack: ExitStack) -> list[_Re
         (keepalive_thread, "keep_alive", lambda _connection: None),  # no loop is ever blocked
         (sockets, "listen", network.listen),
         (sockets, "connect", network.connect),
-        (disk, "claim", partial(_claim, scheduler, stack, disk.claim)),
+        (disk, "claim", partial(_claim, scheduler, stack, {}, disk.claim)),
         (system, "sync", lambda _descriptor: None),  # real files lose nothing here
     ]
 
@@ -120,14 +120,25 @@ def _even_lengths() -> list[_Replacement]:
     ]
 
 
-def _claim(scheduler: Scheduler, stack: ExitStack, claim: Callable[[Path], int], path: Path) -> int:
-    """Lock a file until its descriptor is closed, or the simulated process dies."""
+def _claim(
+    scheduler: Scheduler,
+    stack: ExitStack,
+    latest: dict[int, object],
+    claim: Callable[[Path], int],
+    path: Path,
+) -> int:
+    """Lock a file until its descriptor is closed, or the simulated process dies.
+
+    All simulated processes share the real descriptors. `latest` has the last claim of each number.
+    """
     descriptor = claim(path)
     inode = os.fstat(descriptor).st_ino
+    latest[descriptor] = this = object()
 
     def if_open(act: Callable[[int], None]) -> None:
         with suppress(OSError):
-            if os.fstat(descriptor).st_ino == inode:  # otherwise its number was reused
+            # Otherwise its number was reused, perhaps for another process's lock of the same file.
+            if latest[descriptor] is this and os.fstat(descriptor).st_ino == inode:
                 act(descriptor)
 
     unlock = partial(if_open, lambda each: fcntl.flock(each, fcntl.LOCK_UN))
