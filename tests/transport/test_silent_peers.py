@@ -224,6 +224,23 @@ async def test_every_stage_ends_with_the_timeout(
     assert server.listener.connections == 0
 
 
+async def test_a_timeout_just_as_the_handshake_begins_counts_as_a_failure(
+    start: Callable[..., Any], peer: Callable[..., socket.socket], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begin = handshakes.PendingHandshakes._start
+
+    def begin_and_time_out(self: handshakes.PendingHandshakes, pending: Any) -> None:
+        begin(self, pending)
+        self._time_out(pending)
+
+    monkeypatch.setattr(handshakes.PendingHandshakes, "_start", begin_and_time_out)
+    server = start(options=NO_TIMEOUT)
+    peer(server.port, HELLO)
+    counters = server.listener.counters
+    await until(lambda: counters["tls_failed"] + counters["probes"])
+    assert counters["probes"] == 0
+
+
 async def test_a_peer_that_resets_while_it_is_queued_leaves_nothing(
     start: Callable[..., Any],
     peer: Callable[..., socket.socket],

@@ -227,7 +227,9 @@ class PendingHandshakes:
     def _on_failed(self, pending: _Pending, error: CipherMQError) -> None:
         self._forget(pending)
         if not pending.displaced and pending.connection is not None:
-            self._acceptor.failed(pending.peer, error, probed=pending.connection.probed)
+            # If the timeout came before the transport, TLS has not seen the peer's first bytes.
+            probed = pending.connection.probed and not pending.aborted
+            self._acceptor.failed(pending.peer, error, probed=probed)
 
     # --- ending connections -----------------------------------------------------------------
 
