@@ -79,6 +79,11 @@ class DeliveryQueue:
         """Whether the connection takes more, and not too much is being read for it."""
         return self._ahead < READ_AHEAD and self.sink.writable
 
+    @property
+    def reading(self) -> bool:
+        """Whether deliveries have used credit, and are not sent yet."""
+        return bool(self._waiting)
+
     def push(self, held: Unacked) -> None:
         """Add the next delivery, and send it at once if its bytes are in memory."""
         batch = held.entry.batch

@@ -188,6 +188,19 @@ class Dispatch:
         self.wake()
         return consumer.number
 
+    def take_credit(self, number: int, messages: int) -> bool:
+        """Use a consumer's credit for messages that are in no queue; false if it has none."""
+        consumer = self._broker.state.deliveries.consumers.get(number)
+        if consumer is None or consumer.credit <= 0:
+            return False
+        # These messages overtake those that are being read, for which the client must still have
+        # credit when they arrive.
+        outgoing = consumer.sink
+        if consumer.credit < messages and isinstance(outgoing, DeliveryQueue) and outgoing.reading:
+            return False
+        consumer.credit -= messages
+        return True
+
     def notify_ended(self, consumer: Consumer, reason: str, code: str) -> None:
         """Notify a consumer that the broker has ended it.
 
