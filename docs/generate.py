@@ -20,7 +20,7 @@ from limit_reference import limits_section
 from ciphermq import errors
 from ciphermq._common.http.metrics import Family, full_name
 from ciphermq.cli.common import errors as endings
-from ciphermq.cli.main import app
+from ciphermq.cli.main import make_app
 from ciphermq.proxy import config, ctl, model
 from ciphermq.proxy import main as proxy_main
 from ciphermq.proxy.amqp.handshake import TABLE as HANDSHAKE
@@ -94,7 +94,7 @@ def settings_page() -> str:
 
 def command_page() -> str:
     """Every command with its arguments and options; those that many share, only once."""
-    commands = list(_commands(typer.main.get_command(app), None))
+    commands = list(_commands(typer.main.get_command(make_app()), None))
     shared = Counter(record for _, _, records in commands for record in records)
     # Of an option with two defaults the more common one; the other stands at its commands.
     dearest = {record[0]: record for record, count in shared.most_common()[::-1] if count > 8}

@@ -1,6 +1,7 @@
 """The command ``ciphermq``, also as ``python -m ciphermq`` where it is not on the path, and the
 entry points of the extensions' programs."""
 
+import gc
 import sys
 from collections.abc import Callable
 from typing import Final
@@ -12,16 +13,24 @@ from ciphermq.errors import NotInstalled
 PROGRAMS: Final = Seam[Callable[[], None]]("programs")
 """A program's main function. Its script outlasts a deleted extension, and must then say so."""
 
+_GC_THRESHOLD: Final = 50_000
+
 
 def main() -> None:
     """Run the command line, if the packages it needs are installed."""
+    # A start makes many objects that stay. Searching them for garbage, again and again while
+    # modules load and once more at the exit, would take a fifth of a short command's time.
+    gc.set_threshold(_GC_THRESHOLD)
     try:
         with needing("the command line"):
             from ciphermq.cli.main import main as run
     except NotInstalled as error:
         sys.stderr.write(f"ciphermq: {error}\n")
         sys.exit(2)
-    run()
+    try:
+        run()
+    finally:
+        gc.freeze()
 
 
 def proxy() -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -31,9 +31,10 @@ from ciphermq.crypto.pki.authority import (
 )
 from ciphermq.errors import AuthorityError, CipherMQError, IdentityNotFound, UsageError
 from ciphermq.protocol.suites import Suite
-from ciphermq.server.catalog.at_rest import AtRestKey
-from ciphermq.server.settings import Address, render_config
 from ciphermq.transport.address import DEFAULT_PORT
+
+if TYPE_CHECKING:
+    from ciphermq.server.settings import Address
 
 DEFAULT_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 ADMINISTRATOR: Final = "admin"
@@ -113,6 +114,9 @@ def make(
     None: on loopback when all hosts are this machine, otherwise on every interface. Raises
     `FileExistsError` when `home` exists and is not empty.
     """
+    # The server's settings are slow to import, and commands that only find an identity need none.
+    from ciphermq.server.settings import Address
+
     url = f"cmq://{Address(hosts[0].strip('[]'), port)}"
     with disk.new_directory(home) as directory:
         disk.keep_out_of_git(directory)
@@ -165,6 +169,9 @@ def server_hosts(certificate: x509.Certificate) -> list[str]:
 def _make_server(
     new: Deployment, authority: Authority, hosts: Sequence[str], listen: Address, now_ms: int
 ) -> None:
+    from ciphermq.server.catalog.at_rest import AtRestKey
+    from ciphermq.server.settings import render_config
+
     disk.make_private_directory(new.server / "data")
     key = keyfile.new_key(enrol.KEY_CURVE)
     # Unencrypted, because a broker must start by itself after a power failure, when nobody is there

@@ -13,7 +13,7 @@ import typer
 from ciphermq import errors
 from ciphermq.cli.common import errors as cli_errors
 from ciphermq.cli.common.errors import ending, exit_status
-from ciphermq.cli.main import app, run
+from ciphermq.cli.main import make_app, run
 
 
 def ended_by(error: BaseException, *, as_json: bool = False) -> int:
@@ -163,7 +163,7 @@ def test_help_needs_nothing_heavy() -> None:
 def test_the_help_of_administrative_commands_names_their_default_identity(
     words: list[str], told: bool
 ) -> None:
-    command = typer.main.get_command(app)
+    command = typer.main.get_command(make_app())
     for word in words:
         command = getattr(command, "commands", {})[word]
     (identity,) = [each for each in command.params if each.name == "identity"]
@@ -181,4 +181,4 @@ def test_every_command_and_option_has_help() -> None:
         for name, sub in getattr(command, "commands", {}).items():
             walk(sub, f"{path} {name}")
 
-    walk(typer.main.get_command(app), "ciphermq")
+    walk(typer.main.get_command(make_app()), "ciphermq")

@@ -89,9 +89,9 @@ def test_the_map_of_the_code_is_right() -> None:
 
 @cache
 def command_line() -> Any:
-    from ciphermq.cli.main import app
+    from ciphermq.cli.main import make_app
 
-    return typer.main.get_command(app)
+    return typer.main.get_command(make_app())
 
 
 def commands_in(page: Path) -> Iterator[list[str]]:

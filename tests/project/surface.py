@@ -70,7 +70,7 @@ def _arguments(function: Any) -> list[str] | None:
 def _commands() -> Surface:
     import typer
 
-    from ciphermq.cli.main import app
+    from ciphermq.cli.main import make_app
 
     found = {}
 
@@ -80,7 +80,7 @@ def _commands() -> Surface:
         for name, below in getattr(command, "commands", {}).items():
             walk(f"{path} {name}", below)
 
-    walk("ciphermq", typer.main.get_command(app))
+    walk("ciphermq", typer.main.get_command(make_app()))
     return found
 
 

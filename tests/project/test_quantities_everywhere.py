@@ -21,7 +21,7 @@ import typer.main
 from pydantic import BaseModel
 
 from ciphermq.cli.common.values import DurationParser, SizeParser, TimeParser
-from ciphermq.cli.main import app, run
+from ciphermq.cli.main import make_app, run
 from ciphermq.errors import ConfigError, ProxyError
 from ciphermq.proxy import main as proxy
 from ciphermq.proxy.control.parser import KINDS
@@ -49,7 +49,7 @@ def commands(command: Any, path: str) -> Iterator[tuple[str, Callable[..., Any]]
 
 def test_every_option() -> None:
     parsed, forgotten = [], []
-    for path, function in commands(typer.main.get_command(app), "ciphermq"):
+    for path, function in commands(typer.main.get_command(make_app()), "ciphermq"):
         for name, parameter in inspect.signature(function, eval_str=True).parameters.items():
             kind, option = (*get_args(parameter.annotation), None, None)[:2]
             kinds = {kind, *get_args(kind)}

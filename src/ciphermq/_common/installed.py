@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from importlib import metadata
 from typing import Final
 
 from ciphermq.errors import NotInstalled
@@ -58,6 +57,8 @@ def missing_extension(purpose: str, extension: str) -> NotInstalled:
 def _requirement(package: str) -> str | None:
     """The package with the versions that CipherMQ or one of its extras requires; None if neither
     does."""
+    from importlib import metadata  # slow to import, and only an error needs it
+
     try:
         wanted = metadata.requires("ciphermq") or []
     except metadata.PackageNotFoundError:  # it runs from a copy of its source

@@ -1,13 +1,9 @@
-"""The ``ciphermq`` command: its subcommands, and the function that runs a command line.
-
-Heavy packages are not imported here or at the top of a command's module, so that ``--help`` and
-completion answer at once.
-"""
+"""The ``ciphermq`` command: builds as much of its parser as a command line needs, and runs it."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Annotated, Final
@@ -15,68 +11,13 @@ from typing import Annotated, Final
 import typer
 
 from ciphermq._common import textfile
-from ciphermq.cli import audit
-from ciphermq.cli.broker import (
-    access_rules,
-    backup,
-    config,
-    dead_letters,
-    exchanges,
-    health,
-    journal,
-    page,
-    peek,
-    queues,
-    server,
-    service,
-    status,
-    trace,
-)
+from ciphermq.cli import commands
+from ciphermq.cli.common import plain_values
 from ciphermq.cli.common.errors import ending
-from ciphermq.cli.demo import demo
-from ciphermq.cli.extensions import Command, add_command, command_of
-from ciphermq.cli.identities import ca, groups, hsm, identity, init, keys
-from ciphermq.cli.messages import receive, request, send
+from ciphermq.cli.extensions import Command, add_command
 from ciphermq.version import __version__
 
-COMMANDS: Final[Mapping[str, tuple[Command, ...]]] = {
-    "Set up": (
-        init.init,
-        server.server,
-        service.service,
-        config.group,
-        identity.group,
-        ca.group,
-        keys.group,
-        groups.group,
-        hsm.group,
-    ),
-    "Messages": (send.send, receive.receive, request.request),
-    "As CipherMQ 1.x did": (command_of("v1", "sender"), command_of("v1", "receiver")),
-    "Inspect and repair": (
-        queues.group,
-        exchanges.group,
-        exchanges.bind,
-        exchanges.unbind,
-        queues.purge,
-        peek.peek,
-        dead_letters.dead,
-        access_rules.group,
-        status.status,
-        trace.trace,
-        health.health,
-        page.page,
-    ),
-    "Keep": (
-        backup.backup,
-        backup.restore,
-        journal.group,
-        command_of("cluster", "engine"),
-        audit.group,
-    ),
-    "Demonstration": (demo.demo,),
-}
-"""The commands and groups of commands under each heading of the help, in its order."""
+_HELP: Final = ("-h", "--help")
 
 
 def _print_version(wanted: bool) -> None:
@@ -96,46 +37,54 @@ def root(
     """Options of the command itself; each subcommand has its own."""
 
 
-def _make_app(only: Command | None = None) -> typer.Typer:
+def make_app(first: str | None = None) -> typer.Typer:
+    """Make the application with what a command line needs that begins with the word `first`.
+
+    Building all commands takes 0.2 s. An unknown word, or none, gets them all.
+    """
     made = typer.Typer(
         name="ciphermq",
         help="A message queue whose broker can't read, forge or swap messages.",
         no_args_is_help=True,
         pretty_exceptions_enable=False,
         rich_markup_mode="markdown",
-        context_settings={"help_option_names": ["-h", "--help"]},
+        context_settings={"help_option_names": list(_HELP)},
     )
     made.callback()(root)
-    for panel, commands in COMMANDS.items():
-        for command in commands:
-            if only in (None, command):
-                add_command(made, command, panel=panel)
+    if first == "--version":
+        return made
+    for panel, names in commands.PANELS.items():
+        for name in names:
+            if first in _HELP:
+                add_command(made, _summary(commands.load(name)), panel=panel)
+            elif first == name or first not in commands.NAMES:
+                add_command(made, commands.load(name), panel=panel)
     return made
 
 
-def _name_of(command: Command) -> str | None:
-    name = command.info.name if isinstance(command, typer.Typer) else command.__name__
-    return name if isinstance(name, str) else None
+def _summary(command: Command) -> Command:
+    """The command as the list in the help shows it: without options and subcommands."""
+    if isinstance(command, typer.Typer):
+        named = isinstance(command.info.name, str)
+        return typer.Typer(name=command.info.name, help=command.info.help) if named else command
 
+    def summary() -> None: ...
 
-app = _make_app()
-
-_BY_NAME: Final = {
-    _name_of(command): command for commands in COMMANDS.values() for command in commands
-}
+    summary.__name__, summary.__doc__ = command.__name__, command.__doc__
+    return summary
 
 
 @cache
-def _parser(only: Command | None) -> Callable[..., object]:
-    """Build the parser of one command, or of all. Building all takes 0.2 s."""
-    return typer.main.get_command(_make_app(only))
+def _parser(first: str | None) -> Callable[..., object]:
+    parser = typer.main.get_command(make_app(first))
+    plain_values.convert_in(parser)
+    return parser
 
 
 def run(arguments: Sequence[str]) -> int:
     """Run one command line and return its exit status. Every error is printed as one line."""
     with ending("--json" in arguments) as end:
-        command = _BY_NAME.get(arguments[0]) if arguments else None
-        status = _parser(command)(
+        status = _parser(arguments[0] if arguments else None)(
             args=[_with_home(word) for word in arguments],
             prog_name="ciphermq",
             standalone_mode=False,

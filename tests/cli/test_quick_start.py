@@ -1,0 +1,82 @@
+"""A command starts with only what it needs, and behaves as if it had loaded everything."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+import typer
+
+from ciphermq.cli import commands
+from ciphermq.cli.common import plain_values
+from ciphermq.cli.main import make_app, run
+from ciphermq.testing import TemporaryBroker
+
+
+def parameters(command, parent=None):
+    context = typer.Context(command, parent, **command.context_settings)
+    for parameter in command.get_params(context):
+        yield parameter, context
+    for subcommand in getattr(command, "commands", {}).values():
+        yield from parameters(subcommand, context)
+
+
+def outcome(parameter, context, value):
+    try:
+        converted = parameter.get_runtime_param().coerce(value, param=parameter, ctx=context)
+    except Exception as error:
+        return type(error), str(error)
+    return type(converted), repr(converted)
+
+
+def test_plain_values_are_converted_as_typer_does_it(tmp_path):
+    file = tmp_path / "file"
+    file.touch()
+    values = [None, "", " ", "bob", "é", "a\nb", "\udcff", "-", "0", "5", "-1", "2s", "1 MiB"]
+    values += ["2027-01-01", str(tmp_path), f"{tmp_path}/", str(file), str(tmp_path / "none")]
+    typers, ours = typer.main.get_command(make_app()), typer.main.get_command(make_app())
+    plain_values.convert_in(ours)
+    compared = 0
+    for theirs, mine in zip(parameters(typers), parameters(ours), strict=True):
+        for value in [*values, theirs[0].default]:
+            assert outcome(*mine, value) == outcome(*theirs, value), (theirs[0].name, value)
+            compared += 1
+    assert compared > 5000
+
+
+def test_each_command_is_listed_under_its_own_name():
+    assert set(typer.main.get_command(make_app()).commands) == set(commands.NAMES)
+    for name in commands.NAMES:
+        assert list(typer.main.get_command(make_app(name)).commands) == [name]
+
+
+@pytest.mark.parametrize("word", ["-h", "--help"])
+def test_the_help_is_that_of_the_whole_application(word, capsys):
+    assert run([word]) == 0
+    quick = capsys.readouterr().out
+    typer.main.get_command(make_app())(args=[word], prog_name="ciphermq", standalone_mode=False)
+    assert quick == capsys.readouterr().out
+    assert "receive" in quick
+
+
+def test_send_loads_neither_the_server_nor_other_commands(tmp_path):
+    program = (
+        "import sys\n"
+        "from ciphermq.cli.main import run\n"
+        "status = run(sys.argv[1:])\n"
+        "heavy = {'pydantic', 'asyncpg', 'rich', 'importlib.metadata', 'ciphermq.server',"
+        " 'ciphermq.cli.broker', 'ciphermq.cli.identities'}\n"
+        "sys.exit(status or ' '.join(heavy & set(sys.modules)) or 0)\n"
+    )
+    with TemporaryBroker() as broker:
+        broker.identity("bob")
+        words = ["send", "bob", "--home", str(tmp_path), "--ttl", "1h"]
+        ended = subprocess.run(
+            [sys.executable, "-c", program, *words],
+            input="hello\n",
+            capture_output=True,
+            text=True,
+            env={**os.environ, **broker.environment("alice")},
+            timeout=120,
+        )
+    assert ended.returncode == 0, ended.stderr
