@@ -2,7 +2,7 @@
 
 ::
 
-    plaintext  = u8 layout (1 or 2) | u16 count | count * u64 sent | count * u32 len(properties)
+    plaintext  = u8 layout (1 to 3) | u16 count | count * u64 sent | count * u32 len(properties)
                  | count * u32 len(payload) | properties ... | payloads ...
     properties = nothing, when there is neither content type nor header; else
                  str content type | u16 n | n * (str key | str value)       each key once
@@ -14,12 +14,14 @@ Integers are big-endian, `sent` is in milliseconds since 1970 (to the end of the
 lengths must add up to the whole, so each batch has exactly one encoding.
 
 Layout 2 is that of a manifest, the message that describes a large payload. Programs of 2.0.0a1 know
-no manifests: they refuse this layout, and make the batch a dead letter.
+no manifests: they refuse this layout, and make the batch a dead letter. Layout 3 is that of messages
+which are sent again under their first ids, and is refused by programs that would not see those.
 
 The first message may have two more headers: `CRL_HEADER` with a CRL of the sender's CA, and
 `NUMBER_HEADER` with the numbers of the sender's CRLs. A broker that withholds a CRL can't remove
 them from the batch. They are no part of the message and are removed here; releases that don't know
-them deliver them as headers.
+them deliver them as headers. So do they with the batch's `numbering`, which is the last header of
+the first message and doesn't count towards that message's limits.
 
 The receiver has verified the sender before it decodes these bytes, but a verified sender can still
 be faulty or hostile. So everything is checked at once, and callers need no further checks. Any
@@ -43,8 +45,10 @@ from typing import Final
 
 from ciphermq._common import limits
 from ciphermq.errors import BatchTooLarge, BodyRefused, UsageError
+from ciphermq.protocol import numbering as numbering_codec
 from ciphermq.protocol.envelope import MAX_TIME_MS
 from ciphermq.protocol.message import NO_PROPERTIES, OpenedMessage, OutgoingMessage, Properties
+from ciphermq.protocol.numbering import Numbering
 
 MAX_HEADERS: Final = 100
 """Headers of one message. Most HTTP servers allow the same number."""
@@ -53,6 +57,8 @@ MAX_HEADERS: Final = 100
 LAYOUT: Final = 1
 MANIFEST_LAYOUT: Final = 2
 """The layout of a large payload's manifest."""
+AGAIN_LAYOUT: Final = 3
+"""The layout of a batch whose `Numbering` says that it is sent again."""
 HEAD_SIZE: Final = 3
 MESSAGE_OVERHEAD: Final = 16
 """Bytes per message beside its properties and its payload: a time and two lengths."""
@@ -158,34 +164,63 @@ class Body:
         return self._with_header(NUMBER_HEADER, value)
 
     def _with_header(self, name: str, value: str) -> Body | None:
-        start = HEAD_SIZE + MESSAGE_OVERHEAD * self.count
-        at = HEAD_SIZE + 8 * self.count
-        size = int.from_bytes(self.data[at : at + 4], "big")
+        own = _first_properties(self.data, self.count)
         try:
-            if size:
-                first = decode_properties(self.data[start : start + size])
+            if own:
+                first = decode_properties(own)
                 headers = {**first.headers, name: value}
                 properties = _encode_properties(first.content_type or "", headers)
             else:
                 properties = _encode_header(name, value)
         except BatchTooLarge:
             return None
-        # The header alone must not make a batch too large for older receivers.
-        larger = len(self.data) > limits.COMMON_PLAINTEXT
-        most = limits.MAX_PLAINTEXT if larger else limits.COMMON_PLAINTEXT
-        if len(self.data) + len(properties) - size > most:
+        if not self._has_space(len(properties) - len(own)):
             return None
-        body = Body.__new__(Body)
-        body.count = self.count
-        body.data = b"".join(
+        return self._with_first(properties, self.data[0])
+
+    def with_numbering(self, batch_id: bytes, numbering: Numbering) -> Body | None:
+        """Return a copy with its numbering, for the batch of that id. No header can follow.
+
+        None when released receivers would refuse that copy for its size or its headers, unless
+        receipts or duplicates depend on the numbering: then `BatchTooLarge` is raised only if no
+        receiver would take it.
+        """
+        own = _first_properties(self.data, self.count)
+        value = numbering_codec.encode(numbering, self.count)
+        at = 2 + int.from_bytes(own[:2], "big")
+        headers = int.from_bytes(own[at : at + 2], "big") + 1
+        properties = b"".join(
             (
-                self.data[:at],
-                len(properties).to_bytes(4, "big"),
-                self.data[at + 4 : start],
-                properties,
-                memoryview(self.data)[start + size :],
+                own[:at] or bytes(2),
+                _U16.pack(headers),
+                own[at + 2 :],
+                _numbering_name(batch_id),
+                _U16.pack(len(value)),
+                value,
             )
         )
+        added = len(properties) - len(own)
+        if numbering.receipts or numbering.again:
+            if len(self.data) + added > limits.MAX_PLAINTEXT:
+                raise BatchTooLarge("the batch leaves no space for its numbering")
+        elif (
+            headers > MAX_HEADERS
+            or len(properties) > limits.MAX_PROPERTIES
+            or not self._has_space(added)
+        ):
+            return None
+        return self._with_first(properties, AGAIN_LAYOUT if numbering.again else self.data[0])
+
+    def _has_space(self, added: int) -> bool:
+        # A header alone must not make a batch too large for older receivers.
+        larger = len(self.data) > limits.COMMON_PLAINTEXT
+        most = limits.MAX_PLAINTEXT if larger else limits.COMMON_PLAINTEXT
+        return len(self.data) + added <= most
+
+    def _with_first(self, properties: bytes, layout: int) -> Body:
+        body = Body.__new__(Body)
+        body.count = self.count
+        body.data = _replace_first(self.data, self.count, properties, layout)
         return body
 
 
@@ -194,11 +229,13 @@ class Messages:
 
     __slots__ = (
         "_bounds",
+        "_first",
         "_plaintext",
         "_properties",
         "_sent",
         "_sizes",
         "crl_numbers",
+        "numbering",
         "revocation_list",
     )
 
@@ -213,8 +250,14 @@ class Messages:
         sent: array[int],
         properties: list[Properties] | None,
         sizes: array[int],
+        numbering: Numbering | None = None,
+        first: bytes = b"",
     ) -> None:
-        """`sizes`: the sizes of the payloads, which are the last part of the plaintext."""
+        """`sizes`: the sizes of the payloads, which are the last part of the plaintext. `first`:
+        the first message's encoded properties without the `numbering`."""
+        self.numbering = numbering
+        """The stream, numbers and ids that the sender gave; None: it gave none."""
+        self._first = first
         self._plaintext = plaintext
         self._sent = sent
         self._properties = properties
@@ -237,8 +280,11 @@ class Messages:
 
     @property
     def plaintext(self) -> bytes:
-        """The bytes given to `decode`; an Inbox that stores payloads stores them unchanged."""
-        return self._plaintext
+        """The bytes given to `decode`, without the numbering: an Inbox may store them."""
+        if self.numbering is None:
+            return self._plaintext
+        layout = MANIFEST_LAYOUT if self._plaintext[0] == MANIFEST_LAYOUT else LAYOUT
+        return _replace_first(self._plaintext, len(self), self._first, layout)
 
     @property
     def sizes(self) -> Sequence[int]:
@@ -249,11 +295,21 @@ class Messages:
         """The payload of message `index`, from 0. Raises `IndexError` beyond the batch."""
         if index < 0:
             raise IndexError(f"no message has the index {index}")
-        bounds = self._bounds
-        if bounds is None:
-            start = len(self._plaintext) - sum(self._sizes)
-            bounds = self._bounds = list(accumulate(self._sizes, initial=start))
+        bounds = self._bounds or self._find_bounds()
         return self._plaintext[bounds[index] : bounds[index + 1]]
+
+    def _find_bounds(self) -> list[int]:
+        start = len(self._plaintext) - sum(self._sizes)
+        self._bounds = list(accumulate(self._sizes, initial=start))
+        return self._bounds
+
+    def part(self, start: int, stop: int) -> Messages:
+        """The messages from `start` to before `stop`, as a batch of their own."""
+        properties = self._properties and self._properties[start:stop]
+        bounds = (self._bounds or self._find_bounds())[start : stop + 1]
+        return _SomeMessages(
+            self._plaintext, self._sent[start:stop], properties, self._sizes[start:stop], bounds
+        )
 
     def payloads(self) -> list[bytes]:
         """All payloads, in order."""
@@ -271,14 +327,47 @@ class Messages:
         return self._sent[index]
 
 
-def decode(plaintext: bytes) -> Messages:
-    """Decode a batch's messages. Raises `BodyRefused` if any part is not well formed."""
+class _SomeMessages(Messages):
+    """A part of a batch's messages, which shares its plaintext."""
+
+    __slots__ = ()
+
+    def __init__(
+        self,
+        plaintext: bytes,
+        sent: array[int],
+        properties: list[Properties] | None,
+        sizes: array[int],
+        bounds: list[int],
+    ) -> None:
+        # Given later: only the batch's first message has headers that are not the application's.
+        super().__init__(plaintext, sent, None, sizes)
+        self._properties, self._bounds = properties, bounds
+
+    @property
+    def plaintext(self) -> bytes:
+        return Body.of(
+            [
+                OutgoingMessage(payload, properties.headers, properties.content_type, sent_ms)
+                for payload, properties, sent_ms in self
+            ]
+        ).data
+
+    def payloads(self) -> list[bytes]:
+        return list(map(self.payload, range(len(self))))
+
+
+def decode(plaintext: bytes, batch_id: bytes = b"") -> Messages:
+    """Decode a batch's messages, and their numbering if the batch's id is given.
+
+    Raises `BodyRefused` if any part is not well formed.
+    """
     size = len(plaintext)
     if not HEAD_SIZE <= size <= limits.MAX_PLAINTEXT:
         raise BodyRefused(f"a batch's plaintext can't have {size} bytes")
     layout, count = _HEAD.unpack_from(plaintext)
-    if not LAYOUT <= layout <= MANIFEST_LAYOUT:
-        raise BodyRefused(f"the body has layout {layout}; this program knows 1 and 2")
+    if not LAYOUT <= layout <= AGAIN_LAYOUT:
+        raise BodyRefused(f"the body has layout {layout}; this program knows 1 to 3")
     if not 0 < count <= limits.MAX_BATCH_MESSAGES:
         raise BodyRefused(f"the body says it has {count} messages")
     columns = HEAD_SIZE + MESSAGE_OVERHEAD * count
@@ -292,10 +381,21 @@ def decode(plaintext: bytes) -> Messages:
         raise BodyRefused(f"the messages' lengths do not add up to the body's {size} bytes")
     if max(sent) > MAX_TIME_MS:
         raise BodyRefused("a message's sent time is beyond the year 9999")
-    properties = _decode_all(plaintext, columns, property_sizes) if payloads > columns else None
+    others = columns + property_sizes[0]
+    first, numbering = plaintext[columns:others], None
+    if first and batch_id:
+        first, numbering = _take_numbering(first, batch_id, count, layout)
+    if layout == AGAIN_LAYOUT and numbering is None:
+        raise BodyRefused("a body of layout 3 is sent again; this one has no numbering")
+    properties = None
+    if payloads > others:
+        properties = _decode_all(plaintext, others, property_sizes[1:])
+        properties.insert(0, decode_properties(first))
+    elif first:  # a batch with a CRL's number only
+        properties = [decode_properties(first)] + [NO_PROPERTIES] * (count - 1)
     if layout == MANIFEST_LAYOUT and properties is None:
         raise BodyRefused("a body of layout 2 is a manifest; this one has no headers")
-    return Messages(plaintext, sent, properties, payload_sizes)
+    return Messages(plaintext, sent, properties, payload_sizes, numbering, first)
 
 
 def encoded_size(message: OutgoingMessage, most: int = limits.MAX_PLAINTEXT) -> int:
@@ -385,10 +485,7 @@ def decode_properties(data: bytes) -> Properties:
 
 
 def _decode_all(plaintext: bytes, start: int, sizes: array[int]) -> list[Properties]:
-    """Decode all messages' properties. Few of them differ, so equal ones are decoded once."""
-    if sizes.count(0) == len(sizes) - 1 and sizes[0]:  # a batch with a CRL's number only
-        first = decode_properties(plaintext[start : start + sizes[0]])
-        return [first] + [NO_PROPERTIES] * (len(sizes) - 1)
+    """Decode many messages' properties. Few of them differ, so equal ones are decoded once."""
     known: dict[bytes, Properties] = {}
     found = []
     for size in sizes:
@@ -399,6 +496,49 @@ def _decode_all(plaintext: bytes, start: int, sizes: array[int]) -> list[Propert
             properties = known[data] = decode_properties(data)
         found.append(properties)
     return found
+
+
+def _first_properties(plaintext: bytes, count: int) -> bytes:
+    start, at = HEAD_SIZE + MESSAGE_OVERHEAD * count, HEAD_SIZE + 8 * count
+    return plaintext[start : start + int.from_bytes(plaintext[at : at + 4], "big")]
+
+
+def _replace_first(plaintext: bytes, count: int, properties: bytes, layout: int) -> bytes:
+    """A plaintext with other properties of its first message."""
+    start, at = HEAD_SIZE + MESSAGE_OVERHEAD * count, HEAD_SIZE + 8 * count
+    return b"".join(
+        (
+            _HEAD.pack(layout, count),
+            plaintext[HEAD_SIZE:at],
+            len(properties).to_bytes(4, "big"),
+            plaintext[at + 4 : start],
+            properties,
+            memoryview(plaintext)[start + int.from_bytes(plaintext[at : at + 4], "big") :],
+        )
+    )
+
+
+def _numbering_name(batch_id: bytes) -> bytes:
+    name = numbering_codec.header_name(batch_id).encode()
+    return _U16.pack(len(name)) + name
+
+
+def _take_numbering(
+    properties: bytes, batch_id: bytes, count: int, layout: int
+) -> tuple[bytes, Numbering | None]:
+    """Split the first message's encoded properties into its own, and the batch's numbering."""
+    before, found, value = properties.partition(_numbering_name(batch_id))
+    if not found:
+        return properties, None
+    at = 2 + int.from_bytes(before[:2], "big")
+    headers = int.from_bytes(before[at : at + 2], "big")
+    if len(before) < at + 2 or not headers or int.from_bytes(value[:2], "big") != len(value) - 2:
+        raise BodyRefused("the batch's numbering is not the last header of its first message")
+    numbering = numbering_codec.decode(value[2:], count, again=layout == AGAIN_LAYOUT)
+    if layout == MANIFEST_LAYOUT and numbering.runs[0].batch_id:
+        raise BodyRefused("a manifest has the id of its own batch")
+    own = before[:at] + _U16.pack(headers - 1) + before[at + 2 :]
+    return (b"" if own == bytes(4) else own), numbering
 
 
 def _take_crl(properties: list[Properties]) -> bytes | None:

@@ -70,6 +70,7 @@ class BulkSend:
         """By their number in the order of sending."""
         self._unconfirmed_messages = 0
         self._sent = 0
+        self._numbered = False
         self._batch_done = asyncio.Event()
         self._error: BaseException | None = None
 
@@ -109,13 +110,14 @@ class BulkSend:
             now = now_ms()
             expires_ms = expiry_ms(now, self._ttl)
             due = due_ms(now, self._delay, self._at, expires_ms)
-            sealed = await self._sealer.seal(body, self._route, keys, expires_ms)
+            sealed = await self._sealer.seal_next(body, self._route, keys, expires_ms, due)
+            self._numbered = sealed.numbered
             self._sent += 1
             self._unconfirmed_messages += body.count
             self._unconfirmed[self._sent] = self._publisher.send(
                 self._stream,
                 sealed.data,
-                partial(self._done, self._sent, body.count),
+                partial(self._done, self._sent, body.count, sealed.confirmed),
                 timeout=self._timeout,
                 what=f"a batch of {body.count} message{'s' if body.count > 1 else ''}",
                 due_ms=due,
@@ -123,7 +125,7 @@ class BulkSend:
         # Sealing blocks the event loop: let it write what is ready.
         await asyncio.sleep(0)
 
-    def _done(self, number: int, count: int, error: BaseException | None) -> None:
+    def _done(self, number: int, count: int, confirmed: Callable[[], None], error: BaseException | None) -> None:
         """A batch of `count` messages is confirmed, or never will be."""
         self._unconfirmed.pop(number, None)
         self._unconfirmed_messages -= count
@@ -131,6 +133,7 @@ class BulkSend:
         if error is not None:
             self._error = self._error or error
             return
+        confirmed()
         self._confirmed += count
         if self._progress is not None:
             self._progress(self._confirmed)
@@ -141,6 +144,10 @@ class BulkSend:
             for body in splitter.feed(chunk):
                 yield body
         for body in splitter.rest():
+            if self._numbered:
+                # The last batch names all others as confirmed, so that their loss is noticed even
+                # if nothing follows.
+                await self._wait_confirmed()
             yield body
 
     async def _bodies_promptly(self, chunks: AsyncIterable[Chunk]) -> AsyncGenerator[Body]:

@@ -19,11 +19,13 @@ from ciphermq.client.connection.key_cache import KeyCache
 from ciphermq.client.context import ClientContext
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.sending.crl_forwarding import CrlForwarding, crl_numbers_to_send, is_forwarded
+from ciphermq.client.sending.streams import SenderStreams, StreamNumbers, numbers_messages
 from ciphermq.crypto.sealing.seal import BatchSealer, ReceiverKey
 from ciphermq.errors import BatchExpired, TokenAway, UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.body import Body
 from ciphermq.protocol.envelope import check_header_size
+from ciphermq.protocol.numbering import Numbering, Run
 
 _token_log = get_logger("client.token")
 
@@ -31,7 +33,7 @@ _token_log = get_logger("client.token")
 class Route:
     """Where a sender's batches go, and who can open them."""
 
-    __slots__ = ("exchange", "prepared", "routing_key", "to")
+    __slots__ = ("exchange", "prepared", "routing_key", "stream", "to")
 
     def __init__(self, to: str | Iterable[str], exchange: str = "", routing_key: str = "") -> None:
         """Raises `UsageError` for receivers that nothing can be sealed for."""
@@ -41,6 +43,8 @@ class Route:
         self.routing_key = routing_key
         self.prepared: _PreparedRoute | None = None
         """What the `Sealer` has cached for this route."""
+        self.stream: StreamNumbers | None = None
+        """The numbers of its messages, from the first on."""
         for client in self.to:
             ids.check_receiver(client)
         if not 0 < len(self.to) <= limits.MAX_RECEIVERS:
@@ -76,6 +80,10 @@ class SealedBatch(NamedTuple):
 
     batch_id: bytes
     data: bytes
+    numbered: bool = False
+    """Whether it carries the numbering that was asked for."""
+    confirmed: Callable[[], None] = lambda: None
+    """To be called when the broker has confirmed it."""
 
 
 class _PreparedRoute:
@@ -93,6 +101,8 @@ class _PreparedRoute:
         self.signer = identity.signer
         self.forwarded_crls = tuple(filter(is_forwarded, self._lists))
         self.crl_numbers = crl_numbers_to_send(identity)
+        self.numbered = numbers_messages(identity) and not ids.reply_queue_owner(route.routing_key)
+        """Replies are lost with a requester that has gone, which is no gap."""
         self.sealer = BatchSealer(
             sender=identity.name,
             signer=self.signer,
@@ -123,7 +133,46 @@ class Sealer:
     def __init__(self, context: ClientContext, key_cache: KeyCache) -> None:
         self._context = context
         self._crl_forwarding = CrlForwarding()
+        self._streams = SenderStreams()
         self.keys = key_cache.keys
+
+    @property
+    def numbers(self) -> bool:
+        """Whether this client numbers its messages."""
+        return numbers_messages(self._context.identity)
+
+    async def seal_next(
+        self,
+        body: Body,
+        route: Route,
+        keys: list[ReceiverKey],
+        expires_ms: int,
+        due_ms: int,
+        *,
+        batch_id: bytes | None = None,
+    ) -> SealedBatch:
+        """Like `seal`, for the next messages of the route's stream, if this client numbers them.
+
+        Messages that expire or are delayed get no numbers: an honest broker drops or holds them.
+        """
+        prepared = route.prepared or self._prepare(route, keys, now_ms())
+        if not prepared.numbered or expires_ms or due_ms:
+            return await self.seal(body, route, keys, expires_ms, batch_id=batch_id)
+        if (stream := route.stream) is None:
+            stream = route.stream = self._streams.of(route.to, route.exchange, route.routing_key)
+        first = stream.take(body.count)
+        numbering = Numbering(stream.stream, (Run(b"", body.count, first),), stream.confirmed)
+        sealed = await self.seal(body, route, keys, batch_id=batch_id, numbering=numbering)
+        if not sealed.numbered:
+            return sealed
+        confirmed = partial(stream.confirm, first, body.count)
+        return SealedBatch(sealed.batch_id, sealed.data, True, confirmed)
+
+    def _prepare(self, route: Route, keys: list[ReceiverKey], now: int) -> _PreparedRoute:
+        identity, prepared = self._context.identity, route.prepared
+        if prepared is None or not prepared.holds(identity, keys, now):
+            prepared = route.prepared = _PreparedRoute(identity, route, keys, now)
+        return prepared
 
     async def seal(
         self,
@@ -133,17 +182,18 @@ class Sealer:
         expires_ms: int = 0,
         *,
         batch_id: bytes | None = None,
+        numbering: Numbering | None = None,
     ) -> SealedBatch:
         """Seal `body` to the `keys` of the route's receivers; `batch_id`: None for a new one.
+
+        The batch goes without its `numbering` if that doesn't fit: see `Body.with_numbering`.
 
         If a token must sign and is unavailable, waits for it up to the client's timeout for
         sending, then raises `TokenAway`. Raises `CertificateError` or `ClockWrong` when receivers
         would refuse what this client seals now, `BatchExpired` when these messages have expired.
         """
-        identity, now = self._context.identity, now_ms()
-        prepared = route.prepared
-        if prepared is None or not prepared.holds(identity, keys, now):
-            prepared = route.prepared = _PreparedRoute(identity, route, keys, now)
+        now = now_ms()
+        prepared = self._prepare(route, keys, now)
         if (broker_clock := self._context.connection.broker_clock) is not None:
             broker_clock.check(now)
         if 0 < expires_ms <= now:
@@ -153,11 +203,16 @@ class Sealer:
         if prepared.crl_numbers:
             body = body.with_crl_numbers(prepared.crl_numbers) or body
         batch_id = batch_id or ids.new_batch_id(now)
+        numbered = None if numbering is None else body.with_numbering(batch_id, numbering)
         seal = partial(
-            prepared.sealer.seal, body, batch_id=batch_id, created_ms=now, expires_ms=expires_ms
+            prepared.sealer.seal,
+            numbered or body,
+            batch_id=batch_id,
+            created_ms=now,
+            expires_ms=expires_ms,
         )
         data = await self._with_token(seal) if prepared.signer.blocking else seal()
-        return SealedBatch(batch_id, data)
+        return SealedBatch(batch_id, data, numbered is not None)
 
     async def _with_token(self, seal: Callable[[], bytes]) -> bytes:
         """Call `seal` in a thread, again and again while the token is unavailable."""

@@ -24,7 +24,7 @@ from ciphermq.client.sending.batching import Batcher, BatchGroup, BatchItem
 from ciphermq.client.sending.bulk import BulkSend, Chunk, Messages, Progress, chunks_of
 from ciphermq.client.sending.outgoing import due_ms, expiry_ms, outgoing_message
 from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
-from ciphermq.client.sending.sealing import Route, Sealer
+from ciphermq.client.sending.sealing import Route, SealedBatch, Sealer
 from ciphermq.client.sending.window import InFlightBatch
 from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.errors import (
@@ -291,7 +291,7 @@ class Sender:
         try:
             body = Body.of([item.message for item in group.items])
             batch = _SharedBatch(group.items)
-            sealed = await self._sealer.seal(body, self.route, keys, group.expires_ms)
+            sealed = await self._sealer.seal_next(body, self.route, keys, group.expires_ms, group.due_ms)
         except Exception as error:  # noqa: BLE001 - as above
             _fail(group, error)
             return True
@@ -300,7 +300,7 @@ class Sender:
             batch.in_flight = self._publisher.send(
                 self._stream,
                 sealed.data,
-                partial(self._batch_done, batch, sealed.batch_id),
+                partial(self._batch_done, batch, sealed),
                 due_ms=group.due_ms,
             )
         return True
@@ -326,10 +326,12 @@ class Sender:
         return self._publisher.timeout_error(reason, self._stream, uncertain=uncertain)
 
     def _batch_done(
-        self, batch: _SharedBatch, batch_id: bytes, error: BaseException | None
+        self, batch: _SharedBatch, sealed: SealedBatch, error: BaseException | None
     ) -> None:
         self._unconfirmed -= batch.count
-        batch.done(batch_id, error)
+        if error is None:
+            sealed.confirmed()
+        batch.done(sealed.batch_id, error)
 
     def _take(self) -> BatchGroup[_UnconfirmedMessage] | None:
         # Batches of `send_many` don't count: there may always be some.

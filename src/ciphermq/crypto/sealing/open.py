@@ -152,7 +152,7 @@ class VerifiedBatch:
             raise BodyRefused("the body can't be decrypted with its session key") from None
         # 10. The plaintext is well formed and has as many messages as the header says: the broker
         # counts credit and quotas by the header.
-        messages = body_codec.decode(plaintext)
+        messages = body_codec.decode(plaintext, envelope.header.batch_id)
         if len(messages) != envelope.header.count:
             raise BodyRefused(
                 f"the body holds {len(messages)} messages, the header says {envelope.header.count}"

@@ -1,0 +1,170 @@
+"""What a sender says inside the seal about a batch's messages: their stream, numbers and ids.
+
+::
+
+    header name  = "ciphermq-numbers-" | the last 8 bytes of the batch's id, in hexadecimal
+    header value = base64 of:
+        16 bytes stream                       made like a batch id, so it begins with its time
+        | u8 length | receipts                0 or 24 hexadecimal digits
+        | u8 n | n * (u64 start | u64 stop)   confirmed numbers, 0 to 16 ranges
+        | run ...                             to the end, 1 to 256
+    run          = 16 bytes id | u16 count | u64 first | u8 length | skip
+
+The header's name ends in random bits that are drawn after the application has given its headers. So
+an application can neither forge this header nor collide with it, and one that a released receiver
+has copied to another message means nothing there.
+
+A batch consists of runs: messages with consecutive ids and numbers. An Outbox gives ids when it
+stores messages, and they keep them in every batch that carries them.
+
+A sender seals a batch before it knows whether the broker will store the ones before it. So a number
+that doesn't arrive proves nothing, unless a later batch names it as confirmed.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+import struct
+from typing import Final
+
+import msgspec
+
+from ciphermq._common import limits
+from ciphermq.errors import BodyRefused, UsageError
+from ciphermq.protocol import ids, spans
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.spans import Spans
+
+MAX_RUNS: Final = 256
+"""Runs of one batch. Their header takes 11 kB at most, for which a full batch leaves space."""
+
+MAX_CONFIRMED: Final = 16
+"""Ranges of confirmed numbers in one batch. A batch that is refused or cancelled ends a range."""
+
+MAX_NUMBER: Final = 1 << 62
+"""Numbers fit a database's signed integers."""
+
+HEADER_PREFIX: Final = "ciphermq-numbers-"
+
+_STREAM_SIZE: Final = 16
+_SPAN: Final = struct.Struct(">QQ")
+_RUN: Final = struct.Struct(">16sHQB")
+_OWN: Final = bytes(16)
+_RECEIPTS: Final = re.compile(r"([0-9a-f]{24})?")
+
+
+class Run(msgspec.Struct, frozen=True):
+    """Messages that follow each other in a batch, with consecutive ids and numbers."""
+
+    batch_id: bytes
+    """Their ids are those of a batch with this id. Empty: the id of the batch that carries them,
+    whose only run they are."""
+    count: int
+    first: int = 0
+    """The number of the first, from 1; 0: they have no numbers."""
+    skip: Bitmap = 0
+    """Those that only hold their places: a receiver acks them, and delivers nothing."""
+
+
+class Numbering(msgspec.Struct, frozen=True):
+    """The content of the header."""
+
+    stream: bytes
+    runs: tuple[Run, ...]
+    confirmed: Spans = ()
+    """Numbers of this stream that the broker had confirmed when the batch was sealed."""
+    receipts: str = ""
+    """The token in the name of the sender's queue for receipts; empty: none is owed."""
+    again: bool = False
+    """Whether messages are sent again. The body's layout says so, not the header: released
+    receivers refuse that layout, since they would take the messages for new ones."""
+
+
+def new_stream(now_ms: int) -> bytes:
+    """Generate a stream's id."""
+    return ids.new_batch_id(now_ms)
+
+
+def began_ms(stream: bytes) -> int:
+    """When a stream began, by its sender's clock."""
+    return int.from_bytes(stream[:6], "big")
+
+
+def header_name(batch_id: bytes) -> str:
+    """The header's name in the batch with this id."""
+    return HEADER_PREFIX + batch_id[8:].hex()
+
+
+def encode(numbering: Numbering, count: int) -> bytes:
+    """The header's value for a batch of `count` messages.
+
+    Raises `UsageError` if receivers would refuse it.
+    """
+    if (fault := _fault(numbering, count)) is not None:
+        raise UsageError(f"the batch can't be numbered: {fault}")
+    parts = [
+        numbering.stream,
+        bytes([len(numbering.receipts)]),
+        numbering.receipts.encode(),
+        bytes([len(numbering.confirmed)]),
+    ]
+    parts += [_SPAN.pack(*span) for span in numbering.confirmed]
+    for run in numbering.runs:
+        skip = run.skip.to_bytes((run.skip.bit_length() + 7) // 8, "little")
+        parts += (_RUN.pack(run.batch_id, run.count, run.first, len(skip)), skip)
+    return base64.b64encode(b"".join(parts))
+
+
+def decode(value: bytes, count: int, *, again: bool = False) -> Numbering:
+    """Decode the header's value in a batch of `count` messages.
+
+    Raises `BodyRefused` for anything that `encode` would not write.
+    """
+    try:
+        data = base64.b64decode(value, validate=True)
+        at = _STREAM_SIZE + 1 + data[_STREAM_SIZE]
+        receipts = data[_STREAM_SIZE + 1 : at].decode("ascii")
+        end = at + 1 + _SPAN.size * data[at]
+        confirmed = tuple(_SPAN.iter_unpack(data[at + 1 : end]))
+        runs = []
+        while end < len(data):
+            batch_id, messages, first, size = _RUN.unpack_from(data, end)
+            end += _RUN.size + size
+            if size and not data[end - 1]:
+                raise ValueError("a bitmap ends in a zero byte")
+            skip = int.from_bytes(data[end - size : end], "little")
+            runs.append(Run(b"" if batch_id == _OWN else batch_id, messages, first, skip))
+    except (ValueError, IndexError, struct.error) as error:
+        raise BodyRefused(f"the batch's numbering is not well formed: {error}") from None
+    numbering = Numbering(data[:_STREAM_SIZE], tuple(runs), confirmed, receipts, again)
+    if (fault := _fault(numbering, count)) is not None:
+        raise BodyRefused(f"the batch's numbering is not well formed: {fault}")
+    return numbering
+
+
+def _fault(numbering: Numbering, count: int) -> str | None:
+    runs, confirmed = numbering.runs, numbering.confirmed
+    if not ids.is_batch_id(numbering.stream):
+        return "its stream has no valid id"
+    if not _RECEIPTS.fullmatch(numbering.receipts):
+        return "its token for receipts is not 24 hexadecimal digits"
+    if len(confirmed) > MAX_CONFIRMED or confirmed != spans.of(confirmed):
+        return f"its confirmed numbers are not up to {MAX_CONFIRMED} ascending ranges"
+    if confirmed and not (confirmed[0][0] > 0 and confirmed[-1][1] <= MAX_NUMBER):
+        return "a confirmed number is out of range"
+    if not 0 < len(runs) <= MAX_RUNS:
+        return f"it has {len(runs)} runs; 1 to {MAX_RUNS} are allowed"
+    if len(runs) > 1 and len({run.batch_id for run in runs}) < len(runs):
+        return "two of its runs have one id"
+    for run in runs:
+        if not (ids.is_batch_id(run.batch_id) if run.batch_id else len(runs) == 1):
+            return "a run has no valid id"
+        if not 0 < run.count <= limits.MAX_BATCH_MESSAGES or run.skip >> run.count:
+            return f"a run has {run.count} messages, or skips others"
+        if not 0 <= run.first <= MAX_NUMBER - run.count:
+            return "a run's number is out of range"
+        if run.skip and not numbering.again:
+            return "it skips messages, and is not sent again"
+        count -= run.count
+    return "its runs don't add up to its messages" if count else None
