@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from ciphermq._common import limits
-from ciphermq.client.identity import enrol, files, lookup
+from ciphermq.client.identity import enrol, lookup
+from ciphermq.client.identity.directory import IdentityDirectory
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore.passphrase import CHEAP
@@ -145,7 +146,7 @@ def test_it_warns_for_thirty_days(deployment: Deployment) -> None:
     path = deployment.add("carol")
     loaded, soon = Identity.load(path), now_ms() + 340 * DAY_MS
     assert re.search(r"'carol'.* 2\d days", loaded.warnings(soon)[0])
-    assert files.warnings(path, soon) == loaded.warnings(soon)
+    assert IdentityDirectory(path).warnings(soon) == loaded.warnings(soon)
     later = now_ms() + CRL_LIFETIME * 1000 - 9 * DAY_MS
     assert any("ciphermq ca crl" in warning for warning in loaded.warnings(later))
 

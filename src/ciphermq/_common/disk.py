@@ -234,8 +234,8 @@ def locked(path: Path) -> Iterator[None]:
             raise
         raise IdentityError(
             f"{path.parent} can't be written ({error.strerror}), but this identity keeps the keys "
-            "of other clients there. Copy it to a directory that this user can write to, or a "
-            "volume"
+            "of other clients there. Make it writable for this user, or set CIPHERMQ_STATE_HOME to "
+            "a directory that is"
         ) from error
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)

@@ -278,7 +278,7 @@ class Client(Administration):
 
     def _directory(self, given: str | Path | None) -> Path:
         """Where large payloads go."""
-        return self.identity.path / "payloads" if given is None else Path(given)
+        return self.identity.state / "payloads" if given is None else Path(given)
 
     def arrivals(
         self, source: Subscription, max_payload: int, directory: str | Path | None

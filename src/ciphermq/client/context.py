@@ -98,7 +98,7 @@ class ClientContext:
         self._registered: BrokerConnection | None = None
         self._registering = asyncio.Lock()
         self._receives = False
-        self._witness = AuditWitness(identity.path / AUDIT_HEADS)
+        self._witness = AuditWitness(identity.state / AUDIT_HEADS)
 
     @property
     def name(self) -> str:

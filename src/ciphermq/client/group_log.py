@@ -75,7 +75,7 @@ class GroupLog:
         `IdentityError` when the identity's directory can't be written.
         """
         async with self._changing:
-            descriptor = await _claim(self._identity.path / f"{files.GROUPS}.lock", limit)
+            descriptor = await _claim(self._identity.state / f"{files.GROUPS}.lock", limit)
             try:
                 yield
             finally:
@@ -135,7 +135,7 @@ class GroupLog:
             disk.write_file(path, msgspec.json.encode(state) + b"\n", replace=True)
 
     def _state_path(self, group: str) -> Path:
-        return self._identity.path / files.GROUPS / f"{group.partition('/')[2]}.json"
+        return self._identity.state / files.GROUPS / f"{group.partition('/')[2]}.json"
 
 
 async def _claim(path: Path, limit: float) -> int:

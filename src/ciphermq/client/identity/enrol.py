@@ -21,8 +21,9 @@ from cryptography.x509.oid import NameOID
 from ciphermq._common import disk, limits
 from ciphermq.client.identity import bundle, files
 from ciphermq.client.identity.bundle import Bundle
+from ciphermq.client.identity.directory import store_crl
 from ciphermq.client.identity.files import IdentitySettings
-from ciphermq.client.identity.identity import read_secret, store_crl
+from ciphermq.client.identity.identity import read_secret
 from ciphermq.client.identity.sealing_keys import SealingKeys
 from ciphermq.crypto import fips
 from ciphermq.crypto.keystore.passphrase import STRONG, Cost

@@ -16,7 +16,8 @@
     audit-heads.json        the heads seen of each broker's audit trail
     request.pem             the certificate request, until the certificate is installed
 
-Files with secrets are 0600 in a directory of 0700.
+Files with secrets are 0600 in a directory of 0700. If that is read-only, what changes is in a state
+directory: see `ciphermq.client.identity.directory`.
 """
 
 from __future__ import annotations
@@ -33,15 +34,12 @@ from cryptography import x509
 from ciphermq._common import disk, limits, textfile
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
 from ciphermq.crypto.keystore.pkcs11.pin import PROMPT, check_source
-from ciphermq.crypto.pki import dates, names, pem
+from ciphermq.crypto.pki import names, pem
 from ciphermq.crypto.pki.crl import RevocationList
-from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
-    CertificateError,
     ConfigError,
     IdentityError,
     IdentityNotFound,
-    RevocationListStale,
 )
 from ciphermq.protocol import ids
 from ciphermq.protocol.suites import DEFAULT_SUITE, Suite
@@ -54,6 +52,7 @@ WRAPPED: Final = "key.pass"
 HSM_WRAPPED: Final = "key.wrapped"
 TLS_CERTIFICATE: Final = "tls-cert.pem"
 TLS_KEY: Final = "tls-key.pem"
+CERTIFICATES: Final = (CERTIFICATE, TLS_CERTIFICATE)
 CA_CERTIFICATES: Final = "ca.crt"
 CRL: Final = "crl.pem"
 SEALING: Final = "sealing"
@@ -73,9 +72,7 @@ ANOTHER_KEY: Final = (
 )
 """The advice for a revoked certificate."""
 LOCK: Final = ".lock"
-_NEXT_CRL: Final = (
-    "the broker sends the next one, after `ciphermq ca crl` has made it on the CA's machine"
-)
+_FIRST_KEYS: Final = ("name", "url", "server_name", "suite")
 
 FILES: Final = "files"
 PKCS11: Final = "pkcs11"
@@ -122,7 +119,8 @@ class TokenSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """``identity.toml``."""
+    """``identity.toml``. A setting with a default is written only if it has another value; one that
+    is a struct becomes a section. The file may come from others, so it names no command."""
 
     name: str
     url: str
@@ -186,16 +184,14 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def to_toml(self) -> bytes:
         """The file's text."""
         values: dict[str, Any] = msgspec.to_builtins(self)
-        # JSON and TOML quote these strings alike.
-        sections = {name: values.pop(name) for name in ("token", "one_x")}
-        if values["custody"] == FILES:
-            del values["custody"]  # older versions do not know this key
-        if values["crl_number_in_batches"] is None:
-            del values["crl_number_in_batches"]
-        lines = _lines(values)
+        # Older versions refuse a key that they don't know, so later keys appear only when used.
+        for field in msgspec.structs.fields(self):
+            if field.name not in _FIRST_KEYS and getattr(self, field.name) == field.default:
+                del values[field.name]
+        sections = {name: each for name, each in values.items() if isinstance(each, dict)}
+        lines = _lines({key: each for key, each in values.items() if key not in sections})
         for name, section in sections.items():
-            if section is not None:
-                lines += ["", f"[{name}]", *_lines(section)]
+            lines += ["", f"[{name}]", *_lines(section)]
         return "\n".join(["# A CipherMQ identity.", *lines, ""]).encode()
 
     def write(self, directory: Path) -> None:
@@ -204,7 +200,12 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def _lines(values: dict[str, Any]) -> list[str]:
-    return [f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in values.items()]
+    # JSON and TOML write these values alike, and TOML has no null.
+    return [
+        f"{key} = {json.dumps(value, ensure_ascii=False)}"
+        for key, value in values.items()
+        if value is not None
+    ]
 
 
 def _check_custody(settings: IdentitySettings, where: str) -> None:
@@ -302,46 +303,3 @@ def write_crls(directory: Path, new: RevocationList) -> None:
                 others.append(der)
     text = b"".join(pem.block("X509 CRL", der) for der in [*others, new.der])
     disk.write_file(directory / CRL, text, mode=disk.PUBLIC, replace=True)
-
-
-def revocation(directory: Path) -> CertificateError | None:
-    """The error for a revoked certificate of this identity, by the CRLs in ``crl.pem``; None: none
-    is revoked.
-
-    CRLs that none of its CAs signed are ignored.
-    """
-    verifier = ChainVerifier(read_ca_certificates(directory))
-    for der in read_crls(directory):
-        with suppress(RevocationListStale):
-            verifier.use_crl(der)
-    try:
-        for name in (CERTIFICATE, TLS_CERTIFICATE):
-            if (directory / name).exists():
-                verifier.check_not_revoked(read_certificate(directory, name))
-    except CertificateError as error:
-        return error
-    return None
-
-
-def warnings(directory: Path, now_ms: int) -> list[str]:
-    """Warnings for the owner: what expires soon, has expired, or is missing."""
-    certificate = read_certificate(directory)
-    authorities = [names.load(der) for der in read_ca_certificates(directory)]
-    name = names.client_id_of(certificate)
-    own = {f"the certificate of {name!r}": certificate}
-    if (directory / TLS_CERTIFICATE).exists():
-        own[f"the certificate of {name!r} for TLS"] = read_certificate(directory, TLS_CERTIFICATE)
-    found = [
-        warning and f"{warning}: have its CA renew it (`ciphermq identity renew {name}`)"
-        for title, each in own.items()
-        for warning in [dates.certificate_warning(each, title, now_ms)]
-    ]
-    found += [dates.certificate_warning(one, "the CA", now_ms) for one in authorities]
-    try:
-        lists = [RevocationList(der, authorities) for der in read_crls(directory)]
-    except RevocationListStale as error:
-        return [*filter(None, found), str(error)]
-    if not lists:
-        found.append("there is no CRL (crl.pem), so no certificate can be checked")
-    found += [crl.warning(now_ms, _NEXT_CRL) for crl in lists]
-    return [sentence for sentence in found if sentence]

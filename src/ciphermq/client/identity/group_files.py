@@ -8,6 +8,7 @@ do.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -19,24 +20,42 @@ from ciphermq.errors import (
 from ciphermq.protocol import grouprecord
 
 GROUP_SUFFIX: Final = ".pem"
+_REMOVED_SUFFIX: Final = ".removed"
 _GROUP_LABEL: Final = "CIPHERMQ GROUP RECORD"
 
 
 class GroupFiles:
-    """The records in `directory`, which exists once there is one."""
+    """The records in `directory`, which exists once there is one, and those among the `mounted`
+    files of a read-only identity."""
 
-    def __init__(self, directory: Path, owner: str) -> None:
+    def __init__(
+        self, directory: Path, owner: str, mounted: Callable[[], Mapping[str, Path]] = dict
+    ) -> None:
+        self._mounted = mounted
         self._directory = directory
         self._owner = owner
 
     def names(self) -> list[str]:
         """The names of all groups that have a record here."""
-        found = sorted(self._directory.glob(f"*{GROUP_SUFFIX}"))
-        return [f"{self._owner}/{path.name.removesuffix(GROUP_SUFFIX)}" for path in found]
+        found = [path.name for path in self._directory.glob(f"*{GROUP_SUFFIX}")]
+        found += [name for name in self._mounted() if name not in found and self._in_mount(name)]
+        return [f"{self._owner}/{name.removesuffix(GROUP_SUFFIX)}" for name in sorted(found)]
 
     def read(self, group: str) -> bytes | None:
         """The newest record of `group`; None when there is none here."""
         path = self._path(group)
+        return _newer(self._read(path), self._in_mount(path.name))
+
+    def _in_mount(self, name: str) -> bytes | None:
+        """The mount's record in the file `name`, unless its group was removed since."""
+        path = self._mounted().get(name)
+        if path is None or not name.endswith(GROUP_SUFFIX):
+            return None
+        removed = self._read((self._directory / name).with_suffix(_REMOVED_SUFFIX))
+        newest = _newer(removed, self._read(path))
+        return None if newest is removed else newest
+
+    def _read(self, path: Path) -> bytes | None:
         if not path.exists():
             return None
         try:
@@ -65,8 +84,21 @@ class GroupFiles:
 
     def remove(self, group: str) -> None:
         """Remove the record of `group`. No error when there is none."""
+        path = self._path(group)
         with disk.writing(self._directory):
-            self._path(group).unlink(missing_ok=True)
+            # Without this copy, the mount's record would bring the group back.
+            if path.name in self._mounted() and (last := self.read(group)) is not None:
+                disk.make_private_directory(self._directory)
+                text = armour(_GROUP_LABEL, last)
+                disk.write_file(path.with_suffix(_REMOVED_SUFFIX), text, replace=True)
+            path.unlink(missing_ok=True)
 
     def _path(self, group: str) -> Path:
         return self._directory / f"{group.partition('/')[2]}{GROUP_SUFFIX}"
+
+
+def _newer(first: bytes | None, second: bytes | None) -> bytes | None:
+    """The record with the higher version; of equal ones the first."""
+    if first is None or second is None:
+        return first or second
+    return max(first, second, key=lambda data: grouprecord.parse(data).record.version)

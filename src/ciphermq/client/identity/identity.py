@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Iterable
-from functools import cached_property
+from contextlib import suppress
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -16,14 +17,15 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq._common import disk, limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.identity import files
+from ciphermq.client.identity.directory import IdentityDirectory, store_crl
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.identity.group_files import GroupFiles
 from ciphermq.client.identity.sealing_keys import SealingKeys
-from ciphermq.client.identity.trust import TrustFile
 from ciphermq.client.identity.v1_reader import load_v1_reader
-from ciphermq.crypto import fips
+from ciphermq.crypto import fips, key_records
 from ciphermq.crypto.group_records import VerifiedGroup
 from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.crypto.keystore.interface import Opener, Signer
@@ -35,6 +37,9 @@ from ciphermq.crypto.pki.verify import ChainVerifier, key_sha256
 from ciphermq.errors import (
     CertificateError,
     ClockWrong,
+    IdentityError,
+    IdentityNotWritten,
+    KeyRecordError,
     RevocationListStale,
     SenderCertificateNotValid,
     SenderRevoked,
@@ -54,6 +59,8 @@ KEY_RECORD_LIFETIME: Final = 365 * limits.DAY  # limit
 A key record also expires with its certificate.
 """
 
+_log = get_logger("client")
+
 
 def read_secret(path: Path, passphrase: str | None, token: Token | None) -> bytes | None:
     """The secret that opens the key files of the identity in `path`: from `passphrase`, or
@@ -65,19 +72,6 @@ def read_secret(path: Path, passphrase: str | None, token: Token | None) -> byte
     return keyfile.read_password(path / files.WRAPPED, passphrase, files.PURPOSE)
 
 
-def store_crl(path: Path, crl: RevocationList) -> None:
-    """Put a verified CRL into the identity in `path`, whose lock the caller holds.
-
-    Raises `RevocationListStale` if it is older than one seen before.
-    """
-    trust = TrustFile(path / files.TRUST)
-    trust.check_crl(crl)
-    # In this order: with the number alone, every later start would refuse the CRL on disk as
-    # rolled back. A start notes a missing number.
-    files.write_crls(path, crl)
-    trust.note_crl(crl)
-
-
 class Identity:
     """A client's name, certificate and open private keys, and the CAs and CRLs that it trusts.
 
@@ -85,13 +79,15 @@ class Identity:
     hardware token, so call them outside of an event loop's thread.
 
     Args:
-        path: The identity's directory.
+        path: The identity's directory. If it is read-only, or $CIPHERMQ_STATE_HOME is set, all that
+            changes is kept in a state directory.
         secret: The password of its key files, which `load` derives; None if they are not encrypted.
         token: The hardware token with the keys that are not in files.
 
     Attributes:
         name: The client id.
         certificate: The client's certificate.
+        state: The directory of all that changes: `path`, or the state directory.
 
     Raises:
         IdentityError: A file is missing or unusable.
@@ -101,7 +97,12 @@ class Identity:
     def __init__(self, path: Path, secret: bytes | None, token: Token | None = None) -> None:
         self.path = path
         self.settings = IdentitySettings.read(path)
-        self.certificate = files.read_certificate(path)
+        self.directory = IdentityDirectory(path)
+        self.state = self.directory.state
+        with suppress(IdentityNotWritten):  # `warnings` reports it, and some uses need no state
+            self.directory.make_state()
+        self.trust = self.directory.trust()
+        self.certificate = self.directory.certificate()
         self.name = names.client_id_of(self.certificate)
         if self.name != self.settings.name:
             raise CertificateError(
@@ -110,9 +111,15 @@ class Identity:
             )
         self.signer = self._signer(self.certificate, secret, token)
         on_token = self.settings.custody == files.PKCS11
-        self.keys = SealingKeys(path / files.SEALING, secret, token=token, on_token=on_token)
-        self.trust = TrustFile(path / files.TRUST)
-        self.groups = GroupFiles(path / files.GROUPS, self.name)
+        self.keys = SealingKeys(
+            self.state / files.SEALING,
+            secret,
+            token=token,
+            on_token=on_token,
+            mounted=partial(self.directory.mounted_files, files.SEALING),
+        )
+        mounted_groups = partial(self.directory.mounted_files, files.GROUPS)
+        self.groups = GroupFiles(self.state / files.GROUPS, self.name, mounted_groups)
         """The records of the groups that it owns."""
         self.v1 = load_v1_reader(path, self.settings.one_x, self.keyring)
         """Opens messages of CipherMQ 1.x; None: the identity accepts none."""
@@ -152,7 +159,9 @@ class Identity:
             from ciphermq.client.identity import tokens
 
             token = tokens.open_token(path, settings.token, pin)
-        return cls(path, read_secret(path, passphrase, token), token)
+        return IdentityDirectory(path).between_swaps(
+            lambda: cls(path, read_secret(path, passphrase, token), token)
+        )
 
     def _signer(
         self, certificate: x509.Certificate, secret: bytes | None, token: Token | None
@@ -198,7 +207,7 @@ class Identity:
     @property
     def crl_ders(self) -> tuple[bytes, ...]:
         """The CRLs on disk, one for each CA, in DER."""
-        return files.read_crls(self.path)
+        return self.directory.crls()
 
     @cached_property
     def verifier(self) -> ChainVerifier:
@@ -207,6 +216,7 @@ class Identity:
         Raises:
             RevocationListStale: A CRL on disk is older than one seen before.
         """
+        self.directory.copy_mounted_crls()
         return self._new_verifier(self.ca_ders)
 
     def _new_verifier(self, authorities: tuple[bytes, ...]) -> ChainVerifier:
@@ -220,7 +230,8 @@ class Identity:
         return files.read_ca_certificates(self.path), set(self.crl_ders)
 
     def refresh(self) -> bool:
-        """Reload the certificate, its key, the CAs and the CRLs, if they have changed on disk.
+        """Reload the certificate, its key, the CAs and the CRLs, if they have changed on disk, and
+        the sealing keys of a mount.
 
         What can't be loaded leaves the former in use. A connected client does this by itself.
 
@@ -231,7 +242,10 @@ class Identity:
             IdentityError: A file is unusable, or the certificate is another client's.
             RevocationListStale: A CRL on disk is older than one seen before.
         """
-        certificate = files.read_certificate(self.path)
+        return self.directory.between_swaps(self._refresh)
+
+    def _refresh(self) -> bool:
+        certificate = self.directory.certificate()
         renewed = certificate != self.certificate
         if renewed:
             if names.client_id_of(certificate) != self.name:
@@ -242,10 +256,15 @@ class Identity:
             self.keys.reload()
             self.signer = self._signer(certificate, self._secret, self._token)
             self.certificate = certificate
+        elif self.directory.mounted:
+            before = self.current_key
+            self.keys.reload()
+            renewed = self.current_key is not before
+        self.directory.copy_mounted_crls()
         lists = {crl.der for crl in self.verifier.revocation_lists}
         if self._whom_it_believes() not in ((self.ca_ders, lists), self._outdated):
             # A process that installs a CRL writes and uses it under this lock.
-            with disk.writing(self.path), disk.locked(self.path / files.LOCK):
+            with self.directory.locked_for_reading():
                 authorities, _ = self._whom_it_believes()
                 verifier = self._new_verifier(authorities)
                 verifier.use_newer(self.verifier.revocation_lists)  # those that were not stored
@@ -323,7 +342,7 @@ class Identity:
         Returns:
             A sentence for each such certificate or CRL.
         """
-        return files.warnings(self.path, now_ms)
+        return self.directory.warnings(now_ms)
 
     def ssl_context(
         self, *, protocols: Iterable[str] = (tls.ALPN,), tls_1_2: bool = False
@@ -343,15 +362,23 @@ class Identity:
         certificate, key = files.CERTIFICATE, files.KEY
         if self.settings.signs_on_token:
             certificate, key = files.TLS_CERTIFICATE, files.TLS_KEY
-        return tls.client_context(
-            certificate=self.path / certificate,
-            key=self.path / key,
-            authority=self.path / files.CA_CERTIFICATES,
-            revocations=self.path / files.CRL,
-            passphrase=self._secret.decode() if self._secret else None,
-            protocols=protocols,
-            tls_1_2=tls_1_2,
-        )
+        offered = tuple(protocols)
+
+        def make() -> ssl.SSLContext:
+            # With a full disk, the stored CRL expires while a newer one is in use.
+            unstored = self._outdated and [crl.der for crl in self.verifier.revocation_lists]
+            with self.directory.crl_file(unstored) as revocations:
+                return tls.client_context(
+                    certificate=self.directory.certificate_file(certificate),
+                    key=self.path / key,
+                    authority=self.path / files.CA_CERTIFICATES,
+                    revocations=revocations,
+                    passphrase=self._secret.decode() if self._secret else None,
+                    protocols=offered,
+                    tls_1_2=tls_1_2,
+                )
+
+        return self.directory.between_swaps(make)
 
     def key_record(self, now_ms: int) -> bytes:
         """Return the key record to register: the last one while it is valid, else a new one.
@@ -362,7 +389,25 @@ class Identity:
         Returns:
             The signed key record.
         """
-        return self.keys.record(self.signer, self.name, now_ms, self._record_end(now_ms))
+        try:
+            return self.keys.record(self.signer, self.name, now_ms, self._record_end(now_ms))
+        except IdentityError as error:
+            last = self.keys.last_record() if self.directory.mounted else None
+            if last is None or not self._still_serves(last, now_ms):
+                raise
+            _log.error("the key record can't be renewed: the last one stays", error=str(error))
+            return last
+
+    def _still_serves(self, record: bytes, now_ms: int) -> bool:
+        """Whether this identity's `record` is valid, and of its present keys."""
+        try:
+            verified = key_records.verify(
+                record, expected_client=self.name, verifier=self.verifier, now_ms=now_ms
+            )
+        except KeyRecordError:
+            return False
+        own = self.current_key.key_id, self._key_sha256
+        return (verified.key_id, verified.certificate_key_sha256) == own
 
     def make_key_record(self, now_ms: int, *, after: int = 0) -> bytes:
         """Sign a new record of the current key, valid for a year or until the certificate expires.
@@ -470,9 +515,9 @@ class Identity:
             return newer
         if newer:
             self._outdated = self._whom_it_believes()
-        with disk.locked(self.path / files.LOCK):
+        with self.directory.locked():
             self.verifier.use_crl(der, lowest=crl.number)
-            store_crl(self.path, crl)
+            store_crl(self.state, crl, self.trust)
         self._outdated = None
         return True
 
@@ -486,7 +531,7 @@ class Identity:
     def _tls_certificate(self) -> x509.Certificate:
         if not self.settings.signs_on_token:
             return self.certificate
-        return files.read_certificate(self.path, files.TLS_CERTIFICATE)
+        return self.directory.certificate(files.TLS_CERTIFICATE)
 
     @property
     def _title(self) -> str:

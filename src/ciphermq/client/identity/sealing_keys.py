@@ -15,7 +15,7 @@ Outbox.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -80,14 +80,16 @@ class SealingKeys:
         *,
         token: Token | None = None,
         on_token: bool = False,
+        mounted: Callable[[], Mapping[str, Path]] = dict,
     ) -> None:
         """`secret` opens encrypted key files; `token` holds the keys that are not in files, and new
-        ones if `on_token`. The token is not used yet: it may be unavailable. Raises
-        `IdentityError`."""
+        ones if `on_token`. The token is not used yet: it may be unavailable. `mounted` lists
+        the files of a read-only mount, which `directory` adds to. Raises `IdentityError`."""
         self.directory = directory
         self._secret = secret
         self._token = token
         self._on_token = on_token
+        self._mounted = mounted
         self.keyring = Keyring()
         self._current: Opener
         self._load()
@@ -121,9 +123,16 @@ class SealingKeys:
         """Load the keys that other processes of this identity have made."""
         self._load()
 
+    def last_record(self) -> bytes | None:
+        """The newest record that was made; None when none was."""
+        return read_record(self.directory, self._mounted())
+
+    def _state(self) -> SealingKeysState:
+        return read_state(self.directory, self._mounted())
+
     def lost(self) -> list[str]:
         """Ids of keys that batches may still use, and whose files are missing."""
-        known = read_state(self.directory).ends_ms
+        known = self._state().ends_ms
         return [
             key_id
             for key_id, end_ms in known.items()
@@ -135,7 +144,7 @@ class SealingKeys:
         retained.
         """
         with locked(self.directory):
-            state = read_state(self.directory)
+            state = self._state()
             opener = self._make(suite or self._current.suite)
             state.current = opener.key_id.hex()
             state.ends_ms[state.current] = 0
@@ -157,16 +166,18 @@ class SealingKeys:
         """Delete the former keys that nobody has sealed to since `before_ms`, and return their ids.
         What was sealed to them can't be opened any more. `keep`: ids of keys that stay.
 
-        Keys on a token stay there: they may have other uses.
+        Keys on a token stay there: they may have other uses. Those of a mount can't be deleted.
         """
         with locked(self.directory):
-            state = read_state(self.directory)
+            state = self._state()
+            mounted = self._mounted()
             gone = [
                 key_id
                 for key_id, end_ms in state.ends_ms.items()
                 if key_id != state.current
                 and end_ms < before_ms
                 and bytes.fromhex(key_id) not in keep
+                and f"{key_id}{KEY_SUFFIX}" not in mounted
             ]
             if gone:
                 # After a crash, a key that is listed with an end but has no file would count as
@@ -184,7 +195,7 @@ class SealingKeys:
     def record(self, signer: Signer, client: str, now_ms: int, not_after_ms: int) -> bytes:
         """The record to register: the last one, unless a new one, valid until `not_after_ms`, lasts
         longer by `KEY_RECORD_RENEWAL`."""
-        last = read_record(self.directory)
+        last = self.last_record()
         if last is not None and self._still_good(last, signer, client, now_ms, not_after_ms):
             return last
         return self.new_record(signer, client, now_ms, not_after_ms)
@@ -196,7 +207,7 @@ class SealingKeys:
         with locked(self.directory):
             # Another process may have made a new key since this one loaded.
             self._load()
-            state = read_state(self.directory)
+            state = self._state()
             state.version = key_records.next_version(max(state.version, after), now_ms)
             ends = {key: min(end, now_ms + _STILL_USED_MS) for key, end in state.ends_ms.items()}
             ends[state.current] = max(state.ends_ms.get(state.current, 0), not_after_ms)
@@ -231,10 +242,12 @@ class SealingKeys:
         )
 
     def _load(self) -> None:
-        for path in sorted(self.directory.glob(f"*{KEY_SUFFIX}")):
-            if path.stem not in {opener.key_id.hex() for opener in self.keyring}:
+        own = {path.name: path for path in self.directory.glob(f"*{KEY_SUFFIX}")}
+        loaded = {f"{opener.key_id.hex()}{KEY_SUFFIX}" for opener in self.keyring}
+        for name, path in sorted({**self._mounted(), **own}.items()):
+            if name.endswith(KEY_SUFFIX) and name not in loaded:
                 self.keyring.add(self._read(path))
-        current = bytes.fromhex(read_state(self.directory).current)
+        current = bytes.fromhex(self._state().current)
         if current not in self.keyring:
             raise IdentityError(
                 f"the private key {self.directory / current.hex()}{KEY_SUFFIX} is missing: restore "
@@ -248,7 +261,7 @@ class SealingKeys:
             try:
                 return decode_key(data, str(path), self._secret)
             except AlgorithmNotApproved as error:
-                return _UnapprovedKey(bytes.fromhex(path.stem), error)
+                return _UnapprovedKey(bytes.fromhex(path.stem.rpartition(".")[2]), error)
         from ciphermq.crypto.keystore.pkcs11.key_file import decode_reference
 
         return decode_reference(data, str(path), self._token)
@@ -258,6 +271,8 @@ class SealingKeys:
 def locked(directory: Path) -> Iterator[None]:
     """Hold the lock for changes of the keys in `directory`, and delete the copies of keys that a
     killed holder has left."""
+    with disk.writing(directory):
+        disk.make_private_directory(directory)  # a mount's state may have none yet
     with disk.writing(directory), disk.locked(directory / _LOCK):
         disk.remove_temporaries(directory, f"*{KEY_SUFFIX}")
         yield
@@ -286,9 +301,25 @@ class _UnapprovedKey:
         raise self._error
 
 
-def read_state(directory: Path) -> SealingKeysState:
-    """The state of the keys in `directory`. Raises `IdentityError` when it can't be used."""
-    path = directory / STATE
+def read_state(directory: Path, mounted: Mapping[str, Path] | None = None) -> SealingKeysState:
+    """The state of the keys in `directory` and among the `mounted` files of a read-only identity.
+    Raises `IdentityError` when it can't be used."""
+    if not mounted or STATE not in mounted:
+        return _read_state(directory / STATE)
+    theirs = _read_state(mounted[STATE])
+    if not (directory / STATE).exists():
+        return theirs
+    state = _read_state(directory / STATE)
+    # A key that was made here stays in use until the mount gets a new one.
+    made_here = (directory / f"{state.current}{KEY_SUFFIX}").exists()
+    if not made_here or theirs.current not in state.ends_ms:
+        state.current = theirs.current
+    state.version = max(state.version, theirs.version)
+    state.ends_ms = theirs.ends_ms | state.ends_ms
+    return state
+
+
+def _read_state(path: Path) -> SealingKeysState:
     try:
         # The file has a line for every key that this identity ever had.
         text = disk.read_private(path, limit=limits.MAX_TRUST_FILE)
@@ -300,9 +331,12 @@ def read_state(directory: Path) -> SealingKeysState:
     return state
 
 
-def read_record(directory: Path) -> bytes | None:
-    """The newest record made of the keys in `directory`; None when none was made."""
+def read_record(directory: Path, mounted: Mapping[str, Path] | None = None) -> bytes | None:
+    """The newest record made of the keys in `directory`, or else the one among the `mounted` files;
+    None when none was made."""
     path = directory / RECORD
+    if mounted and not path.exists():
+        path = mounted.get(RECORD, path)
     if not path.exists():
         return None
     try:

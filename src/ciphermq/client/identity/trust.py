@@ -48,7 +48,9 @@ class KnownClient(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
     """Another certificate key that was seen since, and refused."""
 
 
-class _TrustContent(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
+class TrustContent(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
+    """What a trust file holds."""
+
     format: int = _FORMAT
     clients: dict[str, KnownClient] = {}
     """Groups, too: their names are no client ids."""
@@ -70,7 +72,7 @@ class TrustFile:
 
     def known(self, client: str) -> KnownClient | None:
         """What is remembered of the client or group `client`; None when it was never seen."""
-        return self._read().clients.get(client)
+        return self.read().clients.get(client)
 
     def is_superseded(self, name: str, certificate_key_sha256: bytes, version: int) -> bool:
         """Whether a newer record of a client or group was accepted, or another certificate key is
@@ -82,7 +84,7 @@ class TrustFile:
 
     def clients(self) -> dict[str, KnownClient]:
         """All clients ever seen, by name."""
-        found = self._read().clients.items()
+        found = self.read().clients.items()
         return dict(sorted(each for each in found if ids.is_client_id(each[0])))
 
     def accept(
@@ -126,7 +128,7 @@ class TrustFile:
         """
         pin = certificate_key_sha256.hex()
 
-        def change(content: _TrustContent) -> None:
+        def change(content: TrustContent) -> None:
             before = content.clients.get(client)
             version = before.version if before is not None and before.pin == pin else 0
             content.clients[client] = KnownClient(pin, version, now_ms, by_hand=True)
@@ -135,17 +137,17 @@ class TrustFile:
 
     def v1_pin(self, client: str) -> str | None:
         """The fingerprint of the client's 1.x key, if a person confirmed one."""
-        return self._read().one_x.get(client)
+        return self.read().one_x.get(client)
 
     def v1_pins(self) -> dict[str, str]:
         """All confirmed fingerprints, by client."""
-        return dict(sorted(self._read().one_x.items()))
+        return dict(sorted(self.read().one_x.items()))
 
     def trust_v1(self, client: str, fingerprint: bytes) -> None:
         """Trust only the key with this fingerprint as the 1.x key of `client`: a person confirmed
         it. No 1.x key is trusted on first sight."""
 
-        def change(content: _TrustContent) -> None:
+        def change(content: TrustContent) -> None:
             content.one_x[client] = fingerprint.hex()
 
         self._change(change)
@@ -156,12 +158,12 @@ class TrustFile:
 
     def lowest_crl_number(self, authority_sha256: bytes) -> int:
         """The highest number seen of that CA's CRLs: lower ones are refused."""
-        return self._read().revocation_lists.get(authority_sha256.hex(), 0)
+        return self.read().revocation_lists.get(authority_sha256.hex(), 0)
 
     def note_crl(self, crl: RevocationList) -> None:
         """Remember the CRL's number. Raises `RevocationListStale` if a higher one was seen."""
 
-        def change(content: _TrustContent) -> None:
+        def change(content: TrustContent) -> None:
             _check_crl(content, crl)
             content.revocation_lists[crl.issuer_sha256.hex()] = crl.number
 
@@ -169,16 +171,16 @@ class TrustFile:
 
     def check_crl(self, crl: RevocationList) -> None:
         """Raise `RevocationListStale` if a higher number than the CRL's was seen."""
-        _check_crl(self._read(), crl)
+        _check_crl(self.read(), crl)
 
-    def _change(self, change: Callable[[_TrustContent], T]) -> T:
+    def _change(self, change: Callable[[TrustContent], T]) -> T:
         """Apply `change` to the newest content, and write it if it differs.
 
         The changed content is written even when `change` raises. Raises `StoreError` if it can't
         be written.
         """
         with disk.writing(self.path, StoreNotWritten), disk.locked(self._lock):
-            content = self._read()
+            content = self.read()
             before = msgspec.json.encode(content)
             try:
                 return change(content)
@@ -187,14 +189,15 @@ class TrustFile:
                 if msgspec.json.encode(content) != before:
                     self._write(content)
 
-    def _read(self) -> _TrustContent:
+    def read(self) -> TrustContent:
+        """All that is remembered. Raises `StoreError` if the file is damaged."""
         try:
             data = (
                 disk.read_private(self.path, limit=limits.MAX_TRUST_FILE)
                 if self.path.exists()
                 else b"{}"
             )
-            content = msgspec.json.decode(data, type=_TrustContent)
+            content = msgspec.json.decode(data, type=TrustContent)
         except UNDECODABLE as error:
             raise StoreError(
                 f"the trust file {self.path} is damaged ({error}): restore it from a backup. "
@@ -208,12 +211,12 @@ class TrustFile:
             )
         return content
 
-    def _write(self, content: _TrustContent) -> None:
+    def _write(self, content: TrustContent) -> None:
         text = json.dumps(msgspec.to_builtins(content), indent=1, sort_keys=True)
         disk.write_file(self.path, text.encode() + b"\n", replace=True)
 
 
-def _check_crl(content: _TrustContent, crl: RevocationList) -> None:
+def _check_crl(content: TrustContent, crl: RevocationList) -> None:
     highest = content.revocation_lists.get(crl.issuer_sha256.hex(), 0)
     if crl.number < highest:
         raise RevocationListStale(
@@ -223,7 +226,7 @@ def _check_crl(content: _TrustContent, crl: RevocationList) -> None:
 
 
 def _known(
-    content: _TrustContent, client: str, certificate_key_sha256: bytes, now_ms: int
+    content: TrustContent, client: str, certificate_key_sha256: bytes, now_ms: int
 ) -> KnownClient:
     """What is remembered of `client`, which has this certificate key. The first one is trusted, and
     `CertificateKeyChanged` is raised for another."""
@@ -237,7 +240,7 @@ def _known(
     return seen
 
 
-def _learn(content: _TrustContent, verified: VerifiedRecord, now_ms: int) -> VerifiedRecord:
+def _learn(content: TrustContent, verified: VerifiedRecord, now_ms: int) -> VerifiedRecord:
     seen = _known(content, verified.client, verified.certificate_key_sha256, now_ms)
     key_records.check_version(verified, seen.version)
     if verified.version > seen.version:
@@ -245,7 +248,7 @@ def _learn(content: _TrustContent, verified: VerifiedRecord, now_ms: int) -> Ver
     return verified
 
 
-def _learn_group(content: _TrustContent, verified: VerifiedGroup, now_ms: int) -> VerifiedGroup:
+def _learn_group(content: TrustContent, verified: VerifiedGroup, now_ms: int) -> VerifiedGroup:
     _known(content, verified.owner, verified.certificate_key_sha256, now_ms)
     pin = verified.certificate_key_sha256.hex()
     seen = content.clients.get(verified.group)

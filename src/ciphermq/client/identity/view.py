@@ -9,6 +9,7 @@ from typing import Any
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from ciphermq.client.identity import files, sealing_keys
+from ciphermq.client.identity.directory import IdentityDirectory
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.crypto.pki import dates, names
 from ciphermq.crypto.pki.verify import key_sha256
@@ -22,12 +23,15 @@ def describe(path: Path, now_ms: int) -> dict[str, Any]:
     Raises `IdentityNotFound` when there is none. `status` and `warnings` report its problems.
     """
     settings = IdentitySettings.read(path)
-    state = sealing_keys.read_state(path / files.SEALING)
-    record = sealing_keys.read_record(path / files.SEALING)
+    directory = IdentityDirectory(path)
+    directory.check_state()
+    sealing = directory.state / files.SEALING, directory.mounted_files(files.SEALING)
+    state, record = sealing_keys.read_state(*sealing), sealing_keys.read_record(*sealing)
     claims = keyrecord.parse(record).record if record is not None else None
     about: dict[str, Any] = {
         "name": settings.name,
         "directory": str(path),
+        "state_directory": str(directory.state) if directory.mounted else None,
         "status": "ok",
         "url": settings.url,
         "server_name": settings.server_name or None,
@@ -46,14 +50,14 @@ def describe(path: Path, now_ms: int) -> dict[str, Any]:
     if not (path / files.CERTIFICATE).exists() and (path / files.REQUEST).exists():
         about["status"] = "waits for its certificate"
         return about
-    certificate = files.read_certificate(path)
+    certificate = directory.certificate()
     key = certificate.public_key()
     if isinstance(key, ec.EllipticCurvePublicKey):
         about["certificate_key_sha256"] = key_sha256(key).hex()
     about["serial"] = names.format_serial(certificate.serial_number)
     about["not_before"] = spell(certificate.not_valid_before_utc)
     about["not_after"] = spell(certificate.not_valid_after_utc)
-    about["warnings"] = files.warnings(path, now_ms)
+    about["warnings"] = directory.warnings(now_ms)
     if (
         claims is not None
         and (ending := _record_warning(claims, settings.name, now_ms)) is not None
@@ -63,7 +67,7 @@ def describe(path: Path, now_ms: int) -> dict[str, Any]:
         about["status"] = "see warnings"
     if dates.to_ms(certificate.not_valid_after_utc) <= now_ms:
         about["status"] = "expired"
-    if (found := files.revocation(path)) is not None:
+    if (found := directory.revocation()) is not None:
         about["status"] = "revoked"
         about["warnings"].insert(0, f"{found}: {files.ANOTHER_KEY.format(settings.name)}")
     return about

@@ -104,7 +104,7 @@ class PayloadSender:
             await self._check_all(content, message, ttl)
             record, useless = await in_thread(
                 open_record,
-                self._context.identity.path,
+                self._context.identity.state,
                 content,
                 route.to,
                 (route.exchange, route.routing_key),

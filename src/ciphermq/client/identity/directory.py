@@ -1,0 +1,400 @@
+"""Where an identity's files are: in one directory, or in a read-only mount and a state directory.
+
+A mount has the files of `ciphermq.client.identity.files`. Those of a subdirectory may have flat
+names, such as ``sealing.keys.json``, since a Kubernetes Secret has no directories. The state
+directory has the same layout, and holds only what has changed::
+
+    identity.toml, ca.crt, key.pem, key.pass    only the mount's count
+    cert.pem, tls-cert.pem      the newer one; the state's only for the mount's key, name and CAs
+    crl.pem                     the highest number of each of the mount's CAs
+    trust.json                  both; where they have different pins, the mount's
+    sealing/, groups/           both
+
+So whoever can write only the state can't add a CA, replace a pin of the mount or undo its CRL.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import Final, TypeVar
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from ciphermq._common import clock, disk, limits, textfile
+from ciphermq.client.identity import files
+from ciphermq.client.identity.mounted_trust import MountedTrust
+from ciphermq.client.identity.trust import TrustFile
+from ciphermq.crypto.pki import dates, names, pem
+from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.crypto.pki.verify import ChainVerifier
+from ciphermq.errors import (
+    CertificateError,
+    CipherMQError,
+    IdentityError,
+    RevocationListStale,
+)
+
+T = TypeVar("T")
+
+STATE_VARIABLE: Final = "CIPHERMQ_STATE_HOME"
+
+LOW_STATE_SPACE: Final = 4 * limits.MIB  # limit
+"""With less free space in its state directory, a mounted identity warns."""
+
+_GENERATION: Final = "..data"
+"""Kubernetes' symbolic link to the present files of a volume. Each file is a link through it."""
+_MEMORY_FILES: Final = Path("/proc/self/fd")
+_NEXT_CRL: Final = (
+    "the broker sends the next one, after `ciphermq ca crl` has made it on the CA's machine"
+)
+
+
+class IdentityDirectory:
+    """The files of the identity in `path`. It opens no private key.
+
+    Attributes:
+        path: The identity's directory.
+        mounted: Whether `path` is only read, and the state is elsewhere.
+        state: The directory of all that changes: `path`, unless it is `mounted`.
+        state_was_chosen: Whether the operator has said where the state is.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        chosen = os.environ.get(STATE_VARIABLE, "").strip()
+        self.state_was_chosen = bool(chosen)
+        # An identity that waits for its certificate has no state yet.
+        certified = (path / files.CERTIFICATE).exists()
+        self.mounted = certified and (self.state_was_chosen or _is_mount(path))
+        self.state = path
+        self._name = ""
+        if self.mounted:
+            certificate = self.between_swaps(lambda: files.read_certificate(path))
+            self._name = names.client_id_of(certificate)
+            home = textfile.with_home(Path(chosen)) if chosen else _default_state_home()
+            self.state = home.absolute() / _state_name(certificate)
+
+    # --- the mount ----------------------------------------------------------------------------
+
+    def mounted_files(self, subdirectory: str) -> dict[str, Path]:
+        """The mount's files of `subdirectory`, by their names in it; none without a mount."""
+        if not self.mounted:
+            return {}
+        # Kubernetes makes the link for a new file only after the swap.
+        top = self.path / _GENERATION if self._generation() else self.path
+        found = {each.name: each for each in sorted(top.glob(f"{subdirectory}/[!.]*"))}
+        for each in sorted(top.glob(f"{subdirectory}.*")):
+            found[each.name.removeprefix(f"{subdirectory}.")] = each
+        return found
+
+    def between_swaps(self, read: Callable[[], T]) -> T:
+        """The result of `read`, which is repeated if it fails while the mount is swapped: it may
+        have got an old certificate and a new key."""
+        while True:
+            generation = self._generation()
+            try:
+                return read()
+            except (CipherMQError, OSError):
+                if self._generation() == generation:
+                    raise
+
+    def _generation(self) -> Path | None:
+        try:
+            return (self.path / _GENERATION).readlink()
+        except OSError:
+            return None
+
+    # --- the state directory ------------------------------------------------------------------
+
+    def make_state(self) -> None:
+        """Make the state directory if it is missing.
+
+        Raises `IdentityNotWritten` if that fails.
+        """
+        if self.mounted and not self.state.is_dir():
+            with disk.writing(self.state):
+                disk.make_private_directory(self.state)
+
+    def check_state(self) -> None:
+        """Raise `IdentityError` if the state directory is not this user's alone."""
+        try:
+            found = self.state.stat()
+        except OSError:
+            return  # nothing is read from it, and the first write reports the cause
+        if not self.mounted:
+            return
+        # In a shared place such as /var/tmp, another user could have prepared it with pins.
+        if found.st_uid != os.geteuid() or found.st_mode & stat.S_IWOTH:
+            raise IdentityError(
+                f"the state directory {self.state} belongs to another user, or everybody can write "
+                f"to it: give this user a place of its own in {STATE_VARIABLE}"
+            )
+        if found.st_mode & stat.S_ISGID:
+            # Kubernetes' fsGroup makes a volume's files writable for the group at each start.
+            for each in self.state.rglob("*"):
+                with suppress(OSError):
+                    mode = each.lstat().st_mode
+                    if stat.S_ISREG(mode) and mode & stat.S_IWGRP:
+                        each.chmod(stat.S_IMODE(mode) & ~stat.S_IWGRP)
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Hold the lock for changes of certificates and CRLs.
+
+        Raises `IdentityError` if the state can't be written, also for an `OSError` in the block.
+        """
+        self.make_state()
+        with disk.writing(self.state), disk.locked(self.state / files.LOCK):
+            yield
+
+    @contextmanager
+    def locked_for_reading(self) -> Iterator[None]:
+        """Like `locked`, but a mount does without: its changes count whatever the state's disk
+        does."""
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(self.locked())
+            except IdentityError:
+                if not self.mounted:
+                    raise
+            yield
+
+    def trust(self) -> TrustFile:
+        """The identity's trust file, with the pins of the mount."""
+        if not self.mounted:
+            return TrustFile(self.path / files.TRUST)
+        self.check_state()
+        return MountedTrust(self.state / files.TRUST, self.path / files.TRUST, self._name)
+
+    # --- certificates -------------------------------------------------------------------------
+
+    def certificate(self, name: str = files.CERTIFICATE) -> x509.Certificate:
+        """The identity's certificate, or the one in the file `name`. Raises `IdentityError`."""
+        return self._certificate(name)[1]
+
+    def certificate_file(self, name: str = files.CERTIFICATE) -> Path:
+        """The file of `certificate`."""
+        return self._certificate(name)[0] / name
+
+    def _certificate(self, name: str) -> tuple[Path, x509.Certificate]:
+        own = files.read_certificate(self.path, name)
+        if not self.mounted:
+            return self.path, own
+        if _state_name(own) != self.state.name:
+            raise CertificateError(
+                f"{self.path / name} is now of another client or CA, whose state is not in "
+                f"{self.state}: restart this process"
+            )
+        # The mount's certificate takes the place of a damaged one.
+        with suppress(IdentityError):
+            renewed = files.read_certificate(self.state, name)
+            if (
+                renewed.public_key() == own.public_key()
+                and names.client_id_of(renewed) == self._name
+                and _rank(renewed) > _rank(own)
+                and any(names.issued_by(renewed, each) for each in self._authorities())
+            ):
+                return self.state, renewed
+        return self.path, own
+
+    def store_certificate(
+        self, certificate: x509.Certificate, second: x509.Certificate | None = None
+    ) -> None:
+        """Store a renewed certificate, which the caller has checked, and the `second` one for TLS
+        alone. Raises as `locked` does."""
+        with self.locked():
+            for name, each in ((files.TLS_CERTIFICATE, second), (files.CERTIFICATE, certificate)):
+                if each is not None:
+                    text = each.public_bytes(Encoding.PEM)
+                    disk.write_file(self.state / name, text, mode=disk.PUBLIC, replace=True)
+
+    def _authorities(self) -> list[x509.Certificate]:
+        return [names.load(der) for der in files.read_ca_certificates(self.path)]
+
+    # --- CRLs ---------------------------------------------------------------------------------
+
+    def crls(self) -> tuple[bytes, ...]:
+        """The newest stored CRL of each CA, DER."""
+        own, stored = files.read_crls(self.path), self._crls_of_state()
+        if not stored or stored == own:
+            return own
+        authorities = self._authorities()
+        newest: dict[x509.Certificate, RevocationList] = {}
+        for der in (*own, *stored):
+            try:
+                crl = RevocationList(der, authorities)
+            except RevocationListStale:
+                if der in own:
+                    return own  # whoever uses it reports its fault
+                continue
+            if crl.number > newest.setdefault(crl.issuer, crl).number:
+                newest[crl.issuer] = crl
+        return tuple(crl.der for crl in newest.values())
+
+    def _crls_of_state(self) -> tuple[bytes, ...]:
+        if self.mounted:
+            with suppress(IdentityError, OSError):
+                return files.read_crls(self.state)
+        return ()
+
+    def store_crl(self, crl: RevocationList) -> None:
+        """Store a verified CRL.
+
+        Raises `RevocationListStale` if it is older than one seen before, and as `locked` does.
+        """
+        with self.locked():
+            store_crl(self.state, crl, self.trust())
+
+    def copy_mounted_crls(self) -> None:
+        """Copy the mount's newer CRLs to the state, if it can be written.
+
+        The trust file refuses older CRLs from now on, so a rollback of the mount would otherwise
+        leave this identity without one.
+        """
+        if self.mounted and self.crls() != self._crls_of_state():
+            with suppress(IdentityError), self.locked():
+                text = _crl_text(self.crls())
+                disk.write_file(self.state / files.CRL, text, mode=disk.PUBLIC, replace=True)
+
+    @contextmanager
+    def crl_file(self, crls: Sequence[bytes] | None = None) -> Iterator[Path]:
+        """A file with `crls`, by default the newest stored ones: OpenSSL reads CRLs only from a
+        file."""
+        wanted = self.crls() if crls is None else crls
+        if set(wanted) == set(files.read_crls(self.path)):
+            yield self.path / files.CRL
+        elif set(wanted) == set(self._crls_of_state()):
+            yield self.state / files.CRL
+        elif hasattr(os, "memfd_create") and _MEMORY_FILES.is_dir():
+            # A container may have no directory at all that can be written.
+            with os.fdopen(os.memfd_create(files.CRL), "wb") as memory:
+                memory.write(_crl_text(wanted))
+                memory.flush()
+                yield _MEMORY_FILES / str(memory.fileno())
+        else:
+            with tempfile.NamedTemporaryFile() as copy:
+                copy.write(_crl_text(wanted))
+                copy.flush()
+                yield Path(copy.name)
+
+    # --- health -------------------------------------------------------------------------------
+
+    def revocation(self) -> CertificateError | None:
+        """The error for a revoked certificate of this identity, by its CRLs; None: none is revoked.
+
+        CRLs that none of its CAs signed are ignored.
+        """
+        verifier = ChainVerifier(files.read_ca_certificates(self.path))
+        for der in self.crls():
+            with suppress(RevocationListStale):
+                verifier.use_crl(der)
+        own = [name for name in files.CERTIFICATES if (self.path / name).exists()]
+        try:
+            for name in own:
+                verifier.check_not_revoked(self.certificate(name))
+        except CertificateError as error:
+            return error
+        return None
+
+    def warnings(self, now_ms: int) -> list[str]:
+        """Warnings for the owner: what expires soon, has expired, or is missing."""
+        certificate = self.certificate()
+        authorities = self._authorities()
+        name = names.client_id_of(certificate)
+        own = {f"the certificate of {name!r}": certificate}
+        if (self.path / files.TLS_CERTIFICATE).exists():
+            own[f"the certificate of {name!r} for TLS"] = self.certificate(files.TLS_CERTIFICATE)
+        found = [
+            warning and f"{warning}: have its CA renew it (`ciphermq identity renew {name}`)"
+            for title, each in own.items()
+            for warning in [dates.certificate_warning(each, title, now_ms)]
+        ]
+        found += [dates.certificate_warning(one, "the CA", now_ms) for one in authorities]
+        found.append(self.state_warning())
+        try:
+            lists = [RevocationList(der, authorities) for der in self.crls()]
+        except RevocationListStale as error:
+            return [*filter(None, found), str(error)]
+        if not lists:
+            found.append("there is no CRL (crl.pem), so no certificate can be checked")
+        found += [crl.warning(now_ms, _NEXT_CRL) for crl in lists]
+        return [sentence for sentence in found if sentence]
+
+    def state_warning(self) -> str | None:
+        """A warning that a mount's state directory is read-only, or is about to be full."""
+        if not self.mounted:
+            return None
+        place = next(each for each in (self.state, *self.state.parents) if os.path.exists(each))  # noqa: PTH110 - `Path.exists` raises without permission
+        if not place.is_dir() or not os.access(place, os.W_OK | os.X_OK):
+            fault = "can't be written"
+        elif (free := shutil.disk_usage(place).free) < LOW_STATE_SPACE:
+            fault = f"has only {free} bytes free"
+        else:
+            return None
+        return (
+            f"the state directory {self.state} {fault}: without it, {self._name!r} can't pin new "
+            f"clients or store renewed certificates, CRLs and keys. Repair it, or set "
+            f"{STATE_VARIABLE}"
+        )
+
+
+def store_crl(path: Path, crl: RevocationList, trust: TrustFile | None = None) -> None:
+    """Put a verified CRL into the directory `path`, whose lock the caller holds.
+
+    Raises `RevocationListStale` if it is older than one that `trust` has seen, by default the trust
+    file in `path`.
+    """
+    trust = trust or TrustFile(path / files.TRUST)
+    trust.check_crl(crl)
+    # In this order: with the number alone, every later start would refuse the CRL on disk as
+    # rolled back. A start notes a missing number.
+    files.write_crls(path, crl)
+    trust.note_crl(crl)
+
+
+def _is_mount(path: Path) -> bool:
+    """Whether `path` can't be written, or is laid out for a mount."""
+    return (
+        not os.access(path, os.W_OK)
+        or not path.stat().st_mode & stat.S_IWUSR  # root could write all the same
+        or (path / _GENERATION).is_symlink()
+        or any(path.glob(f"{files.SEALING}.*.key"))
+    )
+
+
+def _default_state_home() -> Path:
+    base = Path(os.environ.get("XDG_STATE_HOME", ""))
+    # The XDG specification says to ignore a relative path. A container's user may have no home.
+    if not base.is_absolute():
+        base = Path("/", os.path.expanduser("~/.local/state"))  # noqa: PTH111
+    return base / "ciphermq" / "identities"
+
+
+def _state_name(certificate: x509.Certificate) -> str:
+    """The name of the state directory: the same after renewals and new keys, and another for each
+    client of each CA. The hash has the client's name too, for file systems that ignore case."""
+    name = names.client_id_of(certificate)
+    issuer_key = b""
+    with suppress(x509.ExtensionNotFound):
+        found = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier)
+        issuer_key = found.value.key_identifier or b""
+    digest = sha256(name.encode() + b"\0" + certificate.issuer.public_bytes() + issuer_key)
+    return f"{name}-{digest.hexdigest()[:16]}"
+
+
+def _rank(certificate: x509.Certificate) -> tuple[bool, int, int]:
+    """Of two certificates for one key, the one that has not expired counts, and then the newer."""
+    end_ms = dates.to_ms(certificate.not_valid_after_utc)
+    return end_ms >= clock.now_ms(), dates.to_ms(certificate.not_valid_before_utc), end_ms
+
+
+def _crl_text(crls: Sequence[bytes]) -> bytes:
+    return b"".join(pem.block("X509 CRL", der) for der in crls)

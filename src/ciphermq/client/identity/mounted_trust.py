@@ -1,0 +1,122 @@
+"""The trust file of a read-only identity: the mount's, and that of its state directory.
+
+The operator decides what is in the mount, so its pins win. The state adds the pins of other
+clients, and higher versions and CRL numbers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from ciphermq._common import disk
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.identity.trust import TrustContent, TrustFile
+from ciphermq.errors import IdentityError, StoreNotWritten, UsageError
+from ciphermq.protocol import ids
+
+T = TypeVar("T")
+
+_log = get_logger("client")
+
+
+class MountedTrust(TrustFile):
+    """The trust file at `path`, over the read-only one at `mounted`, of the client `owner`."""
+
+    def __init__(self, path: Path, mounted: Path, owner: str) -> None:
+        super().__init__(path)
+        self._mounted = TrustFile(mounted)
+        self._owner = owner
+        self._unsaved: TrustContent | None = None
+        """The versions and CRL numbers that were seen while the state could not be written."""
+
+    def _change(self, change: Callable[[TrustContent], T]) -> T:
+        def save_and_change(content: TrustContent) -> T:
+            if self._unsaved is not None:
+                self._write(content)
+            return change(content)
+
+        try:
+            with disk.writing(self.path, StoreNotWritten):
+                disk.make_private_directory(self.path.parent)
+            return super()._change(save_and_change)
+        except (StoreNotWritten, IdentityError) as error:
+            return self._change_in_memory(change, error)
+
+    def _change_in_memory(self, change: Callable[[TrustContent], T], cause: Exception) -> T:
+        """Go on with known clients: refusing a newer record would not make an older one safer. A
+        new pin is refused, since each restart would let the broker choose the key again."""
+        content = self.read()
+        before = _pins(content)
+        result = change(content)
+        if _pins(content) != before:
+            raise StoreNotWritten(
+                f"a new pin can't be stored, so it is refused: {cause}. Repair the state "
+                "directory, or set CIPHERMQ_STATE_HOME"
+            ) from cause
+        if self._unsaved is None:
+            _log.error(
+                "the state directory can't be written: only clients with a pin can be sent to",
+                error=str(cause),
+            )
+            self._unsaved = TrustContent()
+        _add_versions(self._unsaved, content)
+        self._latest = content.clients
+        return result
+
+    def read(self) -> TrustContent:
+        """See `TrustFile.read`."""
+        content, mounted = super().read(), self._read_mounted()
+        for name, known in mounted.clients.items():
+            if ids.is_client_id(name) and content.clients.get(name, known).pin != known.pin:
+                del content.clients[name]
+        _add_versions(content, mounted)
+        content.one_x |= mounted.one_x
+        if (unsaved := self._unsaved) is not None:
+            _add_versions(content, unsaved)
+        return content
+
+    def _read_mounted(self) -> TrustContent:
+        mounted = self._mounted.read()
+        # The mount's certificate says which key the owner has; the pin may be that of a former one.
+        mounted.clients.pop(self._owner, None)
+        return mounted
+
+    def _write(self, content: TrustContent) -> None:
+        """Write what the mount lacks, so that a 1.x key that is removed there is gone."""
+        mounted = self._read_mounted()
+        changed = [
+            name
+            for name, known in mounted.clients.items()
+            if ids.is_client_id(name) and content.clients.get(name, known).pin != known.pin
+        ] + [name for name, pin in mounted.one_x.items() if content.one_x.get(name) != pin]
+        if changed:
+            raise UsageError(
+                f"the key of {changed[0]!r} is pinned in {self._mounted.path}, which is read-only: "
+                "run this command on the identity that the mount is made from, and update the mount"
+            )
+        one_x = {name: pin for name, pin in content.one_x.items() if name not in mounted.one_x}
+        super()._write(msgspec.structs.replace(content, one_x=one_x))
+        if self._unsaved is not None:
+            _log.info("the state directory can be written again", directory=str(self.path.parent))
+            self._unsaved = None
+
+
+def _pins(content: TrustContent) -> tuple[dict[str, tuple[str, bool]], dict[str, str]]:
+    """All that `content` pins. A group has no pin of its own: its owner's counts."""
+    clients = content.clients.items()
+    pins = {name: (known.pin, known.by_hand) for name, known in clients if ids.is_client_id(name)}
+    return pins, dict(content.one_x)
+
+
+def _add_versions(content: TrustContent, other: TrustContent) -> None:
+    """Add the clients that only `other` has, and its higher versions and CRL numbers."""
+    for name, theirs in list(other.clients.items()):
+        ours = content.clients.setdefault(name, theirs)
+        if ours.pin == theirs.pin and ours.version < theirs.version:
+            content.clients[name] = msgspec.structs.replace(ours, version=theirs.version)
+    for issuer, number in list(other.revocation_lists.items()):
+        content.revocation_lists[issuer] = max(number, content.revocation_lists.get(issuer, 0))
