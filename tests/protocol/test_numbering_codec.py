@@ -44,7 +44,9 @@ def sent(opened: body.Messages) -> list[OutgoingMessage]:
 
 
 @given(ranges, ranges, st.integers(0, 2**70))
-def test_spans_are_sets(some: list[tuple[int, int]], more: list[tuple[int, int]], bits: int) -> None:
+def test_spans_are_sets(
+    some: list[tuple[int, int]], more: list[tuple[int, int]], bits: int
+) -> None:
     one, other = spans.of(some), spans.of(more)
     assert numbers(one) == {number for span in some for number in range(*span)}
     assert numbers(spans.union(one, other)) == numbers(one) | numbers(other)

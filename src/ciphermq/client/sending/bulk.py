@@ -125,7 +125,9 @@ class BulkSend:
         # Sealing blocks the event loop: let it write what is ready.
         await asyncio.sleep(0)
 
-    def _done(self, number: int, count: int, confirmed: Callable[[], None], error: BaseException | None) -> None:
+    def _done(
+        self, number: int, count: int, confirmed: Callable[[], None], error: BaseException | None
+    ) -> None:
         """A batch of `count` messages is confirmed, or never will be."""
         self._unconfirmed.pop(number, None)
         self._unconfirmed_messages -= count

@@ -291,7 +291,9 @@ class Sender:
         try:
             body = Body.of([item.message for item in group.items])
             batch = _SharedBatch(group.items)
-            sealed = await self._sealer.seal_next(body, self.route, keys, group.expires_ms, group.due_ms)
+            sealed = await self._sealer.seal_next(
+                body, self.route, keys, group.expires_ms, group.due_ms
+            )
         except Exception as error:  # noqa: BLE001 - as above
             _fail(group, error)
             return True
