@@ -14,8 +14,8 @@ Integers are big-endian, `sent` is in milliseconds since 1970 (to the end of the
 lengths must add up to the whole, so each batch has exactly one encoding.
 
 Layout 2 is that of a manifest, the message that describes a large payload. Programs of 2.0.0a1 know
-no manifests: they refuse this layout, and make the batch a dead letter. Layout 3 is that of messages
-which are sent again under their first ids, and is refused by programs that would not see those.
+no manifests: they refuse this layout, and make the batch a dead letter. Layout 3 is that of
+messages which are sent again under their first ids. Programs that would not see those refuse it.
 
 The first message may have two more headers: `CRL_HEADER` with a CRL of the sender's CA, and
 `NUMBER_HEADER` with the numbers of the sender's CRLs. A broker that withholds a CRL can't remove
@@ -389,8 +389,7 @@ def decode(plaintext: bytes, batch_id: bytes = b"") -> Messages:
         raise BodyRefused("a body of layout 3 is sent again; this one has no numbering")
     properties = None
     if payloads > others:
-        properties = _decode_all(plaintext, others, property_sizes[1:])
-        properties.insert(0, decode_properties(first))
+        properties = _decode_all(first, plaintext, others, property_sizes[1:])
     elif first:  # a batch with a CRL's number only
         properties = [decode_properties(first)] + [NO_PROPERTIES] * (count - 1)
     if layout == MANIFEST_LAYOUT and properties is None:
@@ -484,10 +483,11 @@ def decode_properties(data: bytes) -> Properties:
     return Properties(content_type or None, MappingProxyType(headers))
 
 
-def _decode_all(plaintext: bytes, start: int, sizes: array[int]) -> list[Properties]:
-    """Decode many messages' properties. Few of them differ, so equal ones are decoded once."""
-    known: dict[bytes, Properties] = {}
-    found = []
+def _decode_all(first: bytes, plaintext: bytes, start: int, sizes: array[int]) -> list[Properties]:
+    """Decode the `first` message's properties and the others', which begin at `start`. Few of them
+    differ, so equal ones are decoded once."""
+    known = {first: decode_properties(first)}
+    found = [known[first]]
     for size in sizes:
         data = plaintext[start : start + size]
         start += size

@@ -136,6 +136,8 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     one_x: V1IdentitySettings | None = None
     crl_number_in_batches: bool | None = None
     """Whether each batch carries the number of this identity's CRL; None: as the CRL says."""
+    numbering: bool | None = None
+    """Whether messages are numbered, so that receivers notice gaps; None: as the CA says."""
 
     @property
     def signs_on_token(self) -> bool:

@@ -300,11 +300,12 @@ class PayloadSender:
         keys = await self._sealer.keys(self._route.to, self._shared_timeout.seconds)
         answer: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         async with stream.reserve():
-            sealed = await self._sealer.seal(
+            sealed = await self._sealer.seal_next(
                 Body.of([message], MANIFEST_LAYOUT),
                 self._route,
                 keys,
                 expiry_ms(now, ttl),
+                due_ms,
                 batch_id=record.batch_id,
             )
             batch = self._publisher.send(
@@ -317,6 +318,7 @@ class PayloadSender:
             async with self._shared_timeout.wait(lambda: not answer.done()):
                 await answer
             self._shared_timeout.answered()
+            sealed.confirmed()
         except ConflictingDuplicate:
             pass  # an earlier process has sent it, sealed anew
         except TimeoutError:

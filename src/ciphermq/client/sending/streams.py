@@ -27,6 +27,8 @@ _NUMBERING: Final = x509.ObjectIdentifier(f"{names.SIGNING_USAGE.dotted_string}.
 def numbers_messages(identity: Identity) -> bool:
     """Whether this identity numbers its messages. Released receivers show the header to their
     application, so the default is on only under a CA that is newer than they are."""
+    if identity.settings.numbering is not None:
+        return identity.settings.numbering
     return all(
         any(extension.oid == _NUMBERING for extension in authority.extensions)
         for authority in identity.verifier.authorities
