@@ -158,3 +158,12 @@ def nobody_is_written_to() -> Iterator[None]:
     yield
     logger.removeHandler(handler)
     assert not handler.count, f"{handler.count} writes to a connection that was lost"
+
+
+@pytest.fixture
+def database() -> Iterator[object]:
+    """An application's empty database in PostgreSQL: a `support.databases.Database`."""
+    from support.databases import empty_database
+
+    with empty_database() as empty:
+        yield empty

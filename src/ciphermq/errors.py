@@ -352,6 +352,9 @@ class AlgorithmNotApproved(ReceiverFault):
 class InboxError(ReceiverFault):
     """The Inbox can't be read or written."""
 
+    temporary: bool = False
+    """Whether PostgreSQL is unavailable or busy, so that the same call may succeed later."""
+
 
 class Requeue(ReceiverFault):
     """A handler raises this when it can't work at the moment. The message is delivered again, and
@@ -590,7 +593,10 @@ class AuditError(CipherMQError):
 
 
 class StoreError(CipherMQError):
-    """An Outbox or trust file on a client's machine can't be read or written."""
+    """An Outbox, or a trust file on a client's machine, can't be read or written."""
+
+    temporary: bool = False
+    """Whether PostgreSQL is unavailable or busy, so that the same call may succeed later."""
 
 
 class StoreNotWritten(StoreError, OSError):

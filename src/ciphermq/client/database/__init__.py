@@ -1,0 +1,11 @@
+"""Our tables in the application's PostgreSQL. Inbox and Outbox share this.
+
+Their logic is written once, as generators that yield statements (`operations`). It runs on the
+application's connection and in its transaction (`drivers`), or on a connection of our own
+(`connection`). `schema` creates the tables and checks their version, `address` reads where the
+database is, and `failures` explains a driver's errors.
+
+Nothing outlives a transaction: no session lock, setting, LISTEN or named statement of ours. So all
+of it works behind a pooler in transaction mode. The application's driver is never imported here
+before the application has done so.
+"""

@@ -1,0 +1,230 @@
+"""A connection of our own, for what happens outside of the application's transactions.
+
+It uses asyncpg, whatever the application uses, in an event loop in a thread of its own. So blocking
+and asynchronous callers share it, and it goes on while the application's loop is blocked.
+
+Each operation is one transaction. Its ``BEGIN`` shows whether the connection still works: if not, a
+new one is made before anything was done, so a restart or a failover between two operations costs no
+error. A later failure is never repeated here, since a ``COMMIT`` without an answer may have
+happened.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+import weakref
+from collections.abc import Coroutine
+from concurrent.futures import Future
+from typing import Any, Final, TypeVar
+
+import asyncpg
+
+from ciphermq._common import limits, threads
+from ciphermq.client.database import failures
+from ciphermq.client.database.address import DatabaseAddress, host_text
+from ciphermq.client.database.operations import Operation, Rows, Sql, perform_async
+from ciphermq.client.database.schema import TableSet
+from ciphermq.errors import UsageError
+
+DATABASE_CONNECT: Final = 5.0  # limit
+"""How long an Inbox or Outbox waits for a host of PostgreSQL to connect, before it tries the
+next."""
+
+DATABASE_MIGRATION: Final = 3600.0  # limit
+"""How long a statement of `create_tables` may take: an upgrade may have to rewrite a table."""
+
+T = TypeVar("T")
+
+_FAILURES: Final = (
+    OSError,
+    asyncpg.PostgresError,
+    asyncpg.InterfaceError,
+    asyncpg.InternalClientError,  # the server has ended, and the connection has not noticed yet
+)
+
+_INHERITED: Final[list[object]] = []
+"""The loops and connections of a parent process. Collecting them would close what it still uses."""
+
+
+class OwnConnection:
+    """Connects when it is first used, and again whenever it has to. Any thread may call it."""
+
+    def __init__(
+        self, where: object, tables: TableSet, *, timeout: float = limits.STORE_TIMEOUT
+    ) -> None:
+        """`timeout` limits each statement. Raises `UsageError` for a malformed `where`."""
+        # Django's settings are read late: its test runner changes the database's name.
+        django = type(where).__module__.startswith("django.") or hasattr(where, "settings_dict")
+        self._where = where
+        self._fixed = None if django else DatabaseAddress(where)
+        self._tables = tables
+        self._timeout = timeout
+        self._starting = threading.Lock()
+        self._session: _DatabaseSession | None = None
+        _connections.add(self)
+
+    @property
+    def place(self) -> str:
+        """Where the database is, without a password."""
+        return str(self._address())
+
+    def run(self, operation: Operation[T]) -> T:
+        """Run `operation` in a transaction of its own, and wait for its commit."""
+        return self._submit(operation).result()
+
+    async def run_async(self, operation: Operation[T]) -> T:
+        """Run `operation` in a transaction of its own. If cancelled, it may still be committed."""
+        return await asyncio.wrap_future(self._submit(operation))
+
+    def create_tables(self) -> None:
+        """Create or upgrade the tables, unless that was done."""
+        self._submit(self._tables.create(), creating=True).result()
+
+    def close(self) -> None:
+        """Disconnect, once the operations under way have ended. A later call connects again."""
+        with self._starting:
+            session, self._session = self._session, None
+        if session is not None:
+            session.end()
+
+    def forget(self) -> None:
+        """Start again in a forked child, which has the parent's socket but not its thread."""
+        self._starting = threading.Lock()
+        if self._session is not None:
+            self._session.end.detach()
+            _INHERITED.append(self._session)
+            self._session = None
+
+    def _address(self) -> DatabaseAddress:
+        return self._fixed or DatabaseAddress(self._where)
+
+    def _submit(self, operation: Operation[T], *, creating: bool = False) -> Future[T]:
+        with self._starting:
+            if self._session is None:
+                self._session = _DatabaseSession(self, self._address(), self._tables)
+            timeout = DATABASE_MIGRATION if creating else self._timeout
+            return self._session.submit(self._session.transact(operation, timeout, creating))
+
+
+class _DatabaseSession:
+    """The thread, its loop and the present connection."""
+
+    def __init__(self, owner: OwnConnection, address: DatabaseAddress, tables: TableSet) -> None:
+        self._address = address
+        self._hosts = list(address.hosts)
+        self._tables = tables
+        self._connection: Any = None
+        self._checked = False
+        self._lock = asyncio.Lock()
+        self._loop = asyncio.new_event_loop()
+        threads.Thread(target=self._serve, name="ciphermq database", daemon=True).start()
+        self.end = weakref.finalize(owner, lambda: self.submit(self._end()))
+        """Ends the thread. It is also called if the owner is dropped without being closed."""
+        self.end.atexit = False
+
+    def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+        return asyncio.run_coroutine_threadsafe(work, self._loop)
+
+    def _serve(self) -> None:
+        try:
+            self._loop.run_forever()
+        finally:
+            self._loop.close()
+
+    async def _end(self) -> None:
+        async with self._lock:
+            self._disconnect()
+        self._loop.call_soon(self._loop.stop)
+
+    async def transact(self, operation: Operation[T], timeout: float, creating: bool) -> T:  # noqa: ASYNC109
+        async def execute(statement: Sql) -> Rows:
+            async with asyncio.timeout(timeout):
+                rows = await self._connection.fetch(statement.text, *statement.values)
+            return [tuple(row) for row in rows]
+
+        async with self._lock:
+            try:
+                await self._begin(timeout)
+                if not self._checked and not creating:
+                    await perform_async(self._tables.check(), execute)
+                    self._checked = True
+                result = await perform_async(operation, execute)
+                async with asyncio.timeout(timeout):
+                    await self._connection.execute("COMMIT")
+            except BaseException as error:
+                # That rolls back, without waiting for a server that may be gone or a standby.
+                self._disconnect()
+                if isinstance(error, _FAILURES):
+                    raise failures.explained(error, self._tables, str(self._address)) from error
+                raise
+            return result
+
+    async def _begin(self, seconds: float) -> None:
+        # The server's timeouts release our locks if this process or its machine freezes.
+        most = min(max(1, int(seconds * 1000)), 2**31 - 1)
+        begin = (
+            f"BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {most};"
+            f" SET LOCAL idle_in_transaction_session_timeout = {most}"
+        )
+        if self._connection is not None:
+            try:
+                async with asyncio.timeout(seconds):
+                    await self._connection.execute(begin)
+                return
+            except _FAILURES:
+                self._disconnect()
+        await self._connect()
+        async with asyncio.timeout(seconds):
+            await self._connection.execute(begin)
+
+    async def _connect(self) -> None:
+        """Connect to the first host that takes writes, beginning with the last one that did."""
+        reasons, temporary = [], False
+        for host in self._hosts:
+            try:
+                async with asyncio.timeout(DATABASE_CONNECT):
+                    await self._connect_to(*host)
+            except ValueError:
+                raise UsageError(
+                    f"a setting in the address of {self._address} has a value that is not allowed"
+                ) from None
+            except _FAILURES as error:
+                self._disconnect()
+                reasons.append(f"{host_text(*host)}: {failures.reason(error)}")
+                temporary |= failures.is_temporary(error)
+            else:
+                self._hosts.sort(key=lambda each: each != host)
+                return
+        raise self._tables.error(
+            f"the {self._tables.name} can't connect to {self._address} ({'; '.join(reasons)})",
+            temporary=temporary,
+        )
+
+    async def _connect_to(self, host: str | None, port: int | None) -> None:
+        self._connection = await asyncpg.connect(
+            self._address.login,
+            host=host,
+            port=port,
+            statement_cache_size=0,  # a pooler would not keep named statements
+        )
+        read_only = "SELECT WHERE current_setting('transaction_read_only') = 'on'"
+        if await self._connection.execute(read_only) != "SELECT 0":
+            raise asyncpg.ReadOnlySQLTransactionError("it is a standby, or read-only")
+
+    def _disconnect(self) -> None:
+        connection, self._connection, self._checked = self._connection, None, False
+        if connection is not None:
+            connection.terminate()
+
+
+_connections: weakref.WeakSet[OwnConnection] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for connection in list(_connections):
+        connection.forget()
+
+
+os.register_at_fork(after_in_child=_after_fork)

@@ -1,0 +1,397 @@
+"""The application's connection, of whichever library, and its transaction.
+
+A connection is recognised by the package of its class, so no library is imported that the
+application doesn't use. Statements pass through the library itself, and so its logs, its hooks and
+its knowledge of the transaction stay right.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import AsyncIterator, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
+from functools import lru_cache
+from importlib import import_module
+from typing import Any, Final, TypeVar
+
+from ciphermq.client.database import failures
+from ciphermq.client.database.operations import Operation, Rows, Sql, perform, perform_async
+from ciphermq.client.database.schema import TableSet
+from ciphermq.errors import CipherMQError, UsageError
+
+T = TypeVar("T")
+
+_PARAMETER: Final = re.compile(r"\$(\d+)")
+_PROBE: Final = Sql("SELECT 1")
+"""Fails in a transaction that has failed, whose ``COMMIT`` would roll back without an error."""
+
+_LIBRARIES: Final = ("psycopg", "psycopg2", "asyncpg", "sqlalchemy", "django")
+
+
+class ApplicationSide:
+    """Runs operations on `tables` on connections of the application. Any thread may call it."""
+
+    def __init__(self, tables: TableSet) -> None:
+        self._tables = tables
+        self._checked = False
+
+    def run(self, connection: object, operation: Operation[T], *, transactional: bool = True) -> T:
+        """Run `operation` in the open transaction of `connection`.
+
+        Raises `UsageError` in autocommit mode without one, unless it is not `transactional`.
+        """
+        driver = self._blocking(connection)
+        with self._explained():
+            if transactional and driver.autocommits():
+                raise self._autocommit(driver.HOW)
+            return perform(self._after_check(operation), driver.execute)
+
+    async def run_async(
+        self, connection: object, operation: Operation[T], *, transactional: bool = True
+    ) -> T:
+        """Do what `run` does, on an asynchronous connection."""
+        driver = self._asynchronous(connection)
+        with self._explained():
+            if transactional and await driver.autocommits():
+                raise self._autocommit(driver.HOW)
+            return await perform_async(self._after_check(operation), driver.execute)
+
+    @contextmanager
+    def transaction(self, connection: object) -> Iterator[None]:
+        """Begin a transaction. If the block ends without an error, it has been committed."""
+        driver = self._blocking(connection)
+        with self._explained():
+            if driver.in_transaction():
+                raise self._nested()
+            block = driver.begin()
+            block.__enter__()
+        try:
+            yield
+            with self._explained():
+                if not driver.intact():
+                    raise self._broken()
+        except BaseException as error:
+            # Not `with`: the block's error is to be raised, even if the rollback fails on a lost
+            # connection, or the library would swallow that error.
+            with suppress(Exception):
+                block.__exit__(type(error), error, error.__traceback__)
+            raise
+        with self._explained(committing=True):
+            block.__exit__(None, None, None)
+
+    @asynccontextmanager
+    async def transaction_async(self, connection: object) -> AsyncIterator[None]:
+        """Do what `transaction` does, on an asynchronous connection."""
+        driver = self._asynchronous(connection)
+        with self._explained():
+            if driver.in_transaction():
+                raise self._nested()
+            block = driver.begin()
+            await block.__aenter__()
+        try:
+            yield
+            with self._explained():
+                if not await driver.intact():
+                    raise self._broken()
+        except BaseException as error:
+            with suppress(Exception):
+                await block.__aexit__(type(error), error, error.__traceback__)
+            raise
+        with self._explained(committing=True):
+            await block.__aexit__(None, None, None)
+
+    def _after_check(self, operation: Operation[T]) -> Operation[T]:
+        if not self._checked:
+            yield from self._tables.check()
+            self._checked = True
+        return (yield from operation)
+
+    @contextmanager
+    def _explained(self, *, committing: bool = False) -> Iterator[None]:
+        try:
+            yield
+        except CipherMQError:
+            raise
+        except Exception as error:
+            # The application catches its driver's classes: to repeat a transaction, and for a
+            # deferred constraint or a hook of its own that fails at the commit.
+            theirs = isinstance(error, OSError) or _library(error) is not None
+            conflict = failures.sqlstate(error) in failures.CONFLICTS
+            if not theirs or conflict or (committing and not failures.is_temporary(error)):
+                raise
+            raise failures.explained(error, self._tables, "the application's database") from error
+
+    def _blocking(self, connection: object) -> _BlockingDriver:
+        driver = _driver(connection)
+        if not isinstance(driver, _BlockingDriver):
+            raise UsageError(
+                f"this {type(connection).__name__} is asynchronous: use `async with`, or await the "
+                f"{self._tables.name}'s method whose name ends in `_async`"
+            )
+        return driver
+
+    def _asynchronous(self, connection: object) -> _AsyncDriver:
+        driver = _driver(connection)
+        if isinstance(driver, _BlockingDriver):
+            raise UsageError(
+                f"this {type(connection).__name__} is not asynchronous: use `with`, or the "
+                f"{self._tables.name}'s method without `_async`"
+            )
+        return driver
+
+    def _autocommit(self, how: str) -> UsageError:
+        return UsageError(
+            f"the connection is in autocommit mode and no transaction is open, so the "
+            f"{self._tables.name} and your own changes would not be committed together: {how}"
+        )
+
+    def _nested(self) -> UsageError:
+        return UsageError(
+            "the connection is in the middle of another transaction, which even a query may have "
+            f"begun: commit it first, and make your own writes inside the {self._tables.name}'s"
+        )
+
+    def _broken(self) -> UsageError:
+        return UsageError(
+            "the transaction was committed or rolled back inside its block, or a statement of it "
+            f"has failed: leave its end to the {self._tables.name}, and put a savepoint around a "
+            "statement that may fail"
+        )
+
+
+# --- statements in each library's notation --------------------------------------------------------
+
+
+@lru_cache(maxsize=256)
+def _with_percent(text: str) -> str:
+    return _PARAMETER.sub(r"(%(p\1)s)", text.replace("%", "%%"))
+
+
+@lru_cache(maxsize=256)
+def _with_colons(text: str) -> Any:
+    return import_module("sqlalchemy").text(_PARAMETER.sub(r"(:p\1)", text))
+
+
+def _named(statement: Sql) -> dict[str, Any]:
+    return {f"p{number}": value for number, value in enumerate(statement.values, 1)}
+
+
+def _plain(rows: Any) -> Rows:
+    """The rows as tuples. psycopg2, under Django or SQLAlchemy, has views in place of bytes."""
+    return [tuple(bytes(v) if isinstance(v, memoryview) else v for v in row) for row in rows]
+
+
+# --- blocking -------------------------------------------------------------------------------------
+
+
+class _BlockingDriver:
+    """psycopg, and the interface of the other blocking drivers."""
+
+    HOW = "write inside `with connection.transaction():`"
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+
+    def execute(self, statement: Sql) -> Rows:
+        # Not `cursor()`: the application may have chosen other kinds of cursor and row.
+        psycopg = import_module("psycopg")
+        with psycopg.RawCursor(self._connection, row_factory=psycopg.rows.tuple_row) as cursor:
+            cursor.execute(statement.text, statement.values, prepare=False, binary=True)
+            return _plain(cursor.fetchall()) if cursor.rownumber is not None else []
+
+    def in_transaction(self) -> bool:
+        return _psycopg_status(self._connection) in ("ACTIVE", "INTRANS", "INERROR")
+
+    def autocommits(self) -> bool:
+        """Whether the next statement would be committed at once."""
+        return self._connection.autocommit and _psycopg_status(self._connection) == "IDLE"
+
+    def begin(self) -> AbstractContextManager[object]:
+        block: AbstractContextManager[object] = self._connection.transaction()
+        return block
+
+    def intact(self) -> bool:
+        """Whether the transaction of `begin` is open, and can be committed."""
+        if _psycopg_status(self._connection) == "UNKNOWN":
+            self.execute(_PROBE)  # raises that the connection is lost
+        return _psycopg_status(self._connection) == "INTRANS"
+
+
+def _psycopg_status(connection: Any) -> str:
+    return str(connection.info.transaction_status.name)
+
+
+class _DjangoDriver(_BlockingDriver):
+    HOW = "write inside `with transaction.atomic():`, or set ATOMIC_REQUESTS"
+
+    def execute(self, statement: Sql) -> Rows:
+        with self._connection.cursor() as cursor:
+            cursor.execute(_with_percent(statement.text), _named(statement))
+            return _plain(cursor.fetchall()) if cursor.description else []
+
+    def in_transaction(self) -> bool:
+        # Django's TestCase has a block around each test, which `atomic(durable=True)` ignores too.
+        blocks = self._connection.atomic_blocks
+        if blocks:
+            return not getattr(blocks[-1], "_from_testcase", False)
+        return not self._connection.get_autocommit()
+
+    def autocommits(self) -> bool:
+        return bool(self._connection.get_autocommit())
+
+    def begin(self) -> AbstractContextManager[object]:
+        atomic = import_module("django.db.transaction").atomic
+        block: AbstractContextManager[object] = atomic(self._connection.alias, durable=True)
+        return block
+
+    def intact(self) -> bool:
+        if self._connection.needs_rollback:
+            return False
+        idle, failed = 0, 3  # libpq's numbers, in psycopg and psycopg2
+        return self._connection.connection.info.transaction_status not in (idle, failed)
+
+
+class _AlchemyDriver(_BlockingDriver):
+    HOW = 'use an engine or a connection without isolation_level="AUTOCOMMIT"'
+
+    def _core(self) -> Any:
+        """The session's present connection."""
+        is_session = hasattr(self._connection, "get_bind")
+        core = self._connection.connection() if is_session else self._connection
+        if core.dialect.name != "postgresql":
+            raise UsageError(f"SQLAlchemy's database is not PostgreSQL, but {core.dialect.name}")
+        return core
+
+    def execute(self, statement: Sql) -> Rows:
+        result = self._core().execute(_with_colons(statement.text), _named(statement))
+        return _plain(result) if result.returns_rows else []
+
+    def in_transaction(self) -> bool:
+        return bool(self._connection.in_transaction())
+
+    def autocommits(self) -> bool:
+        return bool(getattr(self._core().connection.dbapi_connection, "autocommit", False))
+
+    def begin(self) -> AbstractContextManager[object]:
+        block: AbstractContextManager[object] = self._connection.begin()
+        return block
+
+    def intact(self) -> bool:
+        transaction = self._connection.get_transaction()
+        if transaction is None or not transaction.is_active:
+            return False
+        self.execute(_PROBE)
+        return True
+
+
+# --- asynchronous ---------------------------------------------------------------------------------
+
+
+class _AsyncDriver:
+    """psycopg, and the interface of the other asynchronous drivers."""
+
+    HOW = "write inside `async with connection.transaction():`"
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+
+    async def execute(self, statement: Sql) -> Rows:
+        psycopg = import_module("psycopg")
+        tuples = psycopg.rows.tuple_row
+        async with psycopg.AsyncRawCursor(self._connection, row_factory=tuples) as cursor:
+            await cursor.execute(statement.text, statement.values, prepare=False, binary=True)
+            return _plain(await cursor.fetchall()) if cursor.rownumber is not None else []
+
+    def in_transaction(self) -> bool:
+        return _BlockingDriver(self._connection).in_transaction()
+
+    async def autocommits(self) -> bool:
+        return _BlockingDriver(self._connection).autocommits()
+
+    def begin(self) -> AbstractAsyncContextManager[object]:
+        block: AbstractAsyncContextManager[object] = self._connection.transaction()
+        return block
+
+    async def intact(self) -> bool:
+        if _psycopg_status(self._connection) == "UNKNOWN":
+            await self.execute(_PROBE)
+        return _psycopg_status(self._connection) == "INTRANS"
+
+
+class _AsyncpgDriver(_AsyncDriver):
+    async def execute(self, statement: Sql) -> Rows:
+        return _plain(await self._connection.fetch(statement.text, *statement.values))
+
+    def in_transaction(self) -> bool:
+        return bool(self._connection.is_in_transaction()) and not self._connection.is_closed()
+
+    async def autocommits(self) -> bool:
+        return not self._connection.is_in_transaction() and not self._connection.is_closed()
+
+    async def intact(self) -> bool:
+        await self._connection.execute(_PROBE.text)
+        return self.in_transaction()
+
+
+class _AsyncAlchemyDriver(_AsyncDriver):
+    """Runs the blocking driver's methods as SQLAlchemy runs its own."""
+
+    HOW = _AlchemyDriver.HOW
+
+    async def execute(self, statement: Sql) -> Rows:
+        rows: Rows = await self._connection.run_sync(
+            lambda blocking: _AlchemyDriver(blocking).execute(statement)
+        )
+        return rows
+
+    def in_transaction(self) -> bool:
+        return bool(self._connection.in_transaction())
+
+    async def autocommits(self) -> bool:
+        return bool(await self._connection.run_sync(lambda it: _AlchemyDriver(it).autocommits()))
+
+    def begin(self) -> AbstractAsyncContextManager[object]:
+        block: AbstractAsyncContextManager[object] = self._connection.begin()
+        return block
+
+    async def intact(self) -> bool:
+        return bool(await self._connection.run_sync(lambda it: _AlchemyDriver(it).intact()))
+
+
+# --- which one ------------------------------------------------------------------------------------
+
+
+def _library(instance: object) -> str | None:
+    """The library that defines its class, or a base class of it."""
+    packages = (kind.__module__.partition(".")[0] for kind in type(instance).__mro__)
+    return next((package for package in packages if package in _LIBRARIES), None)
+
+
+def _driver(connection: Any) -> _BlockingDriver | _AsyncDriver:
+    library = _library(connection)
+    if library == "psycopg" and hasattr(connection, "transaction"):
+        asynchronous = inspect.iscoroutinefunction(connection.commit)
+        return _AsyncDriver(connection) if asynchronous else _BlockingDriver(connection)
+    if library == "asyncpg" and hasattr(connection, "is_in_transaction"):
+        return _AsyncpgDriver(connection)
+    if library == "django" and hasattr(connection, "in_atomic_block"):
+        if connection.vendor != "postgresql":
+            raise UsageError(f"Django's database is not PostgreSQL, but {connection.vendor}")
+        return _DjangoDriver(connection)
+    if library == "sqlalchemy" and hasattr(connection, "registry"):  # a `scoped_session`
+        return _driver(connection())
+    if library == "sqlalchemy" and hasattr(connection, "in_transaction"):
+        asynchronous = hasattr(connection, "run_sync")
+        return _AsyncAlchemyDriver(connection) if asynchronous else _AlchemyDriver(connection)
+    raise UsageError(
+        f"a {type(connection).__name__} is not a connection to PostgreSQL that CipherMQ knows. "
+        "The first argument is the connection that has your transaction, never a pool, an engine "
+        "or a cursor: one of psycopg 3, asyncpg or Django, or SQLAlchemy's session or connection"
+    )

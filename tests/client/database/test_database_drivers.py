@@ -1,0 +1,193 @@
+"""The application's connection: every library joins, begins and fails in the same way."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+
+import psycopg
+import pytest
+
+from ciphermq.client.database import failures
+from ciphermq.client.database.drivers import ApplicationSide
+from ciphermq.client.database.operations import query
+from ciphermq.client.database.schema import TableSet
+from ciphermq.errors import StoreError, UsageError
+from support.databases import DRIVERS, Application, Database, application
+
+TABLES = TableSet("notes", ["CREATE TABLE ciphermq_notes (n bigint UNIQUE)"], failure=StoreError)
+INSERT = "INSERT INTO ciphermq_notes VALUES ($1::bigint)"
+
+each_driver = pytest.mark.parametrize("driver", DRIVERS)
+
+
+@pytest.fixture
+async def app(driver: str, database: Database) -> AsyncIterator[Application]:
+    database.execute(TABLES.sql())
+    async with application(driver, database.url) as connected:
+        yield connected
+
+
+def begun(side: ApplicationSide, app: Application) -> contextlib.AbstractAsyncContextManager[None]:
+    begin = side.transaction if app.blocking else side.transaction_async
+    return app.inside(begin(app.connection))
+
+
+def notes(database: Database) -> list[int]:
+    return [n for (n,) in database.rows("SELECT n FROM ciphermq_notes ORDER BY n")]
+
+
+@each_driver
+async def test_values_come_back_as_they_were_sent(app: Application) -> None:
+    values = (2**62, "100% é: $1 '", bytes(range(256)), True, None, 0.5, [1, 2**40], [], b"")
+    casts = ("bigint", "text", "bytea", "boolean", "bigint", "float8", *["bigint[]"] * 2, "bytea")
+    text = ", ".join(f"${number}::{cast}" for number, cast in enumerate(casts, 1))
+    lists = "SELECT *, $1::bytea[] FROM unnest($1::bytea[], $2::text[], $3::bigint[])"
+    blobs = [b"\0\\", b""]
+    side = ApplicationSide(TABLES)
+    async with app.transaction():
+        assert await app.call(side, "run", query(f"SELECT {text}", *values)) == [values]
+        rows = await app.call(side, "run", query(lists, blobs, ['a,"b', ""], [None, 7]))
+        assert rows == [(b"\0\\", 'a,"b', None, blobs), (b"", "", 7, blobs)]
+        assert await app.call(side, "run", query("SELECT 1 WHERE false")) == []
+
+
+@each_driver
+async def test_a_transaction_is_committed_when_its_block_ends_well(
+    app: Application, database: Database
+) -> None:
+    side = ApplicationSide(TABLES)
+    with pytest.raises(KeyError):
+        async with begun(side, app):
+            await app.call(side, "run", query(INSERT, 1))
+            raise KeyError
+    async with begun(side, app):
+        assert await app.call(side, "run", query(INSERT, 2)) == []
+        assert notes(database) == []
+    assert notes(database) == [2]
+
+
+@each_driver
+async def test_a_transaction_is_not_begun_inside_another(app: Application) -> None:
+    async with app.transaction():
+        with pytest.raises(UsageError, match="another transaction"):
+            async with begun(ApplicationSide(TABLES), app):
+                pytest.fail("its end would not be a commit")
+
+
+@each_driver
+async def test_a_swallowed_error_does_not_pass_for_a_commit(
+    app: Application, database: Database
+) -> None:
+    side = ApplicationSide(TABLES)
+    with pytest.raises(UsageError, match="savepoint"):
+        async with begun(side, app):
+            await app.call(side, "run", query(INSERT, 1))
+            with contextlib.suppress(Exception):
+                await app.execute("SELECT 1 / 0")
+    async with begun(side, app):
+        await app.call(side, "run", query(INSERT, 2))
+        with contextlib.suppress(Exception):
+            async with app.transaction():
+                await app.execute("SELECT 1 / 0")
+    assert notes(database) == [2]
+
+
+@each_driver
+async def test_a_rollback_inside_the_block_does_not_pass_for_a_commit(app: Application) -> None:
+    side = ApplicationSide(TABLES)
+    with pytest.raises(UsageError, match="rolled back"):
+        async with begun(side, app):
+            await app.call(side, "run", query(INSERT, 1))
+            if app.driver.startswith("sqlalchemy"):
+                await app.do(app.connection.rollback)
+            else:
+                await app.execute("ROLLBACK")
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg-async"])
+async def test_psycopgs_silent_rollback_does_not_pass_for_a_commit(app: Application) -> None:
+    with pytest.raises(psycopg.Rollback):
+        async with begun(ApplicationSide(TABLES), app):
+            raise psycopg.Rollback
+
+
+@each_driver
+async def test_a_conflict_keeps_the_class_that_the_application_retries_on(
+    app: Application, database: Database
+) -> None:
+    side = ApplicationSide(TABLES)
+    with pytest.raises(Exception, match="concurrent update") as raised:
+        async with app.transaction():
+            await app.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+            await app.execute("SELECT 1")
+            database.execute("INSERT INTO ciphermq_notes VALUES (1)")
+            await app.call(side, "run", query(f"{INSERT} ON CONFLICT DO NOTHING", 1))
+    assert not isinstance(raised.value, StoreError)
+    assert failures.sqlstate(raised.value) == "40001"
+
+
+@each_driver
+async def test_a_connection_that_is_lost_before_the_commit_is_a_temporary_error(
+    app: Application, database: Database
+) -> None:
+    side = ApplicationSide(TABLES)
+    with pytest.raises(StoreError) as raised:
+        async with begun(side, app):
+            ((pid,),) = await app.call(side, "run", query("SELECT pg_backend_pid()"))
+            database.execute(f"SELECT pg_terminate_backend({pid}, 120000)")
+    assert raised.value.temporary
+
+
+@each_driver
+async def test_the_wrong_kind_of_call_is_refused(app: Application) -> None:
+    side = ApplicationSide(TABLES)
+    with pytest.raises(UsageError, match="_async"):
+        if app.blocking:
+            await side.run_async(app.connection, query(INSERT, 1))
+        else:
+            side.run(app.connection, query(INSERT, 1))
+
+
+def test_psycopgs_factories_do_not_matter_and_nothing_is_prepared(database: Database) -> None:
+    database.execute(TABLES.sql())
+    side = ApplicationSide(TABLES)
+    factories = {"row_factory": psycopg.rows.dict_row, "cursor_factory": psycopg.ClientCursor}
+    with psycopg.connect(database.url, **factories) as connection:
+        for number in range(10):
+            assert side.run(connection, query("SELECT $1::int", number)) == [(number,)]
+        assert side.run(connection, query("SELECT name FROM pg_prepared_statements")) == []
+        with pytest.raises(UsageError, match="a Cursor is not"):
+            side.run(psycopg.Cursor(connection), query("SELECT 1"))
+
+
+def test_sqlalchemys_connection_and_scoped_session_join_and_its_engine_is_refused(
+    database: Database,
+) -> None:
+    import sqlalchemy.orm
+
+    database.execute(TABLES.sql())
+    side = ApplicationSide(TABLES)
+    engine = sqlalchemy.create_engine(database.url.replace(":", "+psycopg:", 1))
+    with engine.begin() as connection:
+        side.run(connection, query(INSERT, 1))
+    session = sqlalchemy.orm.scoped_session(sqlalchemy.orm.sessionmaker(engine))
+    with side.transaction(session):
+        side.run(session, query(INSERT, 2))
+    with pytest.raises(UsageError, match="Engine"):
+        side.run(engine, query(INSERT, 3))
+    engine.dispose()
+    assert notes(database) == [1, 2]
+
+
+def test_a_program_without_postgresql_imports_none_of_it() -> None:
+    program = (
+        "import sys, ciphermq.sync\n"
+        "from ciphermq import Inbox, Outbox, connect\n"
+        "wanted = 'asyncpg', 'psycopg', 'sqlalchemy', 'django', 'ciphermq.client.database.'\n"
+        "sys.exit(', '.join(name for name in sys.modules if name.startswith(wanted)) or 0)"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")

@@ -1,0 +1,212 @@
+"""An application's database in PostgreSQL, and its connection by each library.
+
+::
+
+    async def test_it(database: Database) -> None:
+        async with application("psycopg", database.url) as app, app.transaction():
+            await app.execute("INSERT INTO orders VALUES (1)")
+            await app.call(outbox, "add", b"order 1", to="billing")
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import secrets
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from functools import partial
+from typing import Any, TypeVar
+from urllib.parse import quote, unquote, urlsplit
+
+import asyncpg
+import psycopg
+
+from support.postgres import PASSWORD, USER, Postgres, shared_postgres
+
+T = TypeVar("T")
+
+BLOCKING = ("psycopg", "sqlalchemy", "django")
+DRIVERS = (*BLOCKING, "psycopg-async", "asyncpg", "sqlalchemy-async")
+
+
+def url_of(name: str, *ports: int, user: str = USER) -> str:
+    """The URL of a database on these ports of this machine."""
+    hosts = ",".join(f"127.0.0.1:{port}" for port in ports)
+    return f"postgresql://{user}:{quote(PASSWORD, safe='')}@{hosts}/{name}"
+
+
+class Database:
+    """A database of `server`, as a bystander sees it."""
+
+    def __init__(self, server: Postgres, name: str) -> None:
+        self.server = server
+        self.name = name
+        self.url = url_of(name, server.port)
+
+    @classmethod
+    def create(cls, server: Postgres) -> Database:
+        """Make an empty one."""
+        name = f"test_{secrets.token_hex(8)}"
+        cls(server, "postgres").execute(f"CREATE DATABASE {name}")
+        return cls(server, name)
+
+    def execute(self, script: str) -> None:
+        """Run statements, and commit them."""
+        with psycopg.connect(self.url, autocommit=True) as connection:
+            connection.execute(script)
+
+    def rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:
+        """What `query` finds; its parameters are ``%s``."""
+        with psycopg.connect(self.url, autocommit=True) as connection:
+            return connection.execute(query, values or None).fetchall()
+
+
+_spare: list[Database] = []
+
+
+@contextmanager
+def empty_database() -> Iterator[Database]:
+    """An empty database on the shared server. Emptying one is cheaper than making one."""
+    taken = _spare.pop() if _spare else Database.create(shared_postgres())
+    yield taken
+    taken.execute(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
+        " WHERE datname = current_database() AND pid <> pg_backend_pid();"
+        "DROP SCHEMA public CASCADE; CREATE SCHEMA public; GRANT USAGE ON SCHEMA public TO PUBLIC"
+    )
+    _spare.append(taken)
+
+
+class Application:
+    """One connection, with one asynchronous interface for all libraries.
+
+    A blocking library runs in a thread of its own, so that one connection can wait for another.
+    """
+
+    def __init__(self, driver: str) -> None:
+        self.driver = driver
+        self.blocking = driver in BLOCKING
+        self.connection: Any = None
+        self._thread = ThreadPoolExecutor(1)
+        self._context = contextvars.Context()
+
+    async def do(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Call what blocks in the connection's thread; await what is asynchronous."""
+        if not self.blocking:
+            return await function(*args, **kwargs)
+        call = partial(self._context.run, function, *args, **kwargs)
+        return await asyncio.get_running_loop().run_in_executor(self._thread, call)
+
+    async def call(self, owner: object, method: str, *args: Any, **kwargs: Any) -> Any:
+        """Call `method`, or its asynchronous twin, with the connection as its first argument."""
+        function = getattr(owner, method if self.blocking else f"{method}_async")
+        return await self.do(function, self.connection, *args, **kwargs)
+
+    @asynccontextmanager
+    async def inside(self, block: Any) -> AsyncIterator[Any]:
+        """Enter `block` by ``with`` or by ``async with``, as fits the library."""
+        if not self.blocking:
+            async with block as entered:
+                yield entered
+            return
+        entered = await self.do(block.__enter__)
+        try:
+            yield entered
+        except BaseException as error:
+            if not await self.do(block.__exit__, type(error), error, error.__traceback__):
+                raise
+        else:
+            await self.do(block.__exit__, None, None, None)
+
+    @asynccontextmanager
+    async def transaction(self) -> AsyncIterator[None]:
+        """The library's own transaction; inside another, its savepoint."""
+        if self.driver == "django":
+            from django.db import transaction
+
+            block = transaction.atomic(self.connection.alias)
+        elif self.driver.startswith("sqlalchemy"):
+            nested = self.connection.in_transaction()
+            begin = self.connection.begin_nested if nested else self.connection.begin
+            block = await self.do(begin) if self.blocking else begin()
+        else:
+            block = self.connection.transaction()
+        async with self.inside(block):
+            yield
+
+    async def execute(self, statement: str) -> None:
+        """Run a statement without parameters."""
+        if self.driver == "django":
+            await self.do(lambda: self.connection.cursor().execute(statement))
+        elif self.driver.startswith("sqlalchemy"):
+            import sqlalchemy
+
+            await self.do(self.connection.execute, sqlalchemy.text(statement))
+        else:
+            await self.do(self.connection.execute, statement)
+
+
+@asynccontextmanager
+async def application(
+    driver: str, url: str, *, autocommit: bool = False, pooler: bool = False
+) -> AsyncIterator[Application]:
+    """Connect as the library does by default, or with `autocommit`; with a `pooler`, as the
+    library's manual says."""
+    app = Application(driver)
+    unprepared = {"prepare_threshold": None} if pooler else {}
+    async with AsyncExitStack() as stack:
+        stack.callback(app._thread.shutdown, wait=False)
+        if driver.startswith("psycopg"):
+            kind = psycopg.Connection if app.blocking else psycopg.AsyncConnection
+            app.connection = await app.do(kind.connect, url, autocommit=autocommit, **unprepared)
+        elif driver == "asyncpg":
+            app.connection = await asyncpg.connect(url, statement_cache_size=0 if pooler else 100)
+        elif driver == "django":
+            app.connection = await app.do(_django_connection, url)
+        else:
+            import sqlalchemy.ext.asyncio
+            import sqlalchemy.orm
+
+            options = {"isolation_level": "AUTOCOMMIT"} if autocommit else {}
+            # asyncpg's dialect names its statements, which this PgBouncer does not keep.
+            dialect = "psycopg" if app.blocking or pooler else "asyncpg"
+            url = url.replace("postgresql:", f"postgresql+{dialect}:")
+            if app.blocking:
+                engine = sqlalchemy.create_engine(url, connect_args=unprepared, **options)
+                app.connection = sqlalchemy.orm.Session(engine)
+            else:
+                create = sqlalchemy.ext.asyncio.create_async_engine
+                engine = create(url, connect_args=unprepared, **options)
+                app.connection = sqlalchemy.ext.asyncio.AsyncSession(engine)
+            stack.push_async_callback(app.do, engine.dispose)
+        stack.push_async_callback(app.do, app.connection.close)
+        yield app
+
+
+def django_settings(url: str) -> dict[str, Any]:
+    """An entry of Django's ``DATABASES``."""
+    parts = urlsplit(url)
+    return {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": parts.path[1:],
+        "USER": parts.username,
+        "PASSWORD": unquote(parts.password or ""),
+        "HOST": parts.hostname,
+        "PORT": parts.port,
+    }
+
+
+def _django_connection(url: str) -> Any:
+    import django
+    from django.conf import settings
+    from django.db import connections
+
+    if not settings.configured:
+        settings.configure(LOGGING_CONFIG=None)
+        django.setup()
+    alias = secrets.token_hex(8)
+    complete = connections.configure_settings({"default": django_settings(url)})
+    connections.settings[alias] = complete["default"]
+    return connections[alias]
