@@ -24,7 +24,7 @@ def parameters(command, parent=None):
 def outcome(parameter, context, value):
     try:
         converted = parameter.get_runtime_param().coerce(value, param=parameter, ctx=context)
-    except Exception as error:
+    except (typer.BadParameter, TypeError, ValueError) as error:
         return type(error), str(error)
     return type(converted), repr(converted)
 

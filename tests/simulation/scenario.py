@@ -116,6 +116,8 @@ def _left_over(world: World) -> list[str]:
     found = [text for each in world.applications.values() if (text := each.unfinished())]
     if (engine := world.broker.engine) is None:
         return [*found, "the broker doesn't serve"]
+    if engine.pending_bytes:  # a dead letter, say, that `peek` shows only once it is durable
+        found.append("the journal has records to write")
     for name in world.queues:
         info = engine.queue(name)
         if info is not None and info.batches + info.messages_delayed:

@@ -28,6 +28,8 @@ class Drive:
         self._countdown: tuple[int, Callable[[], None]] | None = None
         self.has_failed = False
         """Whether it was full or has reported an error during the life of this process."""
+        self.on_new_name: Callable[[], None] = lambda: None
+        """Called after a file was renamed or deleted, which ends most kinds of upkeep."""
 
     def mount(self, process: Process) -> Any:
         """The `Files` of a process. When that dies in a power cut, unsynced writes are torn."""
@@ -47,6 +49,13 @@ class Drive:
         """Leave only so many bytes free."""
         self._disk.capacity += left - self.free()
         self.has_failed = True
+
+    def damage(self, name: str) -> bool:
+        """Change the last byte of the files of that name; return whether there was one."""
+        found = [path for path, data in self.contents().items() if path.name == name and data]
+        for path in found:
+            self._disk.content(path)[-1] ^= 1
+        return bool(found)
 
     def repair(self) -> None:
         """End all faults."""
@@ -76,7 +85,10 @@ class Drive:
                     self._scheduler.after(0, call)
             share = self._scheduler.random("disk").random() * (1 if "sync" in name else 0.05)
             sleep(self._scheduler, self._latency * share)
-        return getattr(self._disk, name)(*arguments, **options)
+        result = getattr(self._disk, name)(*arguments, **options)
+        if name in ("rename", "unlink"):
+            self.on_new_name()
+        return result
 
     def _process_ended(self, power_cut: bool) -> None:
         if power_cut:
