@@ -18,6 +18,7 @@ from bench import (
     catalogs,
     clients,
     cluster,
+    everyday,
     hsm,
     logs,
     machine,
@@ -60,6 +61,12 @@ class Topic(NamedTuple):
 
 TOPICS: Final = {
     "queue": Topic(queue, "a minute or two"),
+    "everyday": Topic(
+        everyday,
+        "a minute",
+        ("rows", "seconds", "rounds", "peers", "newer", "rabbitmq"),
+        everyday.table,
+    ),
     "relay": Topic(relay, "a minute"),
     "requests": Topic(requests, "a minute or two"),
     "clients": Topic(clients, "a minute", ("messages", "rounds", "pairs")),
@@ -78,7 +85,7 @@ TOPICS: Final = {
     "peers": Topic(
         peers,
         "half an hour",
-        ("messages", "rounds", "sizes", "peers", "newer", "picture"),
+        ("messages", "rounds", "sizes", "peers", "newer", "rabbitmq", "picture"),
         peers.table,
     ),
 }
@@ -147,6 +154,7 @@ def main() -> None:
         help="rounds of each measurement; the median is reported (%(default)s)",
     )
     clients.add_options(parser)
+    everyday.add_options(parser)
     peers.add_options(parser)
     tables.add_options(parser)
     parser.add_argument("--directory", type=Path, help="where to work: its disk is measured too")

@@ -113,8 +113,8 @@ def percentiles(seconds: list[float]) -> dict[str, float]:
 
 def cpu_seconds(pid: int) -> float:
     """User and system time of a running process, all its threads."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    # The id that clock_getcpuclockid(3) gives on Linux. /proc counts in hundredths of a second.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def anonymous_mb(pid: int) -> float:

@@ -79,6 +79,11 @@ class NatsServer:
         self._process.kill()
         self._process.wait()
 
+    @property
+    def pid(self) -> int:
+        """The server's process id."""
+        return self._process.pid
+
     def _wait(self) -> None:
         deadline = time.monotonic() + _START_SECONDS
         while b"Server is ready" not in self._output.read_bytes():

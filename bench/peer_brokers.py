@@ -1,4 +1,4 @@
-"""The brokers that `python -m bench peers` compares, as far as they are installed."""
+"""The brokers that the topics `peers` and `everyday` compare, as far as they are installed."""
 
 from __future__ import annotations
 
@@ -36,12 +36,16 @@ mount --bind "$1" "$0$1" && exec /usr/sbin/chroot "$0" "${@:2}"
 class Brokers:
     """Starts the brokers. Those that serve several measurements are stopped by `stack`."""
 
-    def __init__(self, directory: Path, stack: ExitStack, newer: Path | None) -> None:
-        """`newer`: a folder with a system whose RabbitMQ and NATS are taken, and not this one's."""
+    def __init__(
+        self, directory: Path, stack: ExitStack, newer: Path | None, rabbitmq: Path | None
+    ) -> None:
+        """`newer`: a folder with a system whose RabbitMQ and NATS are taken, and not this one's.
+        `rabbitmq`: where a RabbitMQ is installed that is taken instead of either."""
         self.versions: dict[str, str] = {}
         self._directory = directory
         self._stack = stack
         self._newer = newer
+        self._rabbitmq_prefix = rabbitmq
         self._certificate = certificate(directory)
         self._node: tuple[RabbitNode, int] | None = None
         self._numbers = itertools.count()
@@ -51,18 +55,23 @@ class Brokers:
         if name == "ciphermq":
             return lambda load: sealed_pairs.measure(self._new(), load)
         if name.startswith("rabbitmq-"):
-            return partial(self._rabbitmq, *self._rabbit_node(), name.removeprefix("rabbitmq-"))
+            return partial(self._rabbitmq, *self.rabbit_node(), name.removeprefix("rabbitmq-"))
         synced = name == "nats-synced"
+        self.nats_server(synced=synced)
+        return partial(self._nats, synced)
+
+    def nats_server(self, *, synced: bool) -> nats.NatsServer:
+        """A new server, not started yet; `UsageError` when it is not installed, or can't sync."""
         program = nats.program(self._newer)
-        nats.NatsServer(self._new(), self._certificate, program, synced=synced)
+        server = nats.NatsServer(self._new(), self._certificate, program, synced=synced)
         self.versions["nats-server"] = nats.version(program)
-        return partial(self._nats, program, synced)
+        return server
 
     def _new(self) -> Path:
         return self._directory / f"broker-{next(self._numbers)}"
 
-    def _rabbit_node(self) -> tuple[RabbitNode, int]:
-        """One node for all its queues, since it takes seconds to start."""
+    def rabbit_node(self) -> tuple[RabbitNode, int]:
+        """The node and its TLS port: one for all queues, since it takes seconds to start."""
         server = SERVER if self._newer is None else self._newer / SERVER.relative_to("/")
         if not server.exists():
             where = "here" if self._newer is None else f"in {self._newer}"
@@ -76,7 +85,9 @@ class Brokers:
                 "ssl_options.certfile": str(self._certificate),
                 "ssl_options.keyfile": str(self._certificate),
             }
-            node = RabbitNode(self._new(), settings=settings, place=self._place())
+            node = RabbitNode(
+                self._new(), settings=settings, place=self._place(), prefix=self._rabbitmq_prefix
+            )
             self._stack.enter_context(node)
             about = node.api("GET", "overview")
             self.versions["rabbitmq"] = about["rabbitmq_version"]
@@ -85,7 +96,7 @@ class Brokers:
         return self._node
 
     def _place(self) -> Place:
-        if self._newer is None:
+        if self._newer is None or self._rabbitmq_prefix is not None:
             return HERE
         inside = ("unshare", "--mount", "bash", "-c", _INSIDE)
         return Place(enter=(*inside, str(self._newer), str(self._directory)))
@@ -96,7 +107,6 @@ class Brokers:
             node.api("DELETE", f"queues/%2F/bench{number}")
         return found
 
-    def _nats(self, program: str, synced: bool, load: pairs.Load) -> dict[str, Any]:
-        directory = self._new()
-        with nats.NatsServer(directory, self._certificate, program, synced=synced) as server:
+    def _nats(self, synced: bool, load: pairs.Load) -> dict[str, Any]:
+        with self.nats_server(synced=synced) as server:
             return pairs.measure(partial(nats.NatsClient, server.port), load)

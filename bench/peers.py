@@ -64,15 +64,20 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--peers",
         type=_names,
-        default=tuple(PEERS),
         metavar="NAME,…",
-        help=f"of peers: which of {', '.join(PEERS)} (all)",
+        help=f"of peers and everyday: which of {', '.join(PEERS)} (all; those that sync)",
     )
     parser.add_argument(
         "--newer",
         type=Path,
         metavar="FOLDER",
-        help="of peers: a Debian whose RabbitMQ and NATS are taken (this system)",
+        help="of peers and everyday: a Debian whose RabbitMQ and NATS are taken (this system)",
+    )
+    parser.add_argument(
+        "--rabbitmq",
+        type=Path,
+        metavar="FOLDER",
+        help="of peers and everyday: a version of RabbitMQ that support.newer_rabbitmq installed",
     )
     parser.add_argument(
         "--picture", type=Path, metavar="FILE", help="of peers: draw the rates into an SVG file"
@@ -102,10 +107,10 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Run every case with every peer that is installed."""
     cores = machine.two_cores()
     with ExitStack() as stack:
-        brokers = Brokers(directory, stack, options.newer)
+        brokers = Brokers(directory, stack, options.newer, options.rabbitmq)
         peers: dict[str, Measure] = {}
         left_out = {}
-        for name in options.peers:
+        for name in options.peers or PEERS:
             try:
                 peers[name] = brokers.find(name)
             except UsageError as error:

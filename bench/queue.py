@@ -163,6 +163,19 @@ class Process:
         self._process.start()
         theirs.close()
 
+    @property
+    def pid(self) -> int:
+        return self._process.pid or 0
+
+    def ask(self, *command: Any) -> Any:
+        """Send a command to a worker that takes several, and return its answer."""
+        self._ours.send(command)
+        return self._ours.recv()
+
+    def kill(self) -> None:
+        self._process.kill()
+        self._process.join()
+
     def ready(self) -> None:
         self._ours.recv()
 

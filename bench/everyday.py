@@ -1,0 +1,259 @@
+"""One message at a time, beside RabbitMQ and NATS JetStream: rates, CPU time, latency.
+
+Most services send one message for each web request, and wait for its confirm. So the messages
+here have 200 bytes and are sent one by one, under TLS. Each broker has its usual Python client:
+aio-pika for RabbitMQ, nats-py for NATS. The sender, the receiver and the broker are a process each
+on two cores. The peers do less work: they seal and sign nothing.
+
+The rows, which `--rows` chooses from:
+
+  loop        `await send` in a loop, while a receiver handles and acks each message
+  concurrent  50 such loops in one process
+  at-200, at-1000, at-10000
+              the time from the call of `send` to the handler, at so many messages a second
+  request     a request and its reply, one at a time. CipherMQ stores both, RabbitMQ the request
+  transient   a request and its reply that nobody stores
+  delay       Celery's `delay()` in a loop, with confirms, while a worker runs the tasks
+  task        `delay().get()`, with the result backend `rpc://`
+
+Each row takes `--seconds` for each broker, in `--rounds` parts. The brokers alternate, so that
+other load on the machine affects all of them. A broker that is not installed is left out.
+`--newer` is as for the topic `peers`; Debian 12's NATS can't sync each message.
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from bench import everyday_celery, everyday_ends, machine
+from bench.everyday_clients import Address, CipherMQAddress, NatsAddress, RabbitAddress
+from bench.everyday_ends import PAYLOAD, End
+from bench.peer_brokers import PEERS, Brokers
+from bench.queue import Process
+from ciphermq.errors import UsageError
+from ciphermq.testing.processes import TemporaryDeployment, free_port
+
+
+class Row(NamedTuple):
+    """One measurement."""
+
+    title: str
+    command: tuple[Any, ...]
+    """The sender's method and its arguments; the seconds follow."""
+    timed: str
+    """What the percentiles are of."""
+    celery: bool = False
+    paced: bool = False
+    """Whether the rate is given, and not measured."""
+
+
+ROWS: Final = {
+    "loop": Row("await send in a loop", ("loops", 1), "send to confirm"),
+    "concurrent": Row("50 concurrent senders", ("loops", 50), "send to confirm"),
+    **{
+        f"at-{rate}": Row(f"at {rate:,}/s", ("paced", rate), "send to handler", paced=True)
+        for rate in (200, 1000, 10_000)
+    },
+    "request": Row("request and reply, stored", ("requests", True), "round trip"),
+    "transient": Row("request and reply, not stored", ("requests", False), "round trip"),
+    "delay": Row("Celery's delay() in a loop", ("delays",), "call", celery=True),
+    "task": Row("a Celery task and its result", ("results",), "round trip", celery=True),
+}
+USUAL_PEERS: Final = ("ciphermq", "nats-synced", "rabbitmq-quorum")
+"""The brokers whose confirm means that the message is synced."""
+_WARM_UP: Final = 0.1
+"""Seconds of each row that don't count: they fetch keys, declare queues and fill caches."""
+_COLUMN: Final = 20
+
+Round = dict[str, Any]
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Add this topic's own options."""
+    parser.add_argument(
+        "--rows",
+        type=_rows,
+        default=tuple(ROWS),
+        metavar="NAME,…",
+        help=f"of everyday: which of {', '.join(ROWS)} (all)",
+    )
+    parser.add_argument(
+        "--seconds",
+        type=_seconds,
+        default=1.8,
+        help="of everyday: how long each broker is measured in each row (%(default)s)",
+    )
+
+
+def _rows(text: str) -> tuple[str, ...]:
+    found = tuple(text.split(","))
+    if unknown := set(found) - set(ROWS):
+        raise argparse.ArgumentTypeError(f"no row {min(unknown)!r}: choose from {', '.join(ROWS)}")
+    return found
+
+
+def _seconds(text: str) -> float:
+    if not 0 < (seconds := float(text)) <= 600:
+        raise argparse.ArgumentTypeError("above 0 and at most 600 are allowed")
+    return seconds
+
+
+class Peer:
+    """A running broker with its sender and its receiver, which start when they are first needed."""
+
+    def __init__(self, address: Address, pid: int, stack: ExitStack) -> None:
+        self._address = address
+        self._pid = pid
+        self._stack = stack
+        self._ends: dict[bool, tuple[Process, Process]] = {}
+
+    def round(self, row: Row, seconds: float) -> Round | None:
+        """Measure a row once; None if this broker has nothing like it."""
+        if row.celery and self._address.celery() is None:
+            return None
+        sender, receiver = self._pair(celery=row.celery)
+        pids = (sender.pid, self._pid, receiver.pid)
+        before = [machine.cpu_seconds(pid) for pid in pids]
+        sent: Round | None = sender.ask(*row.command, seconds)
+        if sent is None:
+            return None
+        latencies = receiver.ask("handled", sent["messages"])
+        cpu = [machine.cpu_seconds(pid) - was for pid, was in zip(pids, before, strict=True)]
+        return sent | {"cpu": cpu} | ({"times": latencies} if row.paced else {})
+
+    def _pair(self, *, celery: bool) -> tuple[Process, Process]:
+        if celery not in self._ends:
+            ends = everyday_celery if celery else everyday_ends
+            receiver = self._start(ends.receive)  # first, since it declares the queues
+            self._ends[celery] = self._start(ends.send), receiver
+        return self._ends[celery]
+
+    def _start(self, end: End) -> Process:
+        process = Process(end, self._address)
+        self._stack.callback(process.kill)
+        process.ready()
+        return process
+
+
+def start_peer(name: str, directory: Path, brokers: Brokers, stack: ExitStack) -> Peer:
+    """Start a broker, until `stack` ends; `UsageError` when it is not installed."""
+    if name == "ciphermq":
+        identities = ["alice", "bob", "tasks"]
+        stage = stack.enter_context(TemporaryDeployment(directory, identities, port=free_port()))
+        return Peer(CipherMQAddress(stage.deployment.home), stage.broker().pid, stack)
+    if name.startswith("rabbitmq-"):
+        node, port = brokers.rabbit_node()
+        kind = name.removeprefix("rabbitmq-")
+        return Peer(RabbitAddress(port, node.password, kind), node.pid, stack)
+    server = stack.enter_context(brokers.nats_server(synced=name == "nats-synced"))
+    return Peer(NatsAddress(server.port), server.pid, stack)
+
+
+def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
+    """Measure each row with every peer that is installed."""
+    cores = machine.two_cores()
+    with ExitStack() as stack:
+        brokers = Brokers(directory, stack, options.newer, options.rabbitmq)
+        peers: dict[str, Peer] = {}
+        left_out = {}
+        for name in options.peers or USUAL_PEERS:
+            try:
+                peers[name] = start_peer(name, directory / name, brokers, stack)
+            except UsageError as error:
+                left_out[name] = str(error)
+        results = {
+            name: measure_row(ROWS[name], peers, options.seconds, options.rounds)
+            for name in options.rows
+        }
+    return {
+        "measured": "single messages under TLS, each broker with its usual Python client; sender, "
+        "broker and receiver are a process each; the peers seal and sign nothing",
+        "payload_bytes": PAYLOAD,
+        "cores_used": cores,
+        "rounds": options.rounds,
+        "seconds": options.seconds,
+        "versions": brokers.versions,
+        "peers": list(peers),
+        "left_out": left_out,
+        "results": results,
+        "disk": {"fdatasync_of_4096_bytes": machine.percentiles(machine.sync_times(directory))},
+    }
+
+
+def measure_row(row: Row, peers: dict[str, Peer], seconds: float, rounds: int) -> dict[str, Any]:
+    """Measure the peers round-robin, and return the summary of each one that has this row."""
+    found: dict[str, list[Round]] = {
+        name: [] for name, peer in peers.items() if peer.round(row, _WARM_UP) is not None
+    }
+    for _ in range(rounds):
+        for name, of_peer in found.items():
+            of_peer.append(peers[name].round(row, seconds / rounds) or {})
+    return {name: summary(of_peer) for name, of_peer in found.items()}
+
+
+def summary(rounds: list[Round]) -> dict[str, Any]:
+    """Return the median rate, and the CPU time and the percentiles of all rounds together."""
+    messages = sum(each["messages"] for each in rounds)
+    rates = [round(each["messages"] / each["seconds"]) for each in rounds]
+    cpu = {
+        process: round(sum(each["cpu"][index] for each in rounds) / messages * 1e6)
+        for index, process in enumerate(("sender", "broker", "receiver"))
+    }
+    return {
+        "messages": messages,
+        "per_second": round(statistics.median(rates)),
+        "rounds_per_second": rates,
+        "cpu_us": cpu,
+        "kept_up": all(each.get("kept_up", True) for each in rounds),
+        **machine.percentiles([time for each in rounds for time in each["times"]]),
+    }
+
+
+def table(result: dict[str, Any]) -> str:
+    """Format the measurements for people."""
+    names = result["peers"]
+
+    def line(title: str, cells: list[str]) -> str:
+        return f"{title:40}" + "".join(cell.rjust(_COLUMN) for cell in cells)
+
+    lines = [line(f"{result['payload_bytes']} bytes, one by one", names)]
+    for name, found in result["results"].items():
+        for title, cell in _lines(ROWS[name]):
+            cells = [cell(found[peer]) if peer in found else "–" for peer in names]
+            lines.append(line(title, cells))
+    sync = result["disk"]["fdatasync_of_4096_bytes"]
+    versions = "".join(f"{name} {version}; " for name, version in result["versions"].items())
+    lines += ["", *(f"{name}: {PEERS[name]}" for name in names)]
+    lines += [f"Left out: {name}. {reason}" for name, reason in result["left_out"].items()]
+    lines += [
+        f"{versions}a sync of this disk takes {_percentiles(sync)} ms.",
+        "The peers do less work: they seal and sign nothing, and can read every message.",
+    ]
+    return "\n".join(lines)
+
+
+def _lines(row: Row) -> Iterator[tuple[str, Callable[[dict[str, Any]], str]]]:
+    """The lines of a row in the table: the title of each, and how to format a cell."""
+    if row.paced:
+        yield f"{row.timed} {row.title}, p50; p99", _latency
+        return
+    yield row.title, lambda found: f"{found['per_second']:,}/s"
+    yield f"  {row.timed}, p50; p99", _latency
+    yield "  CPU of all processes for one", lambda found: f"{sum(found['cpu_us'].values()):,} µs"
+    yield (
+        "  … sender; broker; receiver",
+        lambda found: "; ".join(map(str, found["cpu_us"].values())),
+    )
+
+
+def _latency(found: dict[str, Any]) -> str:
+    return f"{_percentiles(found)} ms" if found["kept_up"] else "falls behind"
+
+
+def _percentiles(found: dict[str, Any]) -> str:
+    return f"{found['p50_ms']:.2f}; {found['p99_ms']:.2f}"
