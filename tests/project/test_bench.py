@@ -21,6 +21,7 @@ import pytest
 
 from bench import nats, sealed_pairs
 from bench.__main__ import main
+from bench.everyday import ROWS
 from bench.pairs import Load
 from bench.peer_brokers import PEERS
 from bench.peers import METRICS, _load
@@ -220,6 +221,33 @@ def test_the_peers(names: list[str], tmp_path: Path) -> None:
     assert "they seal and sign nothing" in table
 
 
+@pytest.mark.parametrize(
+    ("names", "rows"),
+    [
+        (["ciphermq"], ["loop", "at-1000", "request"]),
+        pytest.param(["ciphermq", "nats", "rabbitmq-quorum"], list(ROWS), marks=[long, with_nats]),
+    ],
+)
+def test_everyday(names: list[str], rows: list[str], tmp_path: Path) -> None:
+    work, file = tmp_path / "work", tmp_path / "metrics"
+    work.mkdir()
+    words = ("--peers", ",".join(names), "--rows", ",".join(rows), "--seconds", "0.1")
+    with running("everyday", 1, work, *words, "--json", str(file)) as process:
+        table, complaints = process.communicate(timeout=200)
+    assert process.returncode == 0, complaints
+    assert list(work.iterdir()) == []
+    found = json.loads(file.read_text())
+    assert (found["peers"], list(found["results"])) == (names, rows)
+    assert list(found["results"]["loop"]) == names
+    for row, of_peers in found["results"].items():
+        assert ROWS[row].title in table
+        assert "ciphermq" in of_peers
+        for each in of_peers.values():
+            assert each["messages"] > 0
+            assert 0 < each["p50_ms"] <= each["p99_ms"]
+            assert min(each["cpu_us"].values()) > 0
+
+
 def test_ciphermq_as_a_peer(tmp_path: Path) -> None:
     """Runs one load. The topic `peers` starts a broker and its clients for each of seven."""
     found = sealed_pairs.measure(tmp_path / "broker", Load(100, 50))
@@ -261,6 +289,8 @@ def test_a_missing_broker_is_named_with_its_package(monkeypatch: pytest.MonkeyPa
     [
         (["peers", "--peers", "nats,kafka"], "'kafka'"),
         (["peers", "--sizes", "100,1048577"], "1048576"),
+        (["everyday", "--rows", "loop,bulk"], "'bulk'"),
+        (["everyday", "--seconds", "nan"], "--seconds"),
         (["peers", "--rounds", "0"], "--rounds"),
         (["--json", "peers"], "'peers'"),
     ],

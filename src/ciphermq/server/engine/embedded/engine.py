@@ -407,6 +407,10 @@ class EmbeddedEngine:
         self._broker.add_credit(consumer, messages)
         self._dispatch.wake()
 
+    def take_credit(self, consumer: int, messages: int) -> bool:
+        """Use the consumer's credit for messages that are in no queue; false if it has none."""
+        return self._dispatch.take_credit(consumer, messages)
+
     def resume(self, sink: EngineSink) -> None:
         """Go on delivering: the buffer of the sink's connection has drained."""
         self._dispatch.resume(sink.owner)
