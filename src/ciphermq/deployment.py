@@ -66,7 +66,7 @@ class Deployment:
         identities are included."""
         others = sorted(self.identities.iterdir()) if self.identities.is_dir() else []
         found = []
-        for path in [self.admin, *others]:
+        for path in [self.admin, *(each for each in others if not disk.is_incomplete(each))]:
             try:
                 IdentitySettings.read(path)
             except IdentityNotFound:

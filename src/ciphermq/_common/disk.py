@@ -22,7 +22,10 @@ PUBLIC: Final = 0o644
 _PRIVATE_DIRECTORY: Final = 0o700
 _IGNORE_ALL: Final = b"# Private keys are in here: nothing of it belongs into a repository.\n*\n"
 _FORBIDDEN: Final = stat.S_IWGRP | stat.S_IRWXO
+_MOUNTED_MODE: Final = "where it is mounted (mode 0440; in Kubernetes with defaultMode and fsGroup)"
 _TEMPORARY_DIGITS: Final = 16
+_TEMPORARY_PATTERN: Final = "[0-9a-f]" * _TEMPORARY_DIGITS
+_INCOMPLETE: Final = ".ciphermq-incomplete"
 
 
 _incomplete: Final[set[Path]] = set()
@@ -95,7 +98,7 @@ def remove_temporaries(directory: Path, pattern: str) -> None:
     A secret would otherwise outlast its deletion or its encryption. The caller should hold the
     writers' lock: a `write_file` that is under way fails, though it harms nothing.
     """
-    for each in list(directory.glob(f".{pattern}.{'[0-9a-f]' * _TEMPORARY_DIGITS}")):
+    for each in list(directory.glob(f".{pattern}.{_TEMPORARY_PATTERN}")):
         each.unlink(missing_ok=True)
 
 
@@ -122,18 +125,23 @@ def new_directory(path: Path) -> Iterator[Path]:
     """Fill a new private directory, which appears at `path` complete when the block ends, or not at
     all.
 
-    Raises `FileExistsError` if `path` exists and is not an empty directory.
+    Raises `FileExistsError` if `path` exists and is not an empty directory. What killed processes
+    have left beside it is deleted.
     """
+    _remove_abandoned(path)
     if path.is_dir() and not any(path.iterdir()):
         path.rmdir()
     if path.exists() or path.is_symlink():
         raise FileExistsError(errno.EEXIST, "it exists already", str(path))
     make_private_directory(path.parent)
-    temporary = _temporary_name(path)
+    temporary = _temporary_name(path.with_name(path.name + _INCOMPLETE))
     temporary.mkdir(mode=_PRIVATE_DIRECTORY)
+    descriptor = os.open(temporary, os.O_RDONLY | os.O_DIRECTORY)
     synced = _incomplete.isdisjoint(path.parents)
     _incomplete.add(temporary)
     try:
+        with suppress(OSError):  # where a directory can't be locked, nothing is swept either
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield temporary
         if synced:
             _sync_all(temporary)
@@ -144,8 +152,36 @@ def new_directory(path: Path) -> Iterator[Path]:
         raise
     finally:
         _incomplete.discard(temporary)
+        os.close(descriptor)
     if synced:
         sync_directory(path.parent)
+
+
+def is_incomplete(path: Path) -> bool:
+    """Whether `path` has the name of a directory that `new_directory` has not finished."""
+    return path.match(f".*.{_TEMPORARY_PATTERN}")
+
+
+def _remove_abandoned(path: Path) -> None:
+    """Delete the unfinished directories beside `path` that no process is filling: they hold private
+    keys. Earlier releases did not mark theirs, so of those only the ones for `path` are known."""
+    with suppress(OSError):
+        for each in filter(is_incomplete, list(path.parent.iterdir())):
+            name = each.name[1 : -_TEMPORARY_DIGITS - 1]
+            if name == path.name or name.endswith(_INCOMPLETE):
+                with suppress(OSError):
+                    _remove_unless_locked(each)
+
+
+def _remove_unless_locked(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        # The maker of an empty one may be about to lock it.
+        if os.fstat(descriptor).st_uid == os.geteuid() and any(directory.iterdir()):
+            shutil.rmtree(directory)
+    finally:
+        os.close(descriptor)
 
 
 def _sync_all(directory: Path) -> None:
@@ -187,7 +223,7 @@ def read_private(path: Path, *, limit: int) -> bytes:
             if status.st_mode & _FORBIDDEN:
                 # The mode of a file mounted into a container can't be changed there.
                 writable = os.access(path.parent, os.W_OK)
-                how = f"with: chmod 600 {path}" if writable else "where it is mounted (mode 0440)"
+                how = f"with: chmod 600 {path}" if writable else _MOUNTED_MODE
                 raise IdentityError(
                     f"{path} can be read by other users (mode "
                     f"{stat.S_IMODE(status.st_mode):04o}), who may know its content. Protect it "

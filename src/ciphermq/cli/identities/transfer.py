@@ -1,9 +1,12 @@
-"""``ciphermq identity export|import|request``: move identities between machines."""
+"""``ciphermq identity export|mount|import|request``: move identities between machines."""
 
 from __future__ import annotations
 
 import shlex
+import signal
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
@@ -69,6 +72,53 @@ def export(
             file=sys.stderr,
         )
     print(f"Wrote {file}. Next, on the other machine:\n  ciphermq identity import {file}")
+
+
+def mount(
+    name: NameArgument,
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="A new directory.")],
+    home: HomeOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Write an identity as flat files for a read-only mount, such as a Kubernetes Secret.
+
+    Its keys stay encrypted with its own passphrase, if it has one.
+    """
+    from ciphermq.client.identity import bundle, files, lookup
+    from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory, state_name
+
+    path = lookup.find(name, home_directory(home))
+    # A key in a mount could never be deleted.
+    rotates = getattr(files.IdentitySettings.read(path), "rotation", None) is not None
+    try:
+        with _uninterrupted():
+            written = bundle.write_flat(path, directory, sealing=not rotates)
+    except FileExistsError:
+        raise UsageError(f"{directory} exists; nothing is overwritten: name another") from None
+    if rotates:
+        source = IdentityDirectory(path)
+        print(
+            f"The sealing keys rotate, so they are not in it: move {source.state / files.SEALING} "
+            f"to ${STATE_VARIABLE}/{state_name(source.certificate())}/{files.SEALING} on each "
+            "copy's volume",
+            file=sys.stderr,
+        )
+    if as_json:
+        print_json({"directory": str(directory), "files": written})
+        return
+    print(f"Wrote {len(written)} files to {directory}, private keys among them. For Kubernetes:")
+    print(f"  kubectl create secret generic NAME --from-file={shlex.quote(str(directory))}")
+
+
+@contextmanager
+def _uninterrupted() -> Iterator[None]:
+    """Put off SIGTERM and SIGHUP, which would leave private keys in a hidden directory. After
+    SIGKILL, the next command that makes a directory there deletes it."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGHUP})
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def import_(
@@ -138,7 +188,8 @@ def import_(
     if key is not None:
         encrypted = b"ENCRYPTED" in pem_files.read(key)
         phrase = passphrases.existing(passphrase_file, str(key), needed=encrypted)
-        pem_files.make_identity(path, imported, key, phrase, now_ms())
+        with _uninterrupted():
+            pem_files.make_identity(path, imported, key, phrase, now_ms())
     elif imported.kind == "certificate":
         if not (path / files.SETTINGS).is_file():
             raise IdentityNotFound(
@@ -152,7 +203,8 @@ def import_(
                 f"{path} exists, and nothing is overwritten. To renew its certificate alone, "
                 f"import what `ciphermq identity renew {imported.name} --out FILE` writes"
             )
-        enrol.import_identity(imported, path, now_ms())
+        with _uninterrupted():
+            enrol.import_identity(imported, path, now_ms())
     entry = describe(path)
     ca_digest = fingerprint_of(names.load(files.read_ca_certificates(path)[0]))
     if as_json:

@@ -19,13 +19,15 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from ciphermq._common import limits
+from ciphermq._common import disk, limits
 from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.client.identity import files as layout
 from ciphermq.client.identity import sealing_keys
-from ciphermq.client.identity.group_files import GROUP_SUFFIX
+from ciphermq.client.identity.directory import IdentityDirectory
+from ciphermq.client.identity.group_files import GROUP_SUFFIX, GroupFiles
 from ciphermq.crypto.keystore import formats, passphrase
 from ciphermq.crypto.keystore.armour import armour, label_of, strip_armour
+from ciphermq.crypto.pki import pem
 from ciphermq.errors import IdentityError, PassphraseError
 from ciphermq.protocol import ids
 
@@ -60,6 +62,7 @@ _SECRET_PARTS: Final = {
     layout.TRUST: limits.MAX_TRUST_FILE,
     f"{layout.SEALING}/{sealing_keys.STATE}": limits.MAX_KEY_FILE,
     f"{layout.SEALING}/{sealing_keys.RECORD}": limits.MAX_KEY_FILE,
+    f"{layout.SEALING}/seeds.json": limits.MAX_TRUST_FILE,
     f"{layout.V1}/{layout.V1_PRIVATE_KEY}": limits.MAX_KEY_FILE,
     f"{layout.V1}/{layout.V1_PUBLIC_KEY}": limits.MAX_KEY_FILE,
 }
@@ -92,7 +95,48 @@ def part_limit(name: str) -> int | None:
 
 
 def collect(directory: Path) -> dict[str, bytes]:
-    """The parts of the identity in `directory`, without lock files and other files."""
+    """The parts of the identity in `directory`, without lock files and other files. Those of a
+    mount are joined with its state."""
+    where = IdentityDirectory(directory)
+    return where.between_swaps(lambda: _of_mount(where)) if where.mounted else _parts(directory)
+
+
+def write_flat(directory: Path, target: Path, *, sealing: bool = True) -> list[str]:
+    """Write the identity in `directory` to the new directory `target`, with no subdirectories, and
+    return the files' names. Without `sealing`, the sealing keys are left out. Raises `FileExistsError`."""
+    layout.read_certificate(directory)
+    parts = {
+        name.replace("/", "."): data
+        for name, data in collect(directory).items()
+        if sealing or not name.startswith(f"{layout.SEALING}/")
+    }
+    with disk.new_directory(target) as new:
+        disk.keep_out_of_git(new)
+        for name, data in parts.items():
+            mode = disk.PUBLIC if name in PUBLIC_PARTS else disk.PRIVATE
+            disk.write_file(new / name, data, mode=mode)
+    return sorted(parts)
+
+
+def _of_mount(where: IdentityDirectory) -> dict[str, bytes]:
+    files = {name: data for name, data in _parts(where.path).items() if "/" not in name}
+    files[layout.TRUST] = msgspec.json.encode(where.trust().read())
+    files[layout.CRL] = b"".join(pem.block("X509 CRL", der) for der in where.crls())
+    for name in files.keys() & layout.CERTIFICATES:
+        files[name] = where.certificate_file(name).read_bytes()
+    for folder in (layout.SEALING, layout.V1):
+        for name, path in where.mounted_files(folder).items():
+            if part_limit(f"{folder}/{name}") is not None:
+                files[f"{folder}/{name}"] = path.read_bytes()
+    sealing = f"{layout.SEALING}/"
+    files |= {name: data for name, data in _parts(where.state).items() if name.startswith(sealing)}
+    keys = sealing_keys.read_state(where.state / sealing, where.mounted_files(layout.SEALING))
+    files[sealing + sealing_keys.STATE] = msgspec.json.encode(keys)
+    groups = GroupFiles(where.state / layout.GROUPS, "", lambda: where.mounted_files(layout.GROUPS))
+    return files | {f"{layout.GROUPS}/{name}": text for name, text in groups.texts().items()}
+
+
+def _parts(directory: Path) -> dict[str, bytes]:
     files = {}
     for path in sorted(directory.rglob("*")):
         name = path.relative_to(directory).as_posix()

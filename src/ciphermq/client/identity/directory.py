@@ -80,7 +80,7 @@ class IdentityDirectory:
             certificate = self.between_swaps(lambda: files.read_certificate(path))
             self._name = names.client_id_of(certificate)
             home = textfile.with_home(Path(chosen)) if chosen else _default_state_home()
-            self.state = home.absolute() / _state_name(certificate)
+            self.state = home.absolute() / state_name(certificate)
 
     # --- the mount ----------------------------------------------------------------------------
 
@@ -94,6 +94,13 @@ class IdentityDirectory:
         for each in sorted(top.glob(f"{subdirectory}.*")):
             found[each.name.removeprefix(f"{subdirectory}.")] = each
         return found
+
+    def stamps(self) -> list[tuple[str, int, int]]:
+        """Values that change whenever a file of the mount does."""
+        # With Kubernetes, only one link changes.
+        paths = [self.path / _GENERATION] if self._generation() else sorted(self.path.iterdir())
+        found = [(each.name, each.stat()) for each in paths if each.exists()]
+        return [(name, status.st_ino, status.st_ctime_ns) for name, status in found]
 
     def between_swaps(self, read: Callable[[], T]) -> T:
         """The result of `read`, which is repeated if it fails while the mount is swapped: it may
@@ -188,7 +195,7 @@ class IdentityDirectory:
         own = files.read_certificate(self.path, name)
         if not self.mounted:
             return self.path, own
-        if _state_name(own) != self.state.name:
+        if state_name(own) != self.state.name:
             raise CertificateError(
                 f"{self.path / name} is now of another client or CA, whose state is not in "
                 f"{self.state}: restart this process"
@@ -378,7 +385,7 @@ def _default_state_home() -> Path:
     return base / "ciphermq" / "identities"
 
 
-def _state_name(certificate: x509.Certificate) -> str:
+def state_name(certificate: x509.Certificate) -> str:
     """The name of the state directory: the same after renewals and new keys, and another for each
     client of each CA. The hash has the client's name too, for file systems that ignore case."""
     name = names.client_id_of(certificate)

@@ -66,6 +66,11 @@ class GroupFiles:
                 "broker's newest record counts"
             ) from error
 
+    def texts(self) -> dict[str, bytes]:
+        """The newest record of each group as the text of its file, by that file's name."""
+        records = {self._path(group).name: self.read(group) for group in self.names()}
+        return {name: armour(_GROUP_LABEL, data) for name, data in records.items() if data}
+
     def own_keys(self) -> set[bytes]:
         """The ids of the owner's sealing keys that open these records."""
         found = set()

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from ciphermq._common import textfile
+from ciphermq._common import disk, textfile
 from ciphermq.client.identity.files import SETTINGS
 from ciphermq.errors import (
     IdentityNotFound,
@@ -55,7 +55,9 @@ def known(home: Path) -> Iterator[Path]:
 
 
 def _in(directories: Iterable[Path]) -> Iterator[Path]:
-    return (directory for directory in directories if (directory / SETTINGS).is_file())
+    return (
+        each for each in directories if not disk.is_incomplete(each) and (each / SETTINGS).is_file()
+    )
 
 
 def _places(name: str, home: Path) -> list[Path]:

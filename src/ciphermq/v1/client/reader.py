@@ -44,6 +44,8 @@ class V1Reader:
         Raises `IdentityError` when there is no key for 1.x, or when it is one of the others.
         """
         path = directory / settings.keys / PRIVATE_FILE
+        if (flat := directory / f"{settings.keys}.{PRIVATE_FILE}").exists():  # in a mount
+            path = flat
         if not path.exists():
             raise IdentityError(
                 f"[one_x] is enabled, and its private key {path} is missing: make one with "
