@@ -181,12 +181,15 @@ class ForgedDeliveries(Tricks):
         return ()
 
     def _repeat_batch(self, connection: TappedConnection, frame: DeliverFrame) -> Iterable[Frame]:
-        pick = self.choices.choice
-        tag = pick((frame.tag, next(self._tags)))
-        again = replace(frame, tag=tag, redelivered=pick((False, True)))
-        if self.chance(0.5):
-            return frame, again
-        return frame, *self.later(connection, again, pick((0.002, 0.05, 1)))
+        pick, frames = self.choices.choice, [frame]
+        for _ in range(pick((1, 2, 5))):
+            tag = pick((frame.tag, next(self._tags)))
+            again = replace(frame, tag=tag, redelivered=pick((False, True)))
+            if self.chance(0.5):
+                frames.append(again)
+            else:
+                self.later(connection, again, pick((0.002, 0.05, 1)))
+        return frames
 
     def _reorder_batch(self, connection: TappedConnection, frame: DeliverFrame) -> Iterable[Frame]:
         return self.later(connection, frame, self.choices.choice((0.01, 0.2, 1)))
