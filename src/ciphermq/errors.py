@@ -90,6 +90,8 @@
     │   ├── ResourceLimit
     │   ├── BadRequest
     │   ├── Superseded                 a newer consumer of that name replaced this one
+    │   ├── NoConsumer                 nobody consumes, and the request is not to be stored
+    │   ├── MessageDropped             a request that is not stored was nacked, or has expired
     │   ├── Unavailable                the broker is stopping, or its journal has failed
     │   └── InternalError
     ├── JournalError                   the broker's journal
@@ -535,6 +537,17 @@ class BadRequest(Refused):
 
 class Superseded(Refused):
     """A newer consumer with the same client and name has replaced this one."""
+
+
+class NoConsumer(Refused):
+    """Nobody consumes the queue of a request with `durable=False`. It was not delivered."""
+
+
+class MessageDropped(Refused):
+    """A request with `durable=False` has expired, or its receiver didn't ack it.
+
+    It is not delivered again. The receiver may have begun to carry it out.
+    """
 
 
 class Unavailable(Refused):

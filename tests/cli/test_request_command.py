@@ -81,6 +81,25 @@ def test_no_reply_in_time(broker: Broker, tmp_path: Path, capsys: Capture) -> No
     assert "'bob'" in said["message"]
 
 
+def test_a_request_without_disk_needs_a_receiver(
+    deployment: Deployment,
+    broker: Broker,
+    aside: ThreadPoolExecutor,
+    tmp_path: Path,
+    capsys: Capture,
+) -> None:
+    (tmp_path / "in").write_bytes(b"x")
+    words = ("request", "bob", tmp_path / "in", "--no-durable", "-i", "alice")
+    status, said = run_json(capsys, *words)
+    assert (status != 0, said["error"]) == (True, "no-consumer")
+    answering = aside.submit(answer, deployment, broker, lambda message: message.reply("y"))
+    broker.run(broker.until(lambda broker: broker.consumers == 1))
+    with sync.connect(broker.url, identity=deployment.load("alice")) as alice:
+        assert alice.request("bob", "x", timeout=60, durable=False).text == "y"
+    answering.result()
+    assert broker.server.context.transient.counters["transient_messages"] == 2
+
+
 def test_a_command_that_fails_sends_no_reply(
     deployment: Deployment, broker: Broker, aside: ThreadPoolExecutor, capsys: Capture
 ) -> None:

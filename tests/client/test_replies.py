@@ -56,7 +56,7 @@ async def test_a_reply_comes_sealed_and_signed(broker: Broker, alice: Client, bo
     (queue,) = reply_queues(broker)
     assert ids.reply_queue_owner(queue) == "alice"
     await alice.close()
-    assert reply_queues(broker) == []
+    assert reply_queues(broker) == ([queue] if broker.differs("requests") else [])
 
 
 async def test_hundreds_at_once_share_batches(broker: Broker, alice: Client, bob: Client) -> None:
@@ -96,7 +96,7 @@ async def test_no_reply_in_time(broker: Broker, alice: Client, bob: Client) -> N
     assert len(await bob.fetch()) == 1
 
 
-async def test_a_late_reply_is_no_error(alice: Client, bob: Client) -> None:
+async def test_a_late_reply_is_no_error(broker: Broker, alice: Client, bob: Client) -> None:
     asking = asyncio.create_task(alice.request("bob", "?", timeout=60))
     async with bob.receiver(limit=1, timeout=60) as messages:
         (late,) = [message async for message in messages]
@@ -104,7 +104,7 @@ async def test_a_late_reply_is_no_error(alice: Client, bob: Client) -> None:
     await asyncio.wait([asking])
     assert await late.reply("late") is not None
     await alice.close()
-    assert await late.reply("later") is None
+    assert (await late.reply("later") is None) != broker.differs("requests")
 
 
 @pytest.mark.differs("`max_messages`")
@@ -140,6 +140,8 @@ async def test_dead_letters_go_after_their_reply_queue(
         await broker.until(lambda broker: reply_queues(broker) == [queue, f"dead.{queue}"])
         await broker.reaches(f"dead.{queue}", 1, 0)
     await alice.close()
+    if broker.differs("requests"):
+        await broker.engine.delete_queue(queue)
     assert reply_queues(broker) == [f"dead.{queue}"]
     await broker.server.context.reply_queues.prune(broker.engine)
     assert reply_queues(broker) == []

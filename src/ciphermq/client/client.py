@@ -504,6 +504,7 @@ class Client(Administration):
         timeout: Seconds = limits.REPLY_TIMEOUT,  # noqa: ASYNC109 - the error says why
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
+        durable: bool = True,
     ) -> Message:
         """Send a request to a client's inbox queue, and wait for its `Message.reply`.
 
@@ -516,6 +517,9 @@ class Client(Administration):
             timeout: How long to wait for the reply.
             headers: Application headers, sealed like the payload.
             content_type: The payload's media type, sealed like the payload.
+            durable: With False, the broker passes request and reply on without storing them. That
+                is faster, but `to` must be receiving, and the request is delivered once at most. A
+                cluster and an older broker store them all the same.
 
         Returns:
             The reply. It needs no ack.
@@ -525,7 +529,10 @@ class Client(Administration):
                 later.
             KeyRecordError: The key of `to` can't be trusted; `UnknownReceiver` if it has registered
                 none.
-            Refused: The broker refused the request.
+            Refused: The broker refused the request. Without `durable`, `NoConsumer` says that
+                nobody receives for `to`, and `MessageDropped` that its receiver didn't ack it.
+            ConnectionLost: The client was closed; or, without `durable`, its connection or the
+                receiver's was lost. The request may have been carried out.
             BatchTooLarge: The headers are too large, or the reply has more than 64 MiB.
             UsageError: An argument is invalid.
 
@@ -534,7 +541,12 @@ class Client(Administration):
         """
         self._context.connection.affinity.check()
         return await self.requests.send(
-            to, payload, limit=to_seconds(timeout), headers=headers, content_type=content_type
+            to,
+            payload,
+            limit=to_seconds(timeout),
+            headers=headers,
+            content_type=content_type,
+            durable=durable,
         )
 
     # --- keys -----------------------------------------------------------------------------------

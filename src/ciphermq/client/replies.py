@@ -11,8 +11,11 @@ processes of one client don't take each other's replies. A reply counts only if 
 asked has signed it, or a member of the group that was asked. Anything else, such as a second reply,
 is acked and dropped.
 
+A NUMBER that begins with 0 is that of a request that the broker doesn't store, and asks for a reply
+of the same kind. Responders that don't know this copy it like any other, and their reply is stored.
+
 The broker deletes a reply queue without a consumer after a while; the client then declares it
-again.
+again. A cluster may give the client a queue that an earlier connection has returned.
 """
 
 from __future__ import annotations
@@ -22,24 +25,28 @@ import itertools
 import re
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
-from typing import Final, NamedTuple
+from contextlib import nullcontext, suppress
+from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.context import ClientContext
 from ciphermq.client.payloads.headers import PAYLOAD_HEADER, manifest_in
 from ciphermq.client.receiving.inbox import UnsealedBatch
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.receiver import Receiver
+from ciphermq.client.sending.outgoing import as_bytes
 from ciphermq.client.sending.sender import Sender
+from ciphermq.client.transient_requests import TransientRequest, TransientRequests
 from ciphermq.errors import (
     BatchTooLarge,
     BodyRefused,
     CipherMQError,
     ConnectionLost,
     NotFound,
+    RemoteProtocolError,
     Unroutable,
     UsageError,
     WaitTimeout,
@@ -48,7 +55,12 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER, Payload
 
-_NUMBER: Final = re.compile(r"([0-9a-f]{24})\.[0-9]{1,20}")
+MAX_TRANSIENT_PAYLOAD: Final = 512 * limits.KIB  # limit
+"""The largest request or reply that skips the broker's disk. With any headers it fits one batch."""
+
+_NUMBER: Final = re.compile(r"([0-9a-f]{24})\.([0-9]{1,20})")
+_POLL: Final = 0.005
+"""Seconds between looks at the receiver of replies, in the rare cases that wait for it."""
 
 _log = get_logger("client")
 
@@ -75,7 +87,7 @@ class Requests:
         self._sender = sender
         self._receiver = receiver
         self._speaks_for = speaks_for
-        self._senders: WeakValueDictionary[tuple[str, str | None], Sender] = WeakValueDictionary()
+        self._senders = WeakValueDictionary[tuple[str, str | None, bool], Sender]()
         """One sender for each client and queue, while it is in use: messages sent at the same time
         share batches.
         """
@@ -86,6 +98,9 @@ class Requests:
         self._open: dict[str, _Request] = {}
         self._beginning = asyncio.Lock()
         self._taking: asyncio.Task[None] | None = None
+        self._replies: Receiver | None = None
+        self._transient = TransientRequests()
+        context.connection.add_listener(self._transient)
 
     async def send(
         self,
@@ -95,6 +110,7 @@ class Requests:
         limit: float,
         headers: Mapping[str, str] | None,
         content_type: str | None,
+        durable: bool = True,
     ) -> Message:
         """See `Client.request`; `limit`: the seconds to wait."""
         ids.check_receiver(to)
@@ -102,38 +118,77 @@ class Requests:
             raise UsageError(
                 f"a request's timeout must be a number of seconds above 0, not {limit}"
             )
-        number = f"{self._token}.{next(self._numbers)}"
-        loop = asyncio.get_running_loop()
+        payload, loop = as_bytes(payload), asyncio.get_running_loop()
         request = _Request(to, loop.create_future())
-        self._open[number] = request
-        sender = self._sender_to(to, timeout=limits.DAY)  # `limit` ends before
+        number, sender, watched = "", None, None
         sent: asyncio.Future[str] = loop.create_future()
         try:
             async with asyncio.timeout(limit):
-                if self._taking is None or self._taking.done():
+                if self._taking is None or self._taking.done() or self._beginning.locked():
                     await self._begin_to_take()
-                sent = await sender.post(
-                    payload,
-                    headers={**(headers or {}), REQUEST_HEADER: number},
-                    content_type=content_type,
-                    # Inexact clocks must not make it expire too early.
-                    ttl=limit + limits.CLOCK_SKEW,
-                )
-                await asyncio.shield(sent)  # shielded: when cancelled, it would lose the reason
-                return await request.reply
+                on = None if durable else await self._transient_connection(payload)
+                number = f"{self._token}.{'0' if on else ''}{next(self._numbers)}"
+                self._open[number] = request
+                # `limit` ends before the sender's timeout.
+                sender = self._sender_to(to, timeout=limits.DAY, transient=on is not None)
+                with self._transient.watching(on) if on else nullcontext() as watched:
+                    sent = await sender.post(
+                        payload,
+                        headers={**(headers or {}), REQUEST_HEADER: number},
+                        content_type=content_type,
+                        # Inexact clocks must not make it expire too early.
+                        ttl=limit + limits.CLOCK_SKEW,
+                    )
+                    if watched is not None:
+                        return await self._transient_reply(request, watched, sent)
+                    await asyncio.shield(sent)  # shielded: when cancelled, it would lose the reason
+                    return await request.reply
         except TimeoutError:
+            if watched is not None and watched.failure.done():
+                raise watched.failure.result() from None
             if sent.done():
                 state = f"the broker has the request, and {to!r} has not answered it"
-            elif sender.refusal is not None:
+            elif sender is not None and sender.refusal is not None:
                 state = f"the broker refuses the request for now: {sender.refusal}"
             else:
                 state = f"the request was not confirmed; {self._context.connection.describe()}"
             raise WaitTimeout(f"no reply from {to!r} within {limit:g} s: {state}") from None
         finally:
-            sent.cancel()
-            del self._open[number]
-            if request.reply.done() and not request.reply.cancelled():
-                request.reply.exception()  # retrieved, or asyncio logs one that came late
+            self._open.pop(number, None)
+            for future in (sent, request.reply):
+                if not future.cancel() and not future.cancelled():
+                    future.exception()  # retrieved, or asyncio logs one that came late
+
+    async def _transient_connection(self, payload: bytes) -> BrokerConnection | None:
+        """The connection on which a request can skip the disk; None if it must be stored."""
+        if len(payload) > MAX_TRANSIENT_PAYLOAD:
+            return None
+        connection = await self._context.connection.wait_connected(limits.DAY)
+        return connection if connection.hello.takes_transient else None
+
+    async def _transient_reply(
+        self, request: _Request, watched: TransientRequest, sent: asyncio.Future[str]
+    ) -> Message:
+        """Wait for the reply to a request that is not stored, or raise why none will come."""
+
+        def answered(_: object) -> None:
+            if sent.cancelled():
+                return
+            if (error := sent.exception()) is None:
+                self._transient.confirmed(watched, sent.result())
+            elif not request.reply.done():
+                request.reply.set_exception(error)
+
+        sent.add_done_callback(answered)
+        outcomes: list[asyncio.Future[Any]] = [request.reply, watched.failure]
+        await asyncio.wait(outcomes, return_when=asyncio.FIRST_COMPLETED)
+        # A responder may reply and then nack, or end. That reply is here already, but not opened.
+        while not request.reply.done():
+            replies = self._replies
+            if not watched.connection.alive or replies is None or replies.source.idle:
+                raise watched.failure.result()
+            await asyncio.sleep(_POLL)
+        return request.reply.result()
 
     async def reply(
         self,
@@ -147,24 +202,34 @@ class Requests:
         found = _NUMBER.fullmatch(number)
         if found is None:
             raise UsageError(f"the request of {client!r} has no valid number: {number[:80]!r}")
-        headers = {**(headers or {}), REPLY_HEADER: number}
-        sender = self._sender_to(client, ids.reply_queue(client, found[1]))
+        headers, payload = {**(headers or {}), REPLY_HEADER: number}, as_bytes(payload)
+        transient = found[2].startswith("0") and len(payload) <= MAX_TRANSIENT_PAYLOAD
+        sender = self._sender_to(client, ids.reply_queue(client, found[1]), transient=transient)
         try:
             return await sender.send(payload, headers=headers, content_type=content_type)
         except (Unroutable, ConnectionLost) as error:
             # If the queue is gone, it doesn't matter that an earlier attempt may have reached it.
-            if not isinstance(error, Unroutable) and not isinstance(error.__cause__, Unroutable):
+            if isinstance(error, Unroutable) or isinstance(error.__cause__, Unroutable):
+                _log.info("the client that asked has gone, and gets no reply", client=client)
+            elif transient:  # the broker tells the client that asked, unless it got the reply
+                _log.info("a reply may have been lost with the connection", client=client)
+            else:
                 raise
-            _log.info("the client that asked has gone, and gets no reply", client=client)
             return None
 
     def _sender_to(
-        self, client: str, queue: str | None = None, timeout: float | None = None
+        self,
+        client: str,
+        queue: str | None = None,
+        timeout: float | None = None,
+        *,
+        transient: bool = False,
     ) -> Sender:
-        sender = self._senders.get((client, queue))
+        sender = self._senders.get((client, queue, transient))
         if sender is None:
             sender = self._sender(client, queue=queue, timeout=timeout)
-            self._senders[client, queue] = sender
+            sender._stream.transient = transient  # noqa: SLF001 - no part of the public API
+            self._senders[client, queue, transient] = sender
         return sender
 
     # --- the reply queue ------------------------------------------------------------------------
@@ -173,13 +238,34 @@ class Requests:
         async with self._beginning:
             if self._taking is None or self._taking.done():
                 await self._context.be_registered()  # a reply is sealed to the registered key
-                await self._declare()
-                self._taking = asyncio.get_running_loop().create_task(
+                unused = await self._declare(reuse=self._taking is None)
+                if unused is not None:
+                    self._reuse(unused)
+                self._taking = taking = asyncio.get_running_loop().create_task(
                     self._take(), name="ciphermq replies"
                 )
+                # Until it has a consumer, any server may delete a queue that was long unused.
+                while unused is not None and not (taking.done() or self._consuming):  # noqa: ASYNC110
+                    await asyncio.sleep(_POLL)
 
-    async def _declare(self) -> None:
-        await self._context.request(frames.Declare, again=True, queue={"name": self.queue})
+    @property
+    def _consuming(self) -> bool:
+        return self._replies is not None and self._replies.source.consuming
+
+    def _reuse(self, queue: str) -> None:
+        if ids.reply_queue_owner(queue) != self._context.name:
+            raise RemoteProtocolError(f"the broker offers {queue[:80]!r} as the queue for replies")
+        self.queue, self._token = queue, queue.rpartition("-")[2]
+        # The broker has chosen the token, and has seen replies to earlier requests with it. None
+        # of them may fit a request of this client.
+        self._numbers = itertools.count(10**18 + secrets.randbits(62))
+
+    async def _declare(self, *, reuse: bool = False) -> str | None:
+        """Declare the reply queue; with `reuse`, the broker may name an unused one instead."""
+        unused: str | None = await self._context.request(
+            frames.Declare, again=True, queue={"name": self.queue}, reuse=reuse
+        )
+        return unused if reuse else None
 
     async def _take(self) -> None:
         try:
@@ -195,6 +281,7 @@ class Requests:
 
     async def _take_all(self) -> None:
         async with self._receiver(self.queue) as replies:
+            self._replies = replies
             replies.skip_payloads(self._is_unwanted)
             async for batch in replies.batches():
                 for message in batch:
@@ -243,7 +330,7 @@ class Requests:
                 request.reply.set_exception(error)
 
     async def close(self, limit: float) -> None:
-        """Stop waiting for replies, and delete their queue if that takes at most `limit`
+        """Stop waiting for replies, and delete or return their queue if that takes at most `limit`
         seconds.
         """
         if self._taking is None:
@@ -251,6 +338,8 @@ class Requests:
         self._taking.cancel()
         await asyncio.gather(self._taking, return_exceptions=True)
         self._fail(ConnectionLost("the client was closed before the reply came"))
+        # After a lost connection, another server may still deliver to a consumer of that one.
+        reuse = self._context.connection.connections_made == 1
         with suppress(CipherMQError, TimeoutError):
             async with asyncio.timeout(limit):
-                await self._context.request(frames.Delete, limit=0.0, queue=self.queue)
+                await self._context.request(frames.Delete, limit=0.0, queue=self.queue, reuse=reuse)

@@ -10,13 +10,21 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from ciphermq._common import limits
 from ciphermq._common.telemetry.message_log import BatchAcknowledged, BatchDelivered, MessageEvent
-from ciphermq.errors import AccessRefused, BadRequest, NotFound, ResourceLimit, Unavailable
+from ciphermq.errors import (
+    AccessRefused,
+    BadRequest,
+    ConnectionLost,
+    MessageDropped,
+    NotFound,
+    ResourceLimit,
+    Unavailable,
+)
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.cmq2.frames import (
@@ -38,7 +46,11 @@ from ciphermq.server.confirms import ConfirmBatcher
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Delivery, Sealed
 from ciphermq.server.outcomes import failure, when_done
+from ciphermq.server.transient import FIRST_TAG
 from ciphermq.transport.frame_connection import FrameConnection
+
+_MAX_REASON: Final = 64
+_STOPPED: Final = "its receiver stopped without an ack"
 
 _pack = msgspec.msgpack.Encoder().encode
 
@@ -134,7 +146,7 @@ class ConsumerHandler:
         """Tell the client that the engine has ended a consumer."""
         frame = Cancelled(consumer=consumer, code=code, message=reason)
         self._forget_deliveries_of(consumer)
-        if self.consumers.pop(consumer, None) is not None:
+        if self._remove(consumer):
             self._connection.send(frame)
         elif self._starting and not self._ended:
             self._early[consumer].append(frame)
@@ -143,6 +155,16 @@ class ConsumerHandler:
         """Go on delivering: the connection's buffer has drained, or deliveries were settled."""
         if not (self.stopping or self._ended):
             self._context.engine.resume(self)
+            if self._context.transient.memory:
+                for consumer in self.consumers.values():
+                    self._context.transient.resume(consumer.queue)
+
+    def _remove(self, number: int) -> bool:
+        """Forget a consumer that has ended; return whether it was known."""
+        consumer = self.consumers.pop(number, None)
+        if consumer is not None:
+            self._context.transient.remove_consumer(consumer.queue, number)
+        return consumer is not None
 
     def end(self, *, lost: bool = False) -> None:
         """Stop delivering, and return unacked messages to their queues.
@@ -151,7 +173,14 @@ class ConsumerHandler:
         messages.
         """
         self._ended = True
-        self.consumers.clear()
+        for number in list(self.consumers):
+            self._remove(number)
+        gone = ConnectionLost("its receiver's connection was lost; it may have been carried out")
+        for tag in self._held:
+            if tag >= FIRST_TAG:
+                self._context.transient.settle(
+                    tag, None, gone if lost else MessageDropped(_STOPPED)
+                )
         self._held.clear()
         self._early.clear()
         self._context.engine.release(self, lost=lost and not self.stopping)
@@ -228,7 +257,7 @@ class ConsumerHandler:
         tags = [tag for tag, held in self._held.items() if held.queue in forbidden]
         self._forget(*tags)
         nack = partial(self._context.engine.nack, self, bits=None, requeue=True, tried=False)
-        await asyncio.gather(*(nack(tag=tag) for tag in tags))
+        await asyncio.gather(*(nack(tag=tag) for tag in tags if tag < FIRST_TAG))
 
     def answer(self, frame: Consume, number: int) -> Ok:
         """Return the answer to CONSUME, with the queue's settings that the client needs."""
@@ -253,18 +282,22 @@ class ConsumerHandler:
                 self.cancelled(number, early.message, early.code)
             else:
                 self.deliver(early)
+        if number in self.consumers:
+            self._context.transient.add_consumer(frame.queue, number, self)
 
     def credit(self, frame: Credit) -> None:
         """Add credit; do nothing if the consumer has just ended."""
         if frame.consumer in self.consumers:
             self._context.engine.add_credit(frame.consumer, _checked_credit(frame.messages))
+            if self._context.transient.memory:
+                self._context.transient.resume(self.consumers[frame.consumer].queue)
 
     async def cancel(self, frame: Cancel) -> None:
         """End one of the connection's consumers."""
         if frame.consumer not in self.consumers:
             raise NotFound(f"this connection has no consumer {frame.consumer}")
         await self._context.engine.cancel(frame.consumer, release=frame.release)
-        self.consumers.pop(frame.consumer, None)
+        self._remove(frame.consumer)
         if frame.release:
             self._forget_deliveries_of(frame.consumer)
 
@@ -302,6 +335,8 @@ class ConsumerHandler:
         self._context.access.require(
             self._client, Action.READ, Resource(ResourceKind.DELIVERY, owner=owner)
         )
+        if frame.tag >= FIRST_TAG:
+            raise NotFound("a transient message has no large payload")
         return await self._context.engine.read(self, frame.tag, frame.piece)
 
     # --- acks -------------------------------------------------------------------------------
@@ -311,6 +346,11 @@ class ConsumerHandler:
         self._context.counters.add("acks")
         self._confirms.waiting.append(frame.number)
         bits = _bits(frame.bitmap)
+        if frame.tag >= FIRST_TAG and self._context.transient.has_issued(frame.tag):
+            if (held := self._settle_transient(frame.tag, bits, None)) is not None:
+                self._note(BatchAcknowledged, held.batch_id, held.bits)
+            self._confirms.settle(frame.number)
+            return
         held = self._settle(frame.tag, bits)
         outcome = self._context.engine.ack(self, frame.tag, bits)
         when_done(outcome, partial(self._acked, frame.number, held))
@@ -319,6 +359,14 @@ class ConsumerHandler:
         """Handle a NACK; the result comes when it is durable."""
         self._context.counters.add("nacks")
         bits = _bits(frame.bitmap)
+        if self._context.transient.has_issued(frame.tag):
+            how = "nacked or released it"
+            if not frame.requeue:
+                how = f"refused it ({frame.reason[:_MAX_REASON]})"
+            self._settle_transient(frame.tag, bits, MessageDropped(f"its receiver has {how}"))
+            done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            done.set_result(None)
+            return done
         self._settle(frame.tag, bits)
         return self._context.engine.nack(
             self,
@@ -342,6 +390,13 @@ class ConsumerHandler:
         else:
             self._on_failure(error)
 
+    def _settle_transient(
+        self, tag: int, bits: Bitmap | None, error: MessageDropped | None
+    ) -> SentDelivery | None:
+        if tag in self._held:  # otherwise it is settled, or another connection's
+            self._context.transient.settle(tag, bits, error)
+        return self._settle(tag, bits)
+
     def _settle(self, tag: int, bits: Bitmap | None) -> SentDelivery | None:
         """Note that the client has settled messages of a delivery; with `bits` None, all of them.
 
@@ -364,6 +419,8 @@ class ConsumerHandler:
     def _forget(self, *tags: int) -> None:
         """Count these deliveries as settled, and go on delivering if there were too many."""
         for tag in tags:
+            if tag >= FIRST_TAG:  # drops only what is not settled
+                self._context.transient.settle(tag, None, MessageDropped(_STOPPED))
             del self._held[tag]
         if self._full and len(self._held) < limits.MAX_UNACKED_BATCHES:
             self.resume()

@@ -33,6 +33,7 @@ from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
 from ciphermq.server.reply_queues import ReplyQueues
+from ciphermq.server.transient import TransientQueues
 from ciphermq.transport.tls_connection import TlsConnection
 
 RECHECK_SLICE: Final = 64  # limit
@@ -77,6 +78,7 @@ class ServerContext:
     dead_letters: DeadLetterPolicy
     keys: KeyDirectory
     backpressure: Backpressure
+    transient: TransientQueues
     now_ms: Callable[[], int]
     page_login: Callable[[str], dict[str, str]]
     """Creates a login on the operators' page for a client, see

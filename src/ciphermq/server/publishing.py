@@ -85,6 +85,9 @@ class PublishHandler:
             header = self._check(frame.sealed)
             if frame.due_ms:
                 self._check_due(frame.due_ms, header)
+            elif frame.transient and context.transient.enabled:
+                self._pass_on(seq, header, frame.sealed)
+                return
             outcome = context.engine.publish(
                 PublishRequest(self._client, header, frame.sealed, frame.due_ms)
             )
@@ -93,6 +96,22 @@ class PublishHandler:
             return
         when_done(outcome, partial(self._on_outcome, seq, header, frame.sealed))
         context.backpressure.check(self._read_pause)
+
+    def _pass_on(self, seq: int, header: Header, sealed: Sealed) -> None:
+        """Pass a transient batch to a consumer. It gets no trace, which would go to the disk."""
+        if sealed[:1] == v1_format.START:
+            raise BadRequest("a message of CipherMQ 1.x can't be transient")
+        self._context.transient.publish(self._connection, header, sealed)
+        self._context.counters["publishes_confirmed"] += 1
+        self._confirms.settle(seq)
+        self._log_published(header)
+
+    def _log_published(self, header: Header) -> None:
+        if (message_log := self._context.message_log).wanted:
+            route = header.exchange, header.routing_key
+            message_log.note(
+                BatchPublished, header.batch_id.hex(), self._client, *route, header.count
+            )
 
     def _check(self, sealed: Sealed) -> Header:
         """Return the batch's header, if this client may publish the batch now."""
@@ -175,8 +194,7 @@ class PublishHandler:
             header.routing_key,
             header.count,
         )
-        if context.message_log.wanted:
-            context.message_log.note(BatchPublished, batch_id.hex(), client, exchange, key, count)
+        self._log_published(header)
         if parse_queue(key) is None:  # otherwise it is a chunk of a payload: nobody traces it
             context.catalog.note_published(
                 Publication(batch_id, client, exchange, key, count, len(sealed), context.now_ms())

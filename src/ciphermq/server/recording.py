@@ -64,11 +64,16 @@ def record_end(
 
 
 def already_there(context: ServerContext, frame: Request) -> bool:
-    """Whether a request declares something that exists, as programs do at each start."""
+    """Whether a request declares something that exists, as programs do at each start, or only
+    takes or returns a reply queue that is reused."""
+    if isinstance(frame, Delete):
+        return frame.reuse and context.reply_queues.keeps(frame.queue or "")
     if not isinstance(frame, Declare):
         return False
     if frame.queue is not None:
-        return context.engine.queue(str(frame.queue.get("name"))) is not None
+        name = str(frame.queue.get("name"))
+        reused = frame.reuse and context.reply_queues.unused(context.engine, name) is not None
+        return reused or context.engine.queue(name) is not None
     return context.engine.exchange(str((frame.exchange or {}).get("name"))) is not None
 
 
@@ -119,4 +124,5 @@ def _details(frame: Request) -> dict[str, Any]:
         return {**group, "record_sha256": hashlib.sha256(frame.record).hexdigest()}
     members: dict[str, Any] = msgspec.to_builtins(frame)
     members.pop("request", None)
+    members.pop("reuse", None)
     return members

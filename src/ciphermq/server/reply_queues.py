@@ -4,6 +4,10 @@ A client creates a reply queue for replies to it, and deletes it at its end. A c
 can't do that, and nobody else will consume the queue, since each connection has one of its own. The
 dead letters of a reply queue are deleted after it: they are messages that its client could not
 open.
+
+In a cluster each new queue is a Raft group, and its name stays in RabbitMQ's memory. So there a
+server keeps the queue of a client that ends, and gives it to that client's next connection. Only
+the server that it was returned to does so, and so two connections never have the same queue.
 """
 
 from __future__ import annotations
@@ -19,8 +23,11 @@ from ciphermq.server.engine.interface import Engine
 class ReplyQueues:
     """The existing reply queues, and which of them had no consumer at the last check."""
 
-    def __init__(self, audit: AuditTrail | None = None) -> None:
-        """`audit`: the audit trail that records deletions."""
+    def __init__(self, audit: AuditTrail | None = None, *, reuses: bool = False) -> None:
+        """`audit`: the audit trail that records deletions. `reuses`: whether queues are reused."""
+        self._reuses = reuses
+        self._returned: dict[str, dict[str, None]] = {}
+        """By client, the queues that wait for their next use, the latest last."""
         self._audit = audit or NoTrail()
         self._names: dict[str, None] = {}
         self._unused: set[str] = set()
@@ -30,6 +37,28 @@ class ReplyQueues:
         source = queue.removeprefix(DEAD_PREFIX)
         if reply_queue_owner(source) is not None:
             self._names[source] = None
+
+    def keeps(self, queue: str) -> bool:
+        """Whether this is a reply queue that is kept when its client returns it."""
+        return self._reuses and reply_queue_owner(queue) is not None
+
+    def keep(self, queue: str) -> None:
+        """Keep a reply queue that its client has returned, for that client's next connection."""
+        self._returned.setdefault(reply_queue_owner(queue) or "", {})[queue] = None
+        self.note(queue)
+
+    def unused(self, engine: Engine, wanted: str) -> str | None:
+        """Return a kept queue that can take the place of the new reply queue `wanted`."""
+        returned = self._returned.get(reply_queue_owner(wanted) or "", {})
+        return next((name for name in reversed(returned) if engine.queue(name) is not None), None)
+
+    def take(self, queue: str) -> None:
+        """Keep a queue no longer: it is in use again, or gone."""
+        owner = reply_queue_owner(queue) or ""
+        self._returned.get(owner, {}).pop(queue, None)
+        if not self._returned.get(owner):
+            self._returned.pop(owner, None)
+        self._unused.discard(queue)
 
     async def watch(self, engine: Engine, seconds: float) -> None:
         """Delete reply queues that had no consumer for `seconds` to twice that.
@@ -52,6 +81,7 @@ class ReplyQueues:
         for name in list(self._names):
             info = engine.queue(name)
             if info is None:
+                self.take(name)
                 if await _delete(engine, DEAD_PREFIX + name):
                     self._names.pop(name, None)
             elif info.consumers:

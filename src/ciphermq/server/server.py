@@ -35,6 +35,7 @@ from ciphermq.server.settings import ServerSettings
 from ciphermq.server.settings.connections import rabbitmq_warnings
 from ciphermq.server.settings.ineffective import ineffective_settings
 from ciphermq.server.tls_reload import TlsReloader
+from ciphermq.server.transient import TransientQueues
 from ciphermq.server.warnings import store_warnings
 from ciphermq.server.web import Web
 from ciphermq.transport import address, tls
@@ -124,6 +125,7 @@ class Server:
         crls = CrlIntake(self._tls, crl_store, now_ms, self._recheck_sessions)
         refusals = Refusals(now_ms)
         access = Access(settings.access)
+        transient = TransientQueues(engine, now_ms)
         self.context = ServerContext(
             engine=engine,
             catalog=catalog,
@@ -131,6 +133,7 @@ class Server:
             dead_letters=DeadLetterPolicy(access, self.audit),
             keys=KeyDirectory(engine, catalog, self._tls.verifier),
             backpressure=Backpressure(engine),
+            transient=transient,
             now_ms=now_ms,
             status=self.status,
             page_login=self._page_login,
@@ -140,7 +143,8 @@ class Server:
             message_log=message_log or MessageLog(),
             refusals=refusals,
             audit=self.audit,
-            reply_queues=ReplyQueues(self.audit),
+            # The engine that can't skip the disk is a cluster's, where each queue is a Raft group.
+            reply_queues=ReplyQueues(self.audit, reuses=not transient.enabled),
             crls=crls if takes_crls and settings.tls.crl_path is not None else None,
         )
         self._access_rules = AccessReloader(self.context.access, settings, config, self.audit)
@@ -337,6 +341,7 @@ class Server:
         await asyncio.gather(*self._watchers, return_exceptions=True)
         await self._drain(self._settings.server.drain_seconds)
         await self._close_connections()
+        self.context.transient.stop()
         if self.zmq_listener is not None:
             await self.zmq_listener.close()
         if self.move is not None:
@@ -474,6 +479,8 @@ class Server:
             **self._access_rules.counters.snapshot(),
             **self.acceptor.counters.snapshot(),
             **context.counters.snapshot(),
+            **context.transient.counters.snapshot(),
+            "transient_waiting_bytes": context.transient.memory,
         }
         faults = [*tls_state.warnings(now_ms), *self.web.client_certificates.warnings()]
         if self._cluster is not None:

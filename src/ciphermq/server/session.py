@@ -148,6 +148,7 @@ class Session:
                 max_payload=context.max_payload,
                 audit_head=context.audit.head,
                 takes_updates=True,
+                takes_transient=context.transient.enabled,
                 takes_crls=context.crls.numbers() if context.crls else {},
             )
         )

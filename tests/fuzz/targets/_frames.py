@@ -23,6 +23,7 @@ PROPERTIES = {
 
 REQUESTS: list[frames.Frame] = [
     frames.PublishFrame(1, False, b"sealed"),
+    frames.PublishFrame(1, False, b"sealed", transient=True),
     frames.AckFrame(1, 1, b"\1"),
     frames.PublishFrame(1, True, b"sealed", due_ms=5),
     frames.Nack(1, 1, b"\1", requeue=False, reason="odd", detail="why", delay_ms=5, tried=False),
@@ -80,6 +81,7 @@ ANSWERS: list[frames.Frame] = [
     frames.ConfirmFrame(frames.ConfirmKind.PUBLISH, 1),
     frames.ConfirmFrame(frames.ConfirmKind.ACK, 1),
     frames.Return(1, "queue-full", "why"),
+    frames.Dropped(bytes(16), b"\1", "no-consumer", "why"),
     frames.DeliverFrame(1, 1, 2, True, 3, b"\1", DEAD, b"sealed"),
     frames.Cancelled(1, "not-found", "why"),
     frames.Ping(1),

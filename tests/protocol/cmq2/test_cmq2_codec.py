@@ -78,7 +78,7 @@ def test_a_sealed_batch_is_never_copied() -> None:
 
 def test_the_flags_that_are_not_in_use_are_ignored() -> None:
     body = bytearray(body_of(PublishFrame(1, False, b"x")))
-    body[8] = 0b1111_1100
+    body[8] = 0b1111_1000
     assert decode(FrameType.PUBLISH, memoryview(body)) == PublishFrame(1, False, b"x")
 
 

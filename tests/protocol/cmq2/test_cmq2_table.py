@@ -26,7 +26,7 @@ ONLY_CLIENTS = {
     "CRL_PUT",
     "UPDATE",
 }
-ONLY_SERVERS = {"ERROR", "CONFIRM", "RETURN", "DELIVER", "RECONNECT", "CANCELLED"}
+ONLY_SERVERS = {"ERROR", "CONFIRM", "RETURN", "DELIVER", "RECONNECT", "CANCELLED", "DROPPED"}
 BOTH = {"OK", "PING", "CLOSE"}
 
 EXPECTED: dict[tuple[Role, ConnectionState], set[str]] = {

@@ -32,6 +32,7 @@ class Plan:
     wait: float
     raw: bool
     as_json: bool
+    durable: bool
 
 
 @with_access
@@ -63,6 +64,13 @@ def request(
     raw: Annotated[
         bool, typer.Option("--raw", help="The bytes of the reply; nothing is added.")
     ] = False,
+    durable: Annotated[
+        bool,
+        typer.Option(
+            "--durable/--no-durable",
+            help="Whether the broker stores request and reply. Otherwise TO must be receiving.",
+        ),
+    ] = True,
     as_json: JsonOption = False,
 ) -> None:
     """Send all of a file as one message to a client, and print its reply.
@@ -72,7 +80,7 @@ def request(
     """
     if raw and as_json:
         raise UsageError("--raw and --json contradict each other: choose one")
-    plan = Plan(to, file, parse_headers(header or []), content_type, wait, raw, as_json)
+    plan = Plan(to, file, parse_headers(header or []), content_type, wait, raw, as_json, durable)
     run(_request(access, load_identity(access), plan))
 
 
@@ -95,6 +103,7 @@ async def _request(access: ConnectionOptions, identity: Identity, plan: Plan) ->
             timeout=plan.wait,
             headers=plan.headers,
             content_type=plan.content_type,
+            durable=plan.durable,
         )
     form = Form.RAW if plan.raw else Form.JSON if plan.as_json else Form.TEXT
     sys.stdout.buffer.write(render_message(reply, form, terminal=sys.stdout.isatty()))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from types import UnionType
 from typing import Any, Final, Protocol, TypeVar, cast
 
@@ -32,6 +32,7 @@ from ciphermq.protocol.cmq2.frames import (
     ConfirmKind,
     Credit,
     DeliverFrame,
+    Dropped,
     Error,
     Frame,
     Hello,
@@ -50,6 +51,7 @@ T = TypeVar("T")
 _log = get_logger("client")
 
 _RESULTS: Final[dict[type[Request], type | UnionType]] = {
+    frames.Declare: str | None,
     frames.Consume: int,
     frames.Fetch: int,
     frames.ReadPiece: bytes,
@@ -113,6 +115,7 @@ class BrokerConnection:
     def __init__(self, owner: ConnectionOwner, request_timeout: float) -> None:
         self._owner = owner
         self.publisher: PublishListener | None = None
+        self.on_dropped: Callable[[Dropped], None] = lambda _: None
         self._timeout = request_timeout
         self._loop = asyncio.get_running_loop()
         self.transport: FrameConnection | None = None
@@ -379,6 +382,8 @@ class BrokerConnection:
                 sink = self._sinks.pop(frame.consumer, None)
                 if sink is not None:
                     sink.cancelled(refusal(frame.code, frame.message))
+            case Dropped():
+                self.on_dropped(frame)
             case Reconnect():
                 self.replacing = True
                 self._owner.replace(self)

@@ -48,6 +48,8 @@ class PublishStream:
         `for_callers`: its errors go to the application, to which a refusal means "not stored".
         """
         self.for_callers = for_callers
+        self.transient = False
+        """See `InFlightBatch.transient`."""
         self._window = window
         self._lock = asyncio.Lock()
         self._done = asyncio.Event()
@@ -132,7 +134,7 @@ class OrderedPublisher:
         """Send a batch after the earlier ones of its stream, and call `on_done` when it is stored,
         refused for good or abandoned. After `timeout` seconds it is abandoned with an error that
         calls it `what`. The broker delivers it at `due_ms`."""
-        batch = InFlightBatch(stream, sealed, due_ms)
+        batch = InFlightBatch(stream, sealed, due_ms, stream.transient)
         timer = None
         if timeout is not None:
             timer = self._loop.call_later(timeout, self._expire, batch, stream, timeout, what)
@@ -225,7 +227,11 @@ class OrderedPublisher:
                 self._set_timer(window.next_time())
                 return
             batch = publish.batch
-            transport.send(PublishFrame(publish.seq, publish.restart, batch.sealed, batch.due_ms))
+            transport.send(
+                PublishFrame(
+                    publish.seq, publish.restart, batch.sealed, batch.due_ms, batch.transient
+                )
+            )
         # The next event is `writable` or another connection, so no timer is needed.
         self._set_timer(None)
 
@@ -252,6 +258,9 @@ class OrderedPublisher:
         if connection is self._current:
             self._current = None
             self._window.disconnect()
+            for batch in [each for each in self._waiting if each.transient and each.unanswered]:
+                lost = "the connection ended before the confirmation; the message may have arrived"
+                self.abandon(batch, ConnectionLost(lost))
             self._advance()
 
     def ending(self, connection: BrokerConnection) -> None:

@@ -51,6 +51,8 @@ class InFlightBatch:
     sealed: bytes
     due_ms: int = 0
     """When the broker may first deliver it; 0: at once."""
+    transient: bool = False
+    """The broker need not store it. It can't deduplicate it either, so it is sent only once."""
     abandoned: bool = False
     """No caller waits for it any more: it is not sent again."""
     sent: bool = False

@@ -58,6 +58,8 @@ _FLAG: Final = 1
 """`restart` in PUBLISH, `redelivered` in DELIVER."""
 _DUE: Final = 2
 """In PUBLISH: the time `due_ms` is before the sealed batch."""
+_TRANSIENT: Final = 4
+"""In PUBLISH: the batch need not be stored."""
 REPEAT: Final = 2
 """In DELIVER: the sealed batch is left out, see `RepeatedBatches`."""
 DELIVER_FLAGS: Final = 16
@@ -67,11 +69,11 @@ DELIVER_FLAGS: Final = 16
 def _encode_publish(frame: PublishFrame) -> list[Buffer]:
     sealed = frame.sealed
     length = 1 + _PUBLISH.size + len(sealed)
+    flags = frame.restart | _TRANSIENT * frame.transient
     if frame.due_ms:
-        flags = frame.restart | _DUE
-        head = _HEAD_PUBLISH.pack(length + _U64.size, FrameType.PUBLISH, frame.seq, flags)
+        head = _HEAD_PUBLISH.pack(length + _U64.size, FrameType.PUBLISH, frame.seq, flags | _DUE)
         return [head + _U64.pack(frame.due_ms), sealed]
-    return [_HEAD_PUBLISH.pack(length, FrameType.PUBLISH, frame.seq, frame.restart), sealed]
+    return [_HEAD_PUBLISH.pack(length, FrameType.PUBLISH, frame.seq, flags), sealed]
 
 
 def _encode_confirm(frame: ConfirmFrame) -> list[Buffer]:
@@ -139,11 +141,12 @@ def encode(frame: Frame) -> list[Buffer]:
 
 def _decode_publish(body: memoryview) -> PublishFrame:
     seq, flags = _PUBLISH.unpack_from(body)
+    restart, transient = bool(flags & _FLAG), bool(flags & _TRANSIENT)
     if flags & _DUE:
         (due_ms,) = _U64.unpack_from(body, _PUBLISH.size)
         at = _PUBLISH.size + _U64.size
-        return PublishFrame(seq, bool(flags & _FLAG), body[at:], due_ms)
-    return PublishFrame(seq, bool(flags & _FLAG), body[_PUBLISH.size :])
+        return PublishFrame(seq, restart, body[at:], due_ms, transient)
+    return PublishFrame(seq, restart, body[_PUBLISH.size :], 0, transient)
 
 
 def _decode_confirm(body: memoryview) -> ConfirmFrame:

@@ -2,7 +2,8 @@
 
 Four have a fixed binary layout, because every batch needs them::
 
-    PUBLISH   u64 seq | u8 flags (1: restart, 2: due) | u64 due_ms, only if due | sealed batch
+    PUBLISH   u64 seq | u8 flags (1: restart, 2: due, 4: transient) | u64 due_ms, only if due
+              | sealed batch
     CONFIRM   u8 kind (0: publish, 1: ack) | u64 number
               answers all up to `number` that have no other answer
     DELIVER   u32 consumer | u64 tag | u32 redeliveries | u8 flags (1: redelivered)
@@ -66,6 +67,7 @@ class FrameType(IntEnum):
     READ_PIECE = 34
     CRL_PUT = 35
     UPDATE = 36
+    DROPPED = 37
 
 
 class ConfirmKind(IntEnum):
@@ -84,6 +86,8 @@ class PublishFrame(msgspec.Struct, frozen=True):
     due_ms: int = 0
     """When the messages may first be delivered; 0: at once. Only for a server whose HELLO has the
     guarantee `delay`."""
+    transient: bool = False
+    """A server whose HELLO has `takes_transient` doesn't store the batch; others do."""
 
 
 class ConfirmFrame(msgspec.Struct, frozen=True):
@@ -148,6 +152,8 @@ class Hello(Packed, frozen=True):
     is the first 16 hexadecimal digits of the SHA-256 of its certificate."""
     takes_updates: bool = False
     """Server only: whether it knows UPDATE."""
+    takes_transient: bool = False
+    """Server only: whether it passes transient batches on without storing them."""
     takes_repeats: bool = False
     """Client only: whether a DELIVER may omit a sealed batch that the client has just received."""
 
@@ -185,6 +191,16 @@ class Return(Packed, frozen=True):
     """Without it, this publish is in no queue."""
 
 
+class Dropped(Packed, frozen=True):
+    """From the server: these messages of a transient batch were not acked, and never will be."""
+
+    TYPE: ClassVar = FrameType.DROPPED
+    batch_id: bytes
+    bitmap: bytes
+    code: str
+    message: str = ""
+
+
 class Nack(Packed, frozen=True):
     """Requeue messages, or without `requeue` dead-letter them. OK: None, once durable."""
 
@@ -212,7 +228,7 @@ class MessageRoute(Packed, frozen=True):
 
 
 class Declare(Packed, frozen=True):
-    """Declare a queue or an exchange. OK: None."""
+    """Declare a queue or an exchange. OK: None, but see `reuse`."""
 
     TYPE: ClassVar = FrameType.DECLARE
     request: int
@@ -222,6 +238,8 @@ class Declare(Packed, frozen=True):
     route: MessageRoute | None = None
     """Only in the declaration of a payload's chunk queue: where the payload's manifest will go. The
     server refuses now what it would refuse then."""
+    reuse: bool = False
+    """Only for a reply queue: the server may answer with the name of an unused one instead."""
 
 
 class Update(Packed, frozen=True):
@@ -243,6 +261,8 @@ class Delete(Packed, frozen=True):
     exchange: str | None = None
     if_empty: bool = False
     if_unused: bool = False
+    reuse: bool = False
+    """Only for a reply queue: the server may keep it for a later DECLARE with `reuse`."""
 
 
 class Bind(Packed, frozen=True):
@@ -503,6 +523,7 @@ Frame = (
     | Ok
     | Error
     | Return
+    | Dropped
     | Credit
     | Cancelled
     | Reconnect

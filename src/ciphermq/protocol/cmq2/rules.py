@@ -106,6 +106,7 @@ RULES: Final[Mapping[FrameType, FrameRule]] = {
     FrameType.CHECK_ACCESS: FrameRule(frames.CheckAccess, _ASK, 0),
     FrameType.PAGE: FrameRule(frames.Page, _ASK, 0),
     FrameType.UPDATE: FrameRule(frames.Update, _ASK, 0),
+    FrameType.DROPPED: FrameRule(frames.Dropped, 0, _ASK),
     FrameType.READ_PIECE: FrameRule(frames.ReadPiece, _ASK, 0),
 }
 

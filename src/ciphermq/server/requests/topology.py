@@ -16,28 +16,41 @@ from ciphermq.protocol.cmq2.frames import (
     Update,
 )
 from ciphermq.protocol.envelope import Header, ReceiverRef
-from ciphermq.protocol.ids import DEAD_PREFIX
+from ciphermq.protocol.ids import DEAD_PREFIX, reply_queue_owner
 from ciphermq.protocol.payload import parse_queue
 from ciphermq.protocol.suites import Suite
 from ciphermq.protocol.topology import QUEUE_PROPERTIES, Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.access.policy import (
     Action,
+    queue_to_declare,
 )
 from ciphermq.server.context import ServerContext, exchange_resource
 
 
-async def declare(context: ServerContext, client: str, frame: Declare) -> None:
-    """Create a queue or an exchange, which the client will own."""
+async def declare(context: ServerContext, client: str, frame: Declare) -> str | None:
+    """Create a queue or an exchange, which the client will own; or name a reply queue to reuse."""
     if (frame.queue is None) == (frame.exchange is None):
         raise BadRequest("a declaration must name one queue or one exchange")
     if frame.queue is not None:
         if frame.route is not None:
             await _check_route(context, client, frame.route)
+        if frame.reuse and (unused := _unused_reply_queue(context, client, frame.queue)):
+            return unused
         await _declare_queue(context, client, frame.queue)
     elif frame.exchange is not None:
         spec = _spec(ExchangeSpec, "exchange", frame.exchange, client, frozenset({"owner"}))
         context.access.require(client, Action.DECLARE, exchange_resource(spec))
         await context.engine.declare_exchange(spec)
+    return None
+
+
+def _unused_reply_queue(context: ServerContext, client: str, members: dict[str, Any]) -> str | None:
+    wanted = str(members.get("name"))
+    unused = context.reply_queues.unused(context.engine, wanted)
+    if unused is not None:
+        context.access.require(client, Action.DECLARE, queue_to_declare(wanted, client))
+        context.reply_queues.take(unused)
+    return unused
 
 
 async def _check_route(context: ServerContext, client: str, route: MessageRoute) -> None:
@@ -165,6 +178,12 @@ async def delete(context: ServerContext, client: str, frame: Delete) -> int:
         raise BadRequest("a deletion must name one queue or one exchange")
     if frame.queue is not None:
         context.access.require(client, Action.DELETE, context.queue(frame.queue))
+        if frame.reuse and context.reply_queues.keeps(frame.queue):
+            # Not an administrator's or another client's word: the queue may still be in use.
+            if reply_queue_owner(frame.queue) != client or not context.engine.queue(frame.queue):
+                raise NotFound(f"{client!r} has no reply queue {frame.queue!r}")
+            context.reply_queues.keep(frame.queue)
+            return 0
         # A group's record goes first: if the broker ends in between, the client can repeat this.
         if not (frame.if_empty or frame.if_unused):
             await context.keys.delete_group(frame.queue)

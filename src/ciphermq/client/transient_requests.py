@@ -1,0 +1,109 @@
+"""Ends the wait for a reply when the broker has dropped a request, or a connection is lost.
+
+The broker confirms a transient request when it has taken it. If no consumer acks it, DROPPED
+follows on the same connection. So a request also ends with that connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from ciphermq._common import limits
+from ciphermq._common.escaping import printable
+from ciphermq.client.connection.broker_connection import BrokerConnection
+from ciphermq.errors import CipherMQError, ConnectionLost, MessageDropped, NoConsumer
+from ciphermq.protocol import bitmap, ids
+from ciphermq.protocol.cmq2.frames import Dropped
+
+_EARLY: Final = 4 * limits.MAX_BATCH_MESSAGES
+"""Notices that are kept for requests whose callers have not seen their confirmation yet. A hostile
+broker can invent any number."""
+_MAX_REASON: Final = 500
+_ERRORS: Final = {each.code: each for each in (NoConsumer, ConnectionLost)}
+
+
+class TransientRequest:
+    """A request that is not stored, until its reply has come."""
+
+    __slots__ = ("connection", "failure", "message_id")
+
+    def __init__(self, connection: BrokerConnection) -> None:
+        self.connection = connection
+        self.message_id = ""
+        self.failure: asyncio.Future[CipherMQError] = asyncio.get_running_loop().create_future()
+        """Why the broker will deliver no reply."""
+
+    def fail(self, error: CipherMQError) -> None:
+        """Note the first reason why no reply will come."""
+        if not self.failure.done():
+            self.failure.set_result(error)
+
+
+class TransientRequests:
+    """One client's open transient requests (a `reconnect.ConnectionListener`)."""
+
+    def __init__(self) -> None:
+        self._open: dict[TransientRequest, None] = {}
+        self._confirmed: dict[str, TransientRequest] = {}
+        self._early: dict[str, CipherMQError] = {}
+
+    @contextmanager
+    def watching(self, connection: BrokerConnection) -> Iterator[TransientRequest]:
+        """Watch a request that is sent on `connection` during the block."""
+        request = TransientRequest(connection)
+        self._open[request] = None
+        try:
+            yield request
+        finally:
+            del self._open[request]
+            self._confirmed.pop(request.message_id, None)
+
+    def confirmed(self, request: TransientRequest, message_id: str) -> None:
+        """The broker has taken the request, which has this id."""
+        request.message_id = message_id
+        self._confirmed[message_id] = request
+        if (error := self._early.pop(message_id, None)) is not None:
+            request.fail(error)
+
+    def _dropped(self, frame: Dropped) -> None:
+        if not self._open:
+            return
+        kind = _ERRORS.get(frame.code, MessageDropped)
+        reason = f"the broker has dropped the request: {printable(frame.message[:_MAX_REASON])}"
+        most = limits.MAX_BATCH_MESSAGES
+        bits = int.from_bytes(frame.bitmap[: most // 8], "little")
+        for index in bitmap.indices(bits):
+            message_id = ids.message_id(frame.batch_id[:16], index)
+            if (request := self._confirmed.get(message_id)) is not None:
+                request.fail(kind(reason))
+                continue
+            self._early[message_id] = kind(reason)
+            if len(self._early) > _EARLY:
+                del self._early[next(iter(self._early))]
+
+    # --- reconnect.ConnectionListener -----------------------------------------------------------
+
+    def attach(self, connection: BrokerConnection) -> None:
+        """Take its notices."""
+        connection.on_dropped = self._dropped
+
+    def detach(self, connection: BrokerConnection) -> None:
+        """End its requests."""
+        for request in self._open:
+            if request.connection is connection:
+                request.fail(
+                    ConnectionLost(
+                        f"the connection to the broker ({connection.peer}) ended before the reply "
+                        "came; the request may have been carried out"
+                    )
+                )
+
+    def ending(self, connection: BrokerConnection) -> None:
+        """Nothing to do: `detach` follows."""
+
+    def settled(self, connection: BrokerConnection) -> bool:
+        """Whether none of its requests waits for a reply."""
+        return all(request.connection is not connection for request in self._open)
