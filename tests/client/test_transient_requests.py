@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import tomllib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -29,12 +30,11 @@ from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.message import REQUEST_HEADER
 from ciphermq.server import transient
 from ciphermq.server.reply_queues import ReplyQueues
+from ciphermq.testing.processes import free_port
 from support.broker import TIMEOUT, Broker, running_broker
 from support.clients import Join
 from support.deployment import Deployment
-from support.released import each_release, environment
-
-__all__ = ["each_release"]
+from support.released import environment
 
 pytestmark = pytest.mark.both_engines
 not_stored = pytest.mark.differs("requests")
@@ -313,11 +313,12 @@ asyncio.run(main())
 
 @not_stored
 async def test_a_released_responder_answers(
-    deployment: Deployment, broker: Broker, alice: Client, each_release: Path
+    deployment: Deployment, broker: Broker, alice: Client, latest_release: Path
 ) -> None:
+    """The first release had no requests."""
     arguments = ("-c", RESPONDER, broker.url, deployment.identity("bob"))
     process = await asyncio.create_subprocess_exec(
-        sys.executable, *arguments, env=environment(each_release)
+        sys.executable, *arguments, env=environment(latest_release)
     )
     try:
         await broker.until(lambda _: broker.consumers == 1 or process.returncode is not None)
@@ -327,6 +328,38 @@ async def test_a_released_responder_answers(
         if process.returncode is None:
             process.kill()
             await process.wait()
+
+
+async def test_a_released_broker_stores_the_request(
+    deployment: Deployment, latest_release: Path
+) -> None:
+    port, config = free_port(), deployment.config.with_name("released.toml")
+    files = ("cert_path", "key_path", "ca_cert_path", "crl_path")
+    tls = tomllib.loads(deployment.config.read_text())["tls"]
+    config.write_text(
+        f'[server]\naddress = "127.0.0.1:{port}"\n[http]\naddress = "127.0.0.1:{free_port()}"\n'
+        + "[tls]\n"
+        + "".join(f'{name} = "{tls[name]}"\n' for name in files)
+    )
+    server = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "ciphermq", "server", "--config", config),
+        env=environment(latest_release),
+    )
+    try:
+        url = f"cmq://127.0.0.1:{port}"
+        async with (
+            connect(url, identity=deployment.load("alice"), wait=TIMEOUT) as alice,
+            connect(url, identity=deployment.load("bob")) as bob,
+        ):
+            await bob.register_key()
+            asked = ask(alice)
+            while not ((await bob.queue_info("bob"))["messages_ready"] or asked.done()):
+                await asyncio.sleep(0.01)
+            async with answering(bob):
+                assert (await asked).text == "?"
+    finally:
+        server.terminate()
+        await server.wait()
 
 
 # --- reply queues that are reused -------------------------------------------------------------

@@ -55,7 +55,7 @@ class Duplicates(Feature):
         return False
 
     def from_client(self, connection: TappedConnection, frame: Frame) -> Iterable[Frame]:
-        if isinstance(frame, PublishFrame) and not self.world.plan.hostile:
+        if isinstance(frame, PublishFrame) and not (frame.transient or self.world.plan.hostile):
             with suppress(BatchError):  # a hostile client's bytes may be no batch
                 batch_id = read_header(frame.sealed).batch_id
                 self._published[connection, frame.seq] = batch_id
