@@ -105,7 +105,11 @@
     ├── ClusterError                   RabbitMQ, when the queues are there: an address, a log-in
     ├── AuditError                     an audit trail that can't be read
     ├── StoreError                     Inbox and Outbox files on a client's machine
+    │   ├── OutboxFull                 too many messages lack a receipt; says why
     │   └── StoreNotWritten            a full or read-only disk; also an OSError
+    ├── RowForged                      an Outbox's row was changed in its database: not sent
+    ├── NoReceipt                      an Outbox has used up a message's attempts
+    ├── ReceiptInvalid                 malformed, forged, or not its signer's to give
     ├── TableError                     a hash table in a mapped file
     │   ├── TableFull                  no slot for another key: make a larger one
     │   ├── TableInUse                 another process writes to it
@@ -612,8 +616,24 @@ class StoreError(CipherMQError):
     """Whether PostgreSQL is unavailable or busy, so that the same call may succeed later."""
 
 
+class OutboxFull(StoreError):
+    """An Outbox holds as many messages without a receipt for one destination as it may."""
+
+
 class StoreNotWritten(StoreError, OSError):
     """The trust file or an Outbox's lock can't be written. `errno` has the cause."""
+
+
+class RowForged(CipherMQError):
+    """A row of an encrypted Outbox doesn't verify. It is moved to `failed`, and never signed."""
+
+
+class NoReceipt(CipherMQError):
+    """No receipt came for a message in all its attempts. It is moved to `failed`."""
+
+
+class ReceiptInvalid(CipherMQError):
+    """A receipt is malformed or forged, or its signer may not answer for the message."""
 
 
 class TableError(CipherMQError):

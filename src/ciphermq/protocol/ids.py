@@ -29,6 +29,7 @@ DEAD_PREFIX: Final = "dead."
 _GROUP: Final = re.compile(rf"({_CLIENT_ID.pattern})/(?!replies-|payload-){_CLIENT_ID.pattern}")
 """Queues for replies and for large payloads have the same form; their second parts are reserved."""
 _REPLY_QUEUE: Final = re.compile(rf"({_CLIENT_ID.pattern})/replies-[0-9a-f]{{24}}")
+_RECEIPT_QUEUE: Final = re.compile(rf"({_CLIENT_ID.pattern})/receipts-[0-9a-f]{{24}}")
 
 
 def is_client_id(name: str) -> bool:
@@ -85,6 +86,17 @@ def reply_queue(client: str, token: str) -> str:
 def reply_queue_owner(queue: str) -> str | None:
     """The client whose replies go to the queue of that name; None when it is no reply queue."""
     found = _REPLY_QUEUE.fullmatch(queue)
+    return found[1] if found else None
+
+
+def receipt_queue(client: str, token: str) -> str:
+    """The queue for the receipts to one Outbox of `client`; `token`: 24 hexadecimal digits."""
+    return f"{client}/receipts-{token}"
+
+
+def receipt_queue_owner(queue: str) -> str | None:
+    """The client whose receipts go to the queue of that name; None when it is no such queue."""
+    found = _RECEIPT_QUEUE.fullmatch(queue)
     return found[1] if found else None
 
 

@@ -6,9 +6,9 @@ administrator, or anyone. Only the client itself may consume its inbox. Not even
 may, because acking messages that one can't decrypt destroys them.
 
 Rules in ``[access]`` replace ownership for the clients that they name: such a client may only do
-with queues and exchanges what a rule grants. It keeps its inbox, its reply queues, its key, its
-groups and the batches that it published. No rule restricts administrators, and a rule that only
-grants ``dead-letter`` restricts nobody.
+with queues and exchanges what a rule grants. It keeps its inbox, its queues for replies and
+receipts, its key, its groups and the batches that it published. No rule restricts administrators,
+and a rule that only grants ``dead-letter`` restricts nobody.
 
 The queue of a group is an inbox with several clients: the members in the newest record that the
 group's owner has signed. Rules neither add nor remove members.
@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 
 from ciphermq._common.patterns import matches
 from ciphermq.errors import AccessRefused
-from ciphermq.protocol.ids import DEAD_PREFIX, reply_queue_owner
+from ciphermq.protocol.ids import DEAD_PREFIX, receipt_queue_owner, reply_queue_owner
 from ciphermq.protocol.payload import parse_queue
 from ciphermq.server.settings.access_rules import (
     ACTIONS,
@@ -339,6 +339,8 @@ def queue_to_declare(name: str, client: str) -> Resource:
         return Resource(ResourceKind.PAYLOAD, name, payload[0])
     if reply_queue_owner(name) not in (None, client):
         raise AccessRefused(f"{name!r} can't be declared: only its client has replies come there")
+    if receipt_queue_owner(name) not in (None, client):
+        raise AccessRefused(f"{name!r} can't be declared: only its client has receipts come there")
     return Resource(ResourceKind.QUEUE, name, client)
 
 
@@ -354,7 +356,8 @@ def _own(resource: Resource, client: str) -> bool:
         return False
     if resource.kind is ResourceKind.QUEUE:
         of_inbox = resource.name == f"{DEAD_PREFIX}{client}"
-        return of_inbox or reply_queue_owner(resource.name) == client
+        name = resource.name
+        return of_inbox or client in (reply_queue_owner(name), receipt_queue_owner(name))
     return resource.kind is not ResourceKind.EXCHANGE
 
 
