@@ -18,7 +18,7 @@ LOCK   := $(VENV)/lock/bin/pip-compile --quiet --strip-extras --generate-hashes 
 SHELL       := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-without test-versions test-pythons test-lowest test-fips faults simulate simulate-history simulate-branches fuzz services lint format bench docs lock clean
+.PHONY: help demo test test-without test-versions test-pythons test-lowest test-fips test-deploy faults simulate simulate-history simulate-branches fuzz services lint format bench docs lock clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -48,6 +48,9 @@ test-fips: ## FIPS 140 mode, on an OpenSSL from conda-forge that is in it
 	  .venv/fips/python/bin/python -m pytest --numprocesses auto tests/system/fips \
 	  tests/client/test_{sending,inbox,outbox,reconnecting,replies}.py -k "not cluster" $(ARGS)
 
+test-deploy: $(VENV)/.dev services ## the tests that need Vault or Helm, which `make test` skips without them
+	@TOOLS_REQUIRED=1 $(BIN)/python -m pytest tests/system/deploy/test_{vault,helm}.py $(ARGS)
+
 faults: $(VENV)/.dev services ## random kills, cuts, full disks and restarts in a cluster (ARGS='--faults 200')
 	@PYTHONPATH=tests $(BIN)/python -m cluster.faults $(ARGS)
 
@@ -64,7 +67,7 @@ fuzz: $(VENV)/.fuzz ## our parsers under a coverage-guided fuzzer, ten CPU-minut
 	@tests/services fuzz
 	@PYTHONPATH=tests $(BIN)/python -m fuzz $(ARGS)
 
-services: ## what tests start for themselves: PostgreSQL, PgBouncer, RabbitMQ, NATS, HAProxy, SoftHSM, Chromium, Prometheus
+services: ## what tests start for themselves: PostgreSQL, PgBouncer, RabbitMQ, NATS, HAProxy, SoftHSM, Chromium, Prometheus, Vault, Helm
 	@tests/services
 
 lint: $(VENV)/.dev ## style, types, imports between packages

@@ -7,6 +7,7 @@
     │   ├── LocalProtocolError         this side tried to send what the protocol forbids
     │   └── NotInstalled               a needed package or extension is missing
     ├── ConfigError                    a setting: names file, key, value and what is allowed
+    ├── KeyServiceFailed               the command for a secret failed; it may work later
     ├── IdentityError                  certificates and private keys on this machine
     │   ├── IdentityNotFound
     │   ├── IdentityNotWritten         a full or read-only disk; also an OSError
@@ -169,6 +170,10 @@ class NotInstalled(UsageError, ImportError):
 
 class ConfigError(CipherMQError):
     """A setting is wrong. Names the file, the key, the value and what is allowed."""
+
+
+class KeyServiceFailed(CipherMQError):
+    """The command that gets a secret from a key service failed, hung or printed none."""
 
 
 # --- certificates and keys on this machine -----------------------------------------------------

@@ -74,7 +74,8 @@ def connect(
         identity: An `Identity`, its directory, or its name in the deployment (`$CIPHERMQ_HOME`) or
             among the user's own. The default is `$CIPHERMQ_IDENTITY`, else the only identity there
             is.
-        passphrase: Opens the identity's keys. The default is `$CIPHERMQ_PASSPHRASE`.
+        passphrase: Opens the identity's keys. The default is `$CIPHERMQ_PASSPHRASE`, or what the
+            command in `$CIPHERMQ_PASSPHRASE_COMMAND` prints.
         wait: How long to retry while the broker is unreachable; `math.inf` retries forever. By
             default the first failure is raised. Errors that waiting can't fix, such as an unknown
             host or a refused certificate, are raised at once. So is the timeout of a TLS handshake,
@@ -95,6 +96,7 @@ def connect(
     Raises:
         UsageError: An argument is invalid, or there is no URL.
         IdentityError: The identity can't be found or opened, or its certificate is not valid.
+        KeyServiceFailed: The command for the passphrase failed.
         ConnectFailed: The broker is unreachable; `HostUnknown` if its name has no address.
         TlsFailed: One side refused the other's certificate.
         ProtocolNotOffered: The server doesn't speak cmq/2.
@@ -148,7 +150,7 @@ def load_identity(selector: str | Path | None, passphrase: str | None) -> Identi
     It reads files and stretches a passphrase, which takes half a second.
     """
     from ciphermq._common import textfile
-    from ciphermq.client.identity import lookup
+    from ciphermq.client.identity import files, lookup
     from ciphermq.client.identity.identity import Identity
 
     chosen = selector or os.environ.get(IDENTITY_VARIABLE)
@@ -156,5 +158,8 @@ def load_identity(selector: str | Path | None, passphrase: str | None) -> Identi
     default = Path() if Path("ca").is_dir() else Path("ciphermq")
     deployment = textfile.with_home(Path(home)) if home else default
     path = lookup.find(None if chosen is None else str(chosen), deployment)
-    secret = passphrase if passphrase is not None else os.environ.get(PASSPHRASE_VARIABLE)
-    return Identity.load(path, secret)
+    if passphrase is None and (path / files.WRAPPED).exists():
+        from ciphermq._common import key_service
+
+        passphrase = key_service.from_environment(PASSPHRASE_VARIABLE)
+    return Identity.load(path, passphrase)

@@ -239,6 +239,16 @@ def _rolled_back(config: Path, made: str) -> list[str]:
         "that was withdrawn since then is granted again. Before you start the broker, repeat "
         f"later changes in {config} and {settings.tls.ca_cert_path}"
     )
+    commands = {
+        "storage.at_rest_key_command": settings.storage.at_rest_key_command,
+        "database.password_command": settings.database and settings.database.password_command,
+        "engine.password_command": settings.engine.password_command,
+    }
+    if named := [setting for setting, command in commands.items() if command]:
+        found.append(
+            f"the broker will run {' and '.join(named)} of {config}, whose secrets are not in the "
+            "backup: read the commands before you start it"
+        )
     if settings.database is None:
         found.append(
             f"the key records and groups are those of {made}: a member that was removed since "

@@ -43,6 +43,7 @@ _STATUSES: Final[tuple[tuple[type[errors.CipherMQError], int], ...]] = (
     (errors.InboxError, STORED),
     # A token may come back, so a service manager may retry. A refused PIN (status 2) stays wrong.
     (errors.TokenAway, CONNECTION),
+    (errors.KeyServiceFailed, CONNECTION),
     (errors.Refused, REFUSED),
     (errors.TransportError, CONNECTION),
     (errors.RemoteProtocolError, CONNECTION),

@@ -78,8 +78,8 @@ PassphraseFileOption = Annotated[
     Path | None,
     typer.Option(
         "--passphrase-file",
-        help=f"File whose first line is the passphrase. Otherwise {PASSPHRASE_VARIABLE}, "
-        "otherwise a prompt.",
+        help=f"File whose first line is the passphrase. Otherwise {PASSPHRASE_VARIABLE} or "
+        f"{PASSPHRASE_VARIABLE}_COMMAND, otherwise a prompt.",
         show_default=False,
     ),
 ]

@@ -1,9 +1,8 @@
-"""Gets passphrases from a file, the environment or the user at the terminal."""
+"""Gets passphrases from a file, the environment, a key service or the user at the terminal."""
 
 from __future__ import annotations
 
 import fcntl
-import os
 import sys
 import termios
 from collections.abc import Callable
@@ -12,7 +11,7 @@ from typing import Annotated, Final, TypeVar
 
 import typer
 
-from ciphermq._common import textfile
+from ciphermq._common import key_service, textfile
 from ciphermq._common.terminal import can_ask
 from ciphermq.cli.common.options import PASSPHRASE_VARIABLE
 from ciphermq.errors import PassphraseError, SecretDamaged
@@ -34,7 +33,7 @@ CaPassphraseOption = Annotated[
     typer.Option(
         "--passphrase-file",
         help="File whose first line is the CA's passphrase. Otherwise "
-        f"{PASSPHRASE_VARIABLE}, otherwise a prompt.",
+        f"{PASSPHRASE_VARIABLE} or {PASSPHRASE_VARIABLE}_COMMAND, otherwise a prompt.",
         show_default=False,
     ),
 ]
@@ -42,8 +41,8 @@ IdentityPassphraseOption = Annotated[
     Path | None,
     typer.Option(
         "--identity-passphrase-file",
-        help=f"File with the passphrase of the identity's own keys. Otherwise {IDENTITY_VARIABLE}, "
-        "otherwise a prompt.",
+        help=f"File with the passphrase of the identity's own keys. Otherwise {IDENTITY_VARIABLE} "
+        f"or {IDENTITY_VARIABLE}_COMMAND, otherwise a prompt.",
         show_default=False,
     ),
 ]
@@ -52,8 +51,8 @@ NewIdentityPassphraseOption = Annotated[
     typer.Option(
         "--identity-passphrase-file",
         help="File with the passphrase to encrypt the identity's own keys with. Otherwise "
-        f"{IDENTITY_VARIABLE}, otherwise a prompt. Without a terminal there is no prompt, and the "
-        "keys are not encrypted.",
+        f"{IDENTITY_VARIABLE} or {IDENTITY_VARIABLE}_COMMAND, otherwise a prompt. Without a "
+        "terminal there is no prompt, and the keys are not encrypted.",
         show_default=False,
     ),
 ]
@@ -79,12 +78,14 @@ def given_passphrase(path: Path | None) -> str | None:
     one."""
     if path is not None:
         return read_passphrase_file(path)
-    return os.environ.get(PASSPHRASE_VARIABLE)
+    return key_service.from_environment(PASSPHRASE_VARIABLE)
 
 
 def given_for_identity(file: Path | None) -> str | None:
     """Like `given_passphrase`, for an identity's keys in a command that also opens the CA."""
-    return read_passphrase_file(file) if file is not None else os.environ.get(IDENTITY_VARIABLE)
+    if file is not None:
+        return read_passphrase_file(file)
+    return key_service.from_environment(IDENTITY_VARIABLE)
 
 
 def existing(
@@ -149,7 +150,7 @@ def _ask(prompt: str, *, confirm: bool = False) -> str:
     if not can_ask():
         raise PassphraseError(
             f"{prompt[0].lower()}{prompt[1:]}: there is no terminal; give it with "
-            f"--passphrase-file or in {PASSPHRASE_VARIABLE}"
+            f"--passphrase-file or in {PASSPHRASE_VARIABLE}, or set {PASSPHRASE_VARIABLE}_COMMAND"
         )
     _check_no_typeahead(prompt)
     return str(typer.prompt(prompt, hide_input=True, confirmation_prompt=confirm, err=True))

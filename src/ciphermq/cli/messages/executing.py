@@ -27,7 +27,9 @@ if TYPE_CHECKING:
 
 _SHELL: Final = "/bin/sh"
 _NOT_IN_NAMES: Final = re.compile(r"[^A-Z0-9]")
-_WITHHELD: Final = re.compile(r"CIPHERMQ_(HEADER_.*|.*(PASSPHRASE|PASSWORD|PIN))", re.IGNORECASE)
+_WITHHELD: Final = re.compile(
+    r"CIPHERMQ_(HEADER_.*|.*(PASSPHRASE|PASSWORD|PIN|_COMMAND))", re.IGNORECASE
+)
 """Variables that the command doesn't inherit: secrets, and the headers of another message."""
 
 

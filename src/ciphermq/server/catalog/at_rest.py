@@ -9,7 +9,7 @@ So an attacker who can write to the database, but has no key, can neither read a
 to another client or version. A stolen disk without the key file reveals no record.
 
 The key file is one line of text with 64 hexadecimal digits, mode 0600. It may also be encrypted
-with a key in a hardware token.
+with a key in a hardware token, or a command prints that line.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from ciphermq._common import disk, limits, textfile
+from ciphermq._common import disk, key_service, limits, textfile
 from ciphermq.crypto.keystore.files import is_wrapped
 from ciphermq.errors import CatalogError, IdentityError
 
@@ -106,6 +106,19 @@ class AtRestKey:
             match = None
         if match is None:
             raise CatalogError(f"{path}: not an at-rest key (64 hexadecimal digits were expected)")
+        return cls(bytes.fromhex(match[1]))
+
+    @classmethod
+    def fetch(cls, command: str) -> AtRestKey:
+        """Get the key from a key service; raise `KeyServiceFailed`, or `CatalogError` if `command`
+        prints something else."""
+        setting = "storage.at_rest_key_command"
+        match = _KEY_TEXT.fullmatch(key_service.fetch_secret(command, setting))
+        if match is None:
+            raise CatalogError(
+                f"{setting} printed no at-rest key: 64 hexadecimal digits were expected, as in "
+                "at-rest.key. Does its output need `| base64 -d`?"
+            )
         return cls(bytes.fromhex(match[1]))
 
     def seal(self, client: str, version: int, record: bytes) -> bytes:

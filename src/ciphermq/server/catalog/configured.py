@@ -26,12 +26,14 @@ def configured_catalog(
     Without `make_key` the catalog is only for reading: nothing is written, not even the at-rest key
     that a server with this configuration creates. `free_space` is passed to `SqliteCatalog`.
 
-    Raises `CatalogError`, `ConfigError`, a subclass of `TokenError` or `TokenAway` if the keys
-    can't be loaded.
+    Raises `CatalogError`, `ConfigError`, `KeyServiceFailed`, a subclass of `TokenError` or
+    `TokenAway` if the keys can't be loaded.
     """
     storage = settings.storage
     aes_key = settings.encryption.key() if settings.encryption else None
-    if storage.at_rest_key_path is not None:
+    if storage.at_rest_key_command is not None:
+        key = AtRestKey.fetch(storage.at_rest_key_command.get_secret_value())
+    elif storage.at_rest_key_path is not None:
         key = _at_rest_key(settings, storage.at_rest_key_path, make_key)
     elif aes_key is not None:
         key = AtRestKey.derive(aes_key)

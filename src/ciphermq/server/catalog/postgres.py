@@ -183,7 +183,7 @@ class PostgresCatalog(MetadataNotes):
         elif not self._key.matches(check):
             raise CatalogError(
                 f"{self.pool.where}: the at-rest key is not the one this catalog was made with; "
-                "put that key back (storage.at_rest_key_path)"
+                "put that key back (storage.at_rest_key_path or at_rest_key_command)"
             )
 
     # --- keys -----------------------------------------------------------------------------------

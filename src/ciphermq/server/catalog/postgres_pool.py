@@ -24,7 +24,7 @@ import asyncpg
 from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto.keystore import formats
 from ciphermq.crypto.pki.tls import client_context
-from ciphermq.errors import CatalogError
+from ciphermq.errors import CatalogError, KeyServiceFailed
 from ciphermq.server.catalog.postgres_primary import (
     FAILURES,
     Connection,
@@ -64,6 +64,8 @@ _SESSION: Final = {
 }
 _SET_LOCAL: Final = "".join(f"SET LOCAL {name} = {value};" for name, value in _SESSION.items())
 _NAME: Final = {"application_name": "ciphermq"}
+_FETCH_INTERVAL: Final = 10.0
+"""Seconds between two runs of the password's command, while the database refuses the log-in."""
 
 _log = get_logger("catalog")
 
@@ -74,6 +76,7 @@ class PostgresPool:
     def __init__(self, database: DatabaseSection) -> None:
         self._database = database
         self._password = database.secret()
+        self._next_fetch = 0.0
         self._pool: asyncpg.Pool | None = None
         self._poolers: dict[Address, bool] = {}
         """Whether a host is a pooler; known from the first connection to it."""
@@ -190,6 +193,24 @@ class PostgresPool:
 
     async def _connect(self, host: Address) -> Connection:
         """Return a writable connection to `host`."""
+        try:
+            return await self._log_in(host)
+        except (asyncpg.InvalidPasswordError, asyncpg.ProtocolViolationError):  # a pooler's
+            now = asyncio.get_running_loop().time()
+            if self._database.password_command is None or now < self._next_fetch:
+                raise
+            self._next_fetch = now + _FETCH_INTERVAL
+        await asyncio.to_thread(self._fetch_password)
+        return await self._log_in(host)
+
+    def _fetch_password(self) -> None:
+        """Ask the key service again, which may have changed the password."""
+        try:
+            self._password = self._database.secret()
+        except KeyServiceFailed as error:
+            _log.error("the database's password can't be fetched", reason=str(error))
+
+    async def _log_in(self, host: Address) -> Connection:
         database = self._database
         options = {
             "host": host.host,

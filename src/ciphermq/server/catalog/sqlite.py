@@ -317,7 +317,7 @@ class SqliteCatalog(MetadataNotes):
             elif not self.key.matches(row[0]):
                 raise CatalogError(
                     f"{self._path}: the at-rest key is not the one this catalog was made with; "
-                    "put that key back (storage.at_rest_key_path)"
+                    "put that key back (storage.at_rest_key_path or at_rest_key_command)"
                 )
 
     def _serve(self, connection: sqlite3.Connection) -> None:

@@ -48,6 +48,9 @@ class DatabaseSection(Section):
     password_path: Path | None = Field(
         default=None, description='a file that holds the password and nothing else; "" for none'
     )
+    password_command: SecretStr | None = Field(
+        default=None, description='a shell command that prints the password; "" for none'
+    )
     dbname: str = Field(
         default="ciphermq",
         min_length=1,
@@ -77,9 +80,9 @@ class DatabaseSection(Section):
         "that it has cached, up to 7 days; 0: not at all",
     )
 
-    _absent = field_validator("password", "password_path", "ca_cert_path", mode="before")(
-        none_when_empty
-    )
+    _absent = field_validator(
+        "password", "password_path", "password_command", "ca_cert_path", mode="before"
+    )(none_when_empty)
 
     @field_validator("host", mode="before")
     @classmethod
@@ -117,8 +120,11 @@ class DatabaseSection(Section):
         return self.host.startswith("/") or all(is_loopback(each.host) for each in self.hosts)
 
     def secret(self) -> str | None:
-        """Return the password; raise `ConfigError` if its file can't be read."""
-        return secret_of("database.password", self.password, self.password_path)
+        """Return the password; raise `ConfigError` if its file can't be read, and
+        `KeyServiceFailed` if its command fails."""
+        return secret_of(
+            "database.password", self.password, self.password_path, self.password_command
+        )
 
 
 def _address(entry: str, default_port: int) -> Address:

@@ -85,6 +85,9 @@ class EngineSection(Section):
     password_path: Path | None = Field(
         default=None, description='a file that holds the password and nothing else; "" for none'
     )
+    password_command: SecretStr | None = Field(
+        default=None, description='a shell command that prints the password; "" for none'
+    )
     tls: bool = Field(
         default=False,
         description="true or false: connect with TLS (amqps), and verify certificates and names",
@@ -107,9 +110,9 @@ class EngineSection(Section):
         "management",
     )
 
-    _absent = field_validator("password", "password_path", "ca_cert_path", mode="before")(
-        none_when_empty
-    )
+    _absent = field_validator(
+        "password", "password_path", "password_command", "ca_cert_path", mode="before"
+    )(none_when_empty)
 
     @model_validator(mode="after")
     def _refuse_password_without_tls(self) -> Self:
@@ -129,9 +132,11 @@ class EngineSection(Section):
         ]
 
     def secret(self) -> str:
-        """Return the password, from the setting or its file; raise `ConfigError` if it is
-        missing."""
-        secret = secret_of("engine.password", self.password, self.password_path)
+        """Return the password, from the setting, its file or its command; raise `ConfigError` if it
+        is missing, and `KeyServiceFailed`."""
+        secret = secret_of(
+            "engine.password", self.password, self.password_path, self.password_command
+        )
         if not secret:
             raise ConfigError("engine.password is missing: give it or password_path")
         return secret

@@ -8,6 +8,7 @@ allowed.
 from __future__ import annotations
 
 import os
+import stat
 import tomllib
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -22,7 +23,10 @@ from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.extensions import Seam
 from ciphermq._common.installed import missing_extension
 from ciphermq.errors import ConfigError
+from ciphermq.server.settings.catalog import DatabaseSection
+from ciphermq.server.settings.engine import EngineSection
 from ciphermq.server.settings.explanations import explain, locate, no_section, suggestion
+from ciphermq.server.settings.section import check_one_source
 from ciphermq.server.settings.server import (
     ENVIRONMENT_DELIMITER,
     ENVIRONMENT_PREFIX,
@@ -67,6 +71,7 @@ def load_server_settings(path: Path, *, secrets: bool = True) -> ServerSettings:
     settings = _with_absolute_paths(settings, path.parent, values).with_left_out(left_out)
     if settings.one_x.enabled and "v1" not in CONVERTERS:
         raise missing_extension(f"{path}: one_x.enabled", "v1")
+    _check_commands(values, path)
     if secrets:
         _check_secrets(settings, path)
     return settings
@@ -81,12 +86,44 @@ def _convert_v1_file(values: dict[str, Any], path: Path) -> tuple[str, ...]:
     return ()
 
 
+def _check_commands(values: dict[str, Any], path: Path) -> None:
+    """Refuse commands in a file that others can change: they would run as this user, who may be
+    root with the file of a broker that was broken into."""
+    commands = [
+        f"{name}.{key}"
+        for name, section in values.items()
+        if isinstance(section, dict)
+        for key, value in section.items()
+        if key.lower().endswith("_command") and value
+    ]
+    if not commands:
+        return
+    found = path.stat()
+    if found.st_uid not in (0, os.geteuid()) or found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        raise ConfigError(
+            f"{path}: {commands[0]} names a command, and another user can change the file: give "
+            f"it to root (chown root {path}) or to this user, and run: chmod go-w {path}"
+        )
+
+
+def _check_password(name: str, section: DatabaseSection | EngineSection) -> None:
+    """A command is run only where its secret is used."""
+    command = section.password_command
+    check_one_source(f"{name}.password", section.password, section.password_path, command)
+    if command is None:
+        section.secret()
+
+
 def _check_secrets(settings: ServerSettings, path: Path) -> None:
     """Check the secrets at the start, and not only when they are first needed."""
+    storage = settings.storage
     try:
         _check_engine(settings)
         if settings.database is not None:
-            settings.database.secret()
+            _check_password("database", settings.database)
+        check_one_source(
+            "storage.at_rest_key", None, storage.at_rest_key_path, storage.at_rest_key_command
+        )
         if settings.encryption is not None:
             settings.encryption.key()
         elif settings.database is not None and settings.one_x.enabled:
@@ -95,7 +132,7 @@ def _check_secrets(settings: ServerSettings, path: Path) -> None:
                 "clients are kept as 1.x keeps them, encrypted with it; give the 32 bytes in "
                 "base64 that 1.x had, or new ones as `openssl rand -base64 32` makes them"
             )
-        elif settings.storage.at_rest_key_path is None:
+        elif storage.at_rest_key_path is None and storage.at_rest_key_command is None:
             raise ConfigError(
                 "storage.at_rest_key_path is empty, and there is no encryption.aes_key to derive "
                 "the key from: give one of the two"
@@ -118,7 +155,7 @@ def _check_engine(settings: ServerSettings) -> None:
             'engine.kind = "rabbitmq" needs a [database]: the servers share key records and the '
             "owners of queues in PostgreSQL, which SQLite on one machine can't do"
         )
-    engine.secret()
+    _check_password("engine", engine)
 
 
 def check_files(settings: ServerSettings, path: Path) -> None:

@@ -7,7 +7,7 @@ from typing import Final
 
 from pydantic import BaseModel, ConfigDict, SecretStr, field_validator
 
-from ciphermq._common import textfile
+from ciphermq._common import key_service, textfile
 from ciphermq.errors import ConfigError
 
 
@@ -33,16 +33,27 @@ def none_when_empty(value: object) -> object:
 _MAX_SECRET_LENGTH: Final = 4096
 
 
-def secret_of(name: str, value: SecretStr | None, path: Path | None) -> str | None:
-    """Return the secret in `value` or in the file `path`; None if there is neither.
+def check_one_source(name: str, value: object, path: object, command: object) -> None:
+    """Raise `ConfigError` if the secret `name` has more than one of its three sources."""
+    sources = {name: value, f"{name}_path": path, f"{name}_command": command}
+    given = [key for key, source in sources.items() if source is not None]
+    if len(given) > 1:
+        raise ConfigError(f"{given[0]} and {given[1]} are both given: remove one of them")
+
+
+def secret_of(
+    name: str, value: SecretStr | None, path: Path | None, command: SecretStr | None = None
+) -> str | None:
+    """Return the secret in `value`, in the file `path` or from `command`; None if there is none.
 
     Line breaks around a file's text are removed. Raises `ConfigError`, which calls the setting
-    `name`, if both are given or the file can't be read.
+    `name`, if several are given or the file can't be read, and `KeyServiceFailed`.
     """
+    check_one_source(name, value, path, command)
+    if command is not None:
+        return key_service.fetch_secret(command.get_secret_value(), f"{name}_command")
     if path is None:
         return None if value is None else value.get_secret_value()
-    if value is not None:
-        raise ConfigError(f"{name} and {name}_path are both given: remove one of them")
     try:
         with textfile.open_text(path) as file:
             text = file.read(_MAX_SECRET_LENGTH + 1)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated, Literal, get_args
 
-from pydantic import BeforeValidator, Field, field_validator
+from pydantic import BeforeValidator, Field, SecretStr, field_validator, model_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
 from ciphermq._common import limits
@@ -141,6 +141,11 @@ class StorageSection(Section):
         'optionally wrapped by `ciphermq hsm wrap`; "": derived from '
         "encryption.aes_key",
     )
+    at_rest_key_command: SecretStr | None = Field(
+        default=None,
+        description="a shell command that prints the at-rest key, in place of at_rest_key_path; "
+        '"" for none',
+    )
     reserve_mb: MebibytesValue = Field(
         default=limits.JOURNAL_RESERVE / limits.MIB,
         ge=0,
@@ -154,7 +159,16 @@ class StorageSection(Section):
         description="days that `ciphermq trace` can look back, 0 (none are kept) to 3650",
     )
 
-    _absent = field_validator("at_rest_key_path", mode="before")(none_when_empty)
+    _absent = field_validator("at_rest_key_path", "at_rest_key_command", mode="before")(
+        none_when_empty
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _no_default_file_beside_a_command(cls, values: object) -> object:
+        if isinstance(values, dict) and values.get("at_rest_key_command"):
+            return {"at_rest_key_path": "", **values}
+        return values
 
     @property
     def journal_directory(self) -> Path:
