@@ -205,6 +205,8 @@ class Directory:
             keyring = None
             member = group.member(identity.name)
             if member is not None and member.secret is not None:
+                if member.secret.key_id not in identity.keyring:
+                    identity.keys.reload()  # a new period, or another process has made that key
                 own = identity.keyring.find(member.secret.key_id)
                 opened = open_keys(group, identity.name, member.secret, own)
                 keyring = Keyring(each.opener() for each in opened if fips.allows(each.suite))

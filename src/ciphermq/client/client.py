@@ -89,6 +89,10 @@ class Client(Administration):
         context.on_start = partial(background.keep, starting=True)
         context.on_change = background.keep
         context.hourly.append(background.keep)
+        if (keys := context.identity.scheduled_keys) is not None:
+            from ciphermq.client.rotation.retention import KeyRetention
+
+            context.delete_old_keys = KeyRetention(context, keys).check
         self.requests = Requests(
             context,
             partial(Client.sender, weak),

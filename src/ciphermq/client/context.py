@@ -87,6 +87,8 @@ class ClientContext:
         self._following: asyncio.Task[None] | None = None
         self.hourly: list[Callable[[], Awaitable[None]]] = []
         """Further callbacks for the hourly checks. They are called one after the other."""
+        self.delete_old_keys: Callable[[], Awaitable[None]] | None = None
+        """What follows `on_start` and each hourly check, also one that has failed."""
         self.on_start: Callable[[], Awaitable[None]] | None = None
         """What to do once the client is connected. `close` waits for it."""
         self.on_change: Callable[[], Awaitable[None]] | None = None
@@ -298,7 +300,14 @@ class ClientContext:
             raise
         except CipherMQError:
             return record  # what the broker has is no record of ours
-        if newest.version <= keyrecord.parse(record).record.version:
+        is_older = newest.version <= keyrecord.parse(record).record.version
+        if (keys := self.identity.scheduled_keys) is not None:
+            if keys.prefers(newest, record):
+                return known
+            if is_older:
+                return record
+            return self.identity.make_key_record(now_ms(), after=newest.version)
+        if is_older:
             return record
         if newest.key_id == self.identity.current_key.key_id:
             return known
@@ -325,6 +334,8 @@ class ClientContext:
                 await self.on_start()
             except (CipherMQError, OSError) as error:
                 _log.warning("the checks at the start failed", error=str(error))
+        if self.delete_old_keys is not None:
+            await self.delete_old_keys()
 
     async def _follow_changes(self) -> None:
         while self.on_change is not None:
@@ -356,6 +367,8 @@ class ClientContext:
             # A full or read-only disk must not end these checks for good.
             except (CipherMQError, OSError) as error:
                 _log.warning("the hourly check with the broker failed", error=str(error))
+            if self.delete_old_keys is not None:
+                await self.delete_old_keys()
 
 
 async def _cancel_all(tasks: list[asyncio.Task[None]]) -> None:

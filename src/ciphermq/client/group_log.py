@@ -53,6 +53,8 @@ class SigningState(msgspec.Struct, frozen=True, kw_only=True):
     """Whether an unconfirmed record has replaced the group's key."""
     creating: bool = False
     """Whether the group is new: the broker has confirmed none of its records."""
+    replaced_ms: dict[str, int] = {}
+    """With a rotation schedule: when each former key was replaced, by a hash of it."""
 
     @property
     def pending(self) -> bool:
@@ -101,7 +103,9 @@ class GroupLog:
 
     def confirm(self, group: str, state: SigningState) -> SigningState:
         """Note that the broker has the newest record, and return the new state."""
-        state = SigningState(signed=state.signed, confirmed=state.signed, removed=state.removed)
+        state = msgspec.structs.replace(
+            state, confirmed=state.signed, new_key=False, creating=False
+        )
         self._write_state(group, state)
         return state
 

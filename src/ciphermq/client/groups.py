@@ -12,7 +12,8 @@ broker's record without those that were removed here, and the keys of both.
 A new member gets the present secret. When a member leaves, the group gets a new secret for those
 who stay. It also gets one when a certificate is revoked that a member has had since the last new
 secret. If one of them has no valid key record at that moment, it stays a member and gets the secret
-with a later record. The client makes a new record every day.
+with a later record. The client makes a new record every day. An owner with a rotation schedule also
+makes new secrets and deletes old ones: see `ciphermq.client.rotation.group_schedule`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
@@ -56,6 +57,9 @@ from ciphermq.protocol.grouprecord import (
     GroupMember,
     GroupRecord,
 )
+
+if TYPE_CHECKING:
+    from ciphermq.client.rotation.group_schedule import GroupSchedule
 
 _DAY_MS: Final = limits.DAY * 1000
 _ATTEMPTS: Final = 5
@@ -140,6 +144,11 @@ class Groups:
         self._context = context
         self._discard_key = discard_key
         self._signed = GroupLog(context.identity)
+        self._schedule: GroupSchedule | None = None
+        if (keys := context.identity.scheduled_keys) is not None:
+            from ciphermq.client.rotation import group_schedule
+
+            self._schedule = group_schedule.GroupSchedule(context, keys)
 
     # --- for everybody --------------------------------------------------------------------------
 
@@ -193,7 +202,7 @@ class Groups:
             members: The other members. This client is always one.
             days: How long each record is valid, 1 to 365 whole days. Meanwhile a hostile broker
                 can hide a member's removal from a sender, and others can send while this client is
-                offline.
+                offline. With a rotation schedule, it is `offline_days` + 1 at most.
 
         Returns:
             The group's first record.
@@ -221,7 +230,7 @@ class Groups:
         return await self._change(name, first, days)
 
     async def add(self, name: str, *members: str) -> VerifiedGroup:
-        """Add members. They can open everything that was ever sent to the group.
+        """Add members. They get all former keys that the group has, too.
 
         Args:
             name: The group.
@@ -343,17 +352,18 @@ class Groups:
         for name in await self.names():
             try:
                 own, state = await in_thread(self._signed.read, name)
-                if not starting or state.pending or self._is_due(own):
-                    await self._renew_if_due(name)
+                is_stale = self._schedule is not None and self._schedule.needs_former_key(own)
+                if not starting or state.pending or is_stale or self._is_due(own):
+                    await self._renew_if_due(name, anyway=is_stale)
             except (CipherMQError, OSError) as error:
                 _log.warning("a group's record was not renewed", group=name, reason=str(error))
 
-    async def _renew_if_due(self, name: str) -> None:
+    async def _renew_if_due(self, name: str, *, anyway: bool) -> None:
         async with self._changing(name):
             if name not in await self.names():
                 return  # deleted while this task waited for the lock
             basis = await self._basis(name)
-            if not basis.settled or self._is_due(basis.record):
+            if anyway or not basis.settled or self._is_due(basis.record):
                 await self._publish(name, basis, lambda basis: _clients(name, basis), None)
 
     def _is_due(self, record: GroupRecord | None) -> bool:
@@ -364,9 +374,12 @@ class Groups:
         made_ms, lists = record.not_before_ms, identity.verifier.revocation_lists
         if any(crl.this_update_ms > made_ms for crl in lists):
             return True
-        if self._has_revoked(record.certificates):
+        if self._has_revoked(record.certificates) or self._is_new_period(record):
             return True
         return now_ms() - made_ms >= min(_DAY_MS, (record.not_after_ms - made_ms) // 2)
+
+    def _is_new_period(self, record: GroupRecord) -> bool:
+        return self._schedule is not None and self._schedule.needs_new_key(record)
 
     # --- changes --------------------------------------------------------------------------------
 
@@ -410,7 +423,8 @@ class Groups:
         while True:
             attempt += 1
             keys = await self._keys(change(basis), basis.record)
-            record, state = await in_thread(self._sign, name, basis, keys, days)
+            cut_off_ms = await self._cut_off(name, basis)
+            record, state = await in_thread(self._sign, name, basis, keys, days, cut_off_ms)
             try:
                 await self._context.request(
                     frames.KeyPut, again=True, record=record, group=name, replaces=basis.registered
@@ -434,6 +448,12 @@ class Groups:
             verified = await in_thread(self._confirm, name, record, state)
             self._discard_key(name)
             return verified
+
+    async def _cut_off(self, name: str, basis: _Basis) -> int:
+        """The next record leaves out the keys that were replaced before this time."""
+        if self._schedule is None or not any(map(self._is_new_period, basis.records)):
+            return 0
+        return await self._schedule.cut_off(name, basis.state.replaced_ms)
 
     def _retire_former_key(self, name: str) -> None:
         """After an unconfirmed change of the key, stop this identity's own senders from using the
@@ -496,17 +516,24 @@ class Groups:
                 theirs = self._verify(name, found)
             except KeyRecordError:
                 return _Basis(own, state, registered)
-        diverged = own if own is not None and self._may_diverge(own, theirs) else None
+        diverged = own if own is not None and self._may_diverge(own, theirs, state) else None
         return _Basis(theirs, state, registered, diverged)
 
-    def _may_diverge(self, own: GroupRecord, theirs: GroupRecord) -> bool:
+    def _may_diverge(self, own: GroupRecord, theirs: GroupRecord, state: SigningState) -> bool:
         """False if `theirs` has replaced the key of `own`, or belongs to a group that was made
         after this one was deleted.
         """
         if own.public_key == theirs.public_key:
             return True
         own_keys, their_keys = self._open(own), self._open(theirs)
-        return own_keys[0] not in their_keys and not {*own_keys}.isdisjoint(their_keys)
+        if {*own_keys}.isdisjoint(their_keys):
+            # A schedule may have deleted the common keys, and an unconfirmed removal must hold.
+            return state.new_key and self._is_outlived(own)
+        return own_keys[0] not in their_keys
+
+    def _is_outlived(self, record: GroupRecord) -> bool:
+        """Whether the schedule of another copy may have deleted the keys of `record`."""
+        return self._schedule is not None and record.not_after_ms < now_ms()
 
     # --- the next record --------------------------------------------------------------------------
 
@@ -539,13 +566,16 @@ class Groups:
         return _MemberKey(key, record.certificate_serial)
 
     def _sign(
-        self, name: str, basis: _Basis, keys: MemberKeys, days: int | None
+        self, name: str, basis: _Basis, keys: MemberKeys, days: int | None, cut_off_ms: int
     ) -> tuple[bytes, SigningState]:
         """Sign and store the next record, with these members. It may wait for a token."""
         identity, before = self._context.identity, basis.state
         seen = identity.trust.known(name)
         known = max(seen.version if seen else 0, basis.record.version if basis.record else 0)
-        record = self._next(name, basis, keys, days, after=max(known, before.signed))
+        held = self._held_keys(basis)
+        record = self._next(
+            name, basis, keys, days, held, after=max(known, before.signed), cut_off_ms=cut_off_ms
+        )
         if basis.record is None:
             floor = max(known, before.signed)
             state = SigningState(signed=record.version, confirmed=floor, creating=True)
@@ -553,28 +583,47 @@ class Groups:
             removed = dict.fromkeys((*before.removed, *sorted(basis.holders)))
             new_key = before.new_key or record.public_key != basis.record.public_key
             is_registered = basis.registered == basis.record.version
+            replaced_ms = {}
+            if self._schedule is not None:
+                former = held if record.public_key != basis.record.public_key else held[1:]
+                replaced_ms = self._schedule.dated(former, before.replaced_ms, basis.record)
             state = SigningState(
                 signed=record.version,
                 confirmed=max(before.confirmed, basis.registered if is_registered else 0),
                 removed=tuple(each for each in removed if each not in keys)[-MAX_REMOVED:],
                 new_key=new_key,
                 creating=before.creating and not (new_key or basis.registered),
+                replaced_ms=replaced_ms,
             )
         signed = group_records.make(identity.signer, record)
         self._signed.write_ahead(name, signed, state)
         return signed, state
 
+    def _held_keys(self, basis: _Basis) -> list[GroupKey]:
+        """The keys in the records of `basis`, the present one first."""
+        records = [r for r in basis.records if r is basis.record or not self._is_outlived(r)]
+        return list(dict.fromkeys(key for each in records for key in self._open(each)))
+
     def _next(
-        self, name: str, basis: _Basis, keys: MemberKeys, days: int | None, *, after: int
+        self,
+        name: str,
+        basis: _Basis,
+        keys: MemberKeys,
+        days: int | None,
+        former: list[GroupKey],
+        *,
+        after: int,
+        cut_off_ms: int,
     ) -> GroupRecord:
-        """The record that follows `basis` and the version `after`."""
+        """The record that follows `basis`, whose keys are `former`, and the version `after`."""
         identity, now, before = self._context.identity, now_ms(), basis.record
-        former = list(dict.fromkeys(key for each in basis.records for key in self._open(each)))
         known = {} if before is None else {member.client: member for member in before.members}
         certificates = {key.certificate for key in keys.values() if isinstance(key, _MemberKey)}
         earlier = {serial for each in basis.records for serial in each.certificates}
         if (
             before is None
+            or not former
+            or self._is_new_period(before)
             or basis.has_two_keys
             # Also for a member that the record lists without the secret: another record may not.
             or not basis.holders <= keys.keys()
@@ -585,6 +634,8 @@ class Groups:
             or self._has_revoked(earlier - certificates)
         ):
             present = GroupKey.create(identity.suite)
+            if self._schedule is not None:
+                former = self._schedule.retained(former, basis.state.replaced_ms, cut_off_ms)
             _check_former(name, former)
             former_keys = groups.encrypt_former(name, present, former)
             known = {}
@@ -592,6 +643,8 @@ class Groups:
         else:
             present, former_keys = former[0], before.former_keys
         lifetime = days or (limits.GROUP_RECORD_DAYS if before is None else _days(before))
+        if self._schedule is not None:
+            lifetime = min(lifetime, self._schedule.record_days)
         return GroupRecord(
             group=name,
             suite=present.suite,
@@ -619,6 +672,14 @@ class Groups:
         own = record.member(identity.name)
         if own is None or own.secret is None:
             raise UsageError(f"the owner of {record.group!r} has no key of it")
+        is_deleted = self._schedule is not None and self._schedule.is_past_retention(record)
+        if is_deleted and own.secret.key_id not in identity.keyring:
+            _log.error(
+                "a group's record was not renewed within the hard limit of the retention, and its "
+                "keys are deleted",
+                group=record.group,
+            )
+            return ()
         opener = identity.keyring.find(own.secret.key_id)
         return groups.open_keys(record, identity.name, own.secret, opener)
 

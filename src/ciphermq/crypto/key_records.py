@@ -36,7 +36,10 @@ from ciphermq.protocol.signedrecord import MAX_VERSION, SignedRecord
 from ciphermq.protocol.suites import Suite
 
 KEY_RECORD_WARNING: Final = 14 * limits.DAY  # limit
-"""How long before a record's expiry senders log a warning. A connected client renews it earlier."""
+"""How long before a record's expiry senders log a warning; a quarter of its life at most.
+
+A connected client renews it earlier.
+"""
 
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
@@ -169,7 +172,7 @@ def check_version(record: VerifiedRecord, highest_version: int) -> None:
 def warning(record: KeyRecord, now_ms: int) -> str | None:
     """A warning for those who send to the record's client; None while the record is valid for long
     enough."""
-    notice_ms = KEY_RECORD_WARNING * 1000
+    notice_ms = min(KEY_RECORD_WARNING * 1000, (record.not_after_ms - record.not_before_ms) // 4)
     ending = dates.ending(f"the key of {record.client!r}", record.not_after_ms, notice_ms, now_ms)
     return ending and (
         f"{ending}, and no client can send to it from then on. It is renewed when "

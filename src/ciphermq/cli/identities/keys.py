@@ -27,6 +27,7 @@ from ciphermq.cli.common.output import (
 )
 from ciphermq.cli.common.values import DurationParser
 from ciphermq.cli.extensions import add_command, command_of
+from ciphermq.cli.identities import rotation
 from ciphermq.errors import (
     CertificateKeyChanged,
     CipherMQError,
@@ -62,10 +63,7 @@ _OfflineOption = Annotated[
 
 def list_(access: ConnectionOptions, as_json: JsonOption = False) -> None:
     """List the clients whose keys this identity has seen, or confirmed for CipherMQ 1.x."""
-    from ciphermq.client.identity.files import TRUST
-    from ciphermq.client.identity.trust import TrustFile
-
-    trust_file = TrustFile(_own_path(access) / TRUST)
+    trust_file = _trust_file(access)
     known, pins = trust_file.clients(), trust_file.v1_pins()
     entries = [
         {"client": name, **_remembered(known.get(name)), "one_x_key": pins.get(name)}
@@ -95,8 +93,6 @@ def show(
 ) -> None:
     """Show a client's key: what this identity remembers, and what the broker has."""
     from ciphermq.client.identity import view
-    from ciphermq.client.identity.files import TRUST
-    from ciphermq.client.identity.trust import TrustFile
     from ciphermq.crypto import key_records
 
     path = _own_path(access)
@@ -112,8 +108,9 @@ def show(
             "not_after": own["key_record_not_after"],
             "certificate_key": own["certificate_key_sha256"],
         }
-        _print(about, as_json)
-        _warn(own["warnings"])
+        schedule, warnings = rotation.describe(path, now_ms())
+        _print(about | schedule, as_json)
+        _warn([*own["warnings"], *warnings])
         return
     about = {"client": name}
     problem: CipherMQError | None = None
@@ -126,7 +123,7 @@ def show(
             print(f"ciphermq: the broker could not be asked: {error}", file=sys.stderr)
         except CipherMQError as error:
             problem = error
-    trust_file = TrustFile(path / TRUST)
+    trust_file = _trust_file(access)
     known, pin = trust_file.known(name), trust_file.v1_pin(name)
     if known is not None:
         about |= _remembered(known)
@@ -152,8 +149,6 @@ def fingerprint(
 ) -> None:
     """Show the fingerprint of a client's certificate key, for two people to compare."""
     from ciphermq.client.identity import view
-    from ciphermq.client.identity.files import TRUST
-    from ciphermq.client.identity.trust import TrustFile
     from ciphermq.crypto.key_records import fingerprint as spell
 
     path = _own_path(access)
@@ -164,7 +159,7 @@ def fingerprint(
         if digest is None:
             raise UnknownReceiver(f"{name!r} has no certificate yet, so it has no fingerprint")
     else:
-        known = TrustFile(path / TRUST).known(name)
+        known = _trust_file(access).known(name)
         if known is not None:
             digest, how = known.pin, _how(known)
         elif offline:
@@ -258,7 +253,8 @@ def renew(
         bool,
         typer.Option(
             "--new-key",
-            help="Make a new sealing key. The old one still opens messages that were sealed to it.",
+            help="Make a new sealing key, or with a schedule a new seed, which other copies of the "
+            "identity lack. The old one still opens messages that were sealed to it.",
         ),
     ] = False,
     as_json: JsonOption = False,
@@ -333,7 +329,8 @@ def prune(
     any more.
 
     This limits what a thief of this identity could read. Messages from that time that still
-    wait in a queue, as dead letters or at a sender are lost. The current key stays.
+    wait in a queue, as dead letters or at a sender are lost. The current key stays, and so do
+    those of a schedule, which deletes them by itself.
     """
     identity = load_identity(access)
     # Without them this identity could not change its groups any more.
@@ -360,10 +357,9 @@ def _own_path(access: ConnectionOptions) -> Any:
 
 
 def _trust_file(access: ConnectionOptions) -> Any:
-    from ciphermq.client.identity.files import TRUST
-    from ciphermq.client.identity.trust import TrustFile
+    from ciphermq.client.identity.directory import IdentityDirectory
 
-    return TrustFile(_own_path(access) / TRUST)
+    return IdentityDirectory(_own_path(access)).trust()
 
 
 def _ask_for(access: ConnectionOptions, identity: Identity, name: str) -> VerifiedRecord:
@@ -450,5 +446,6 @@ group.command()(with_access(forget))
 group.command()(with_access(renew))
 group.command()(with_access(export))
 group.command()(with_access(prune))
+group.command()(with_access(rotation.schedule))
 add_command(group, command_of("v1", "keys make"))
 add_command(group, command_of("v1", "keys offer"))

@@ -89,7 +89,7 @@ def mount(
 
     path = lookup.find(name, home_directory(home))
     # A key in a mount could never be deleted.
-    rotates = getattr(files.IdentitySettings.read(path), "rotation", None) is not None
+    rotates = files.IdentitySettings.read(path).rotation is not None
     try:
         with _uninterrupted():
             written = bundle.write_flat(path, directory, sealing=not rotates)

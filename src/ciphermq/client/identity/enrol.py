@@ -21,9 +21,10 @@ from cryptography.x509.oid import NameOID
 from ciphermq._common import disk, limits
 from ciphermq.client.identity import bundle, files
 from ciphermq.client.identity.bundle import Bundle
-from ciphermq.client.identity.directory import store_crl
+from ciphermq.client.identity.directory import IdentityDirectory, store_crl
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.identity.identity import read_secret
+from ciphermq.client.identity.scheduled_keys import ScheduledKeys
 from ciphermq.client.identity.sealing_keys import SealingKeys
 from ciphermq.crypto import fips
 from ciphermq.crypto.keystore.passphrase import STRONG, Cost
@@ -243,8 +244,10 @@ def _rotate_sealing_key(path: Path, settings: IdentitySettings, secret: bytes | 
 
     Nobody can take one that is on a token.
     """
-    if settings.token is None:
-        suite = Suite.P256 if fips.active() else Suite[settings.suite]
+    suite = Suite.P256 if fips.active() else Suite[settings.suite]
+    if settings.rotation is not None:
+        ScheduledKeys(IdentityDirectory(path), secret, settings.rotation).rotate(suite)
+    elif settings.token is None:
         SealingKeys(path / files.SEALING, secret).rotate(suite)
 
 

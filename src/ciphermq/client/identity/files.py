@@ -2,7 +2,7 @@
 
 ::
 
-    identity.toml           name, url, server_name, suite, [token], [one_x]: may be edited
+    identity.toml           name, url, server_name, suite, [token], [one_x], [rotation]: editable
     cert.pem  key.pem       the certificate and its key, for signatures and TLS
     key.pass                the password of the key files, encrypted with the passphrase; absent:
                             the keys are not encrypted
@@ -74,6 +74,10 @@ ANOTHER_KEY: Final = (
 LOCK: Final = ".lock"
 _FIRST_KEYS: Final = ("name", "url", "server_name", "suite")
 
+MAX_RETENTION_DAYS: Final = 1000  # limit
+"""The longest retention of a rotation schedule, in days. A group's record must hold a former key
+for each of them."""
+
 FILES: Final = "files"
 PKCS11: Final = "pkcs11"
 
@@ -118,6 +122,54 @@ class TokenSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return TokenAddress(self.module, self.label, self.serial)
 
 
+class RotationSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """``[rotation]`` in ``identity.toml``: sealing keys rotate and are deleted by themselves. A
+    key's age counts from the beginning of its period."""
+
+    every_days: int = 7
+    """How long a key is used."""
+    offline_days: int = 14
+    """How long senders can reach the identity while no client of it is connected."""
+    retention_days: int = 30
+    """The age at which a key is deleted."""
+    max_retention_days: int | None = None
+    """The age at which a key is deleted although messages wait; None: three retentions."""
+
+    def __post_init__(self) -> None:
+        longest = limits.MAX_KEY_RECORD_LIFETIME // limits.DAY - 1
+        if min(self.every_days, self.offline_days) < 1 or self.record_days > longest:
+            raise ValueError(
+                f"every_days = {self.every_days} and offline_days = {self.offline_days} must be at "
+                f"least 1 each, and {longest} together at most"
+            )
+        if not self.record_days < self.retention_days <= MAX_RETENTION_DAYS:
+            raise ValueError(
+                f"retention_days = {self.retention_days} must be {self.record_days + 1} to "
+                f"{MAX_RETENTION_DAYS}: senders can seal to a key for every_days + offline_days"
+            )
+        if not self.retention_days <= self.limit_days <= MAX_RETENTION_DAYS:
+            raise ValueError(
+                f"max_retention_days = {self.limit_days} must be {self.retention_days} "
+                f"(retention_days) to {MAX_RETENTION_DAYS}"
+            )
+
+    @property
+    def record_days(self) -> int:
+        """The age at which a key's last record expires."""
+        return self.every_days + self.offline_days
+
+    @property
+    def limit_days(self) -> int:
+        """`max_retention_days`, or its default."""
+        if self.max_retention_days is None:
+            return min(3 * self.retention_days, MAX_RETENTION_DAYS)
+        return self.max_retention_days
+
+    def period_of(self, day: int) -> int:
+        """The first day of the period that `day` is in. Days count from 1970 in UTC."""
+        return day - day % self.every_days
+
+
 class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """``identity.toml``. A setting with a default is written only if it has another value; one that
     is a struct becomes a section. The file may come from others, so it names no command."""
@@ -134,6 +186,7 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
     token: TokenSettings | None = None
     one_x: V1IdentitySettings | None = None
+    rotation: RotationSettings | None = None
     crl_number_in_batches: bool | None = None
     """Whether each batch carries the number of this identity's CRL; None: as the CRL says."""
     numbering: bool | None = None
@@ -214,6 +267,11 @@ def _check_custody(settings: IdentitySettings, where: str) -> None:
     if settings.custody not in {FILES, PKCS11}:
         raise ConfigError(
             f"{where}: custody = {settings.custody!r} is not one of {FILES}, {PKCS11}"
+        )
+    if settings.custody == PKCS11 and settings.rotation is not None:
+        raise ConfigError(
+            f'{where}: [rotation] can\'t be used with custody = "{PKCS11}": keys that are derived '
+            "from a seed are not on the token"
         )
     if settings.custody == PKCS11 and settings.token is None:
         raise ConfigError(f'{where}: custody = "{PKCS11}" needs a section [token]')

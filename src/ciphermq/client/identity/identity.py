@@ -50,6 +50,7 @@ from ciphermq.protocol.suites import Suite
 from ciphermq.transport import tls
 
 if TYPE_CHECKING:
+    from ciphermq.client.identity.scheduled_keys import ScheduledKeys
     from ciphermq.crypto.keystore.pkcs11.pin import Pin
     from ciphermq.crypto.keystore.pkcs11.token import Token
 
@@ -111,7 +112,15 @@ class Identity:
             )
         self.signer = self._signer(self.certificate, secret, token)
         on_token = self.settings.custody == files.PKCS11
-        self.keys = SealingKeys(
+        self.scheduled_keys: ScheduledKeys | None = None
+        """`keys`, if they have a rotation schedule."""
+        if (rotation := self.settings.rotation) is not None:
+            from ciphermq.client.identity import scheduled_keys
+
+            self.scheduled_keys = scheduled_keys.ScheduledKeys(
+                self.directory, secret, rotation, token
+            )
+        self.keys = self.scheduled_keys or SealingKeys(
             self.state / files.SEALING,
             secret,
             token=token,
@@ -412,6 +421,8 @@ class Identity:
     def make_key_record(self, now_ms: int, *, after: int = 0) -> bytes:
         """Sign a new record of the current key, valid for a year or until the certificate expires.
 
+        With a rotation schedule, it expires `offline_days` after the key's period at the latest.
+
         Args:
             now_ms: The current time, in milliseconds since 1970.
             after: A version that the new one must exceed. It always exceeds this identity's earlier
@@ -426,7 +437,8 @@ class Identity:
     def rotate_key(self, now_ms: int) -> bytes:
         """Make a new sealing key, without registering it as `Client.rotate_key` does.
 
-        The former key is kept, since batches that were sealed to it may still arrive.
+        The former key is kept, since batches that were sealed to it may still arrive. With a
+        rotation schedule, this starts a new seed, which other copies of the identity lack.
 
         Args:
             now_ms: The current time, in milliseconds since 1970.

@@ -6,6 +6,7 @@
                             its place on a token
     sealing/keys.json       the current key, the last record's version, until when each is used
     sealing/record.pem      the newest key record, signed
+    sealing/seeds.json      with a schedule: see `ciphermq.client.identity.scheduled_keys`
 
 All processes of an identity share these under one lock. The state is on disk before a record is
 sent, so a version is never used twice. Former keys are retained until their owner deletes them:
@@ -46,6 +47,7 @@ last."""
 
 STATE: Final = "keys.json"
 RECORD: Final = "record.pem"
+SEEDS: Final = "seeds.json"
 KEY_SUFFIX: Final = ".key"
 _LOCK: Final = ".lock"
 _RECORD_LABEL: Final = "CIPHERMQ KEY RECORD"
@@ -99,7 +101,7 @@ class SealingKeys:
         """Make the directory with one key of `suite`."""
         disk.make_private_directory(directory)
         opener = _write_new_key(directory, suite, secret)
-        _write_state(
+        write_state(
             directory, SealingKeysState(opener.key_id.hex(), ends_ms={opener.key_id.hex(): 0})
         )
         return cls(directory, secret)
@@ -109,7 +111,7 @@ class SealingKeys:
         """Make the directory for a key that is on a token."""
         disk.make_private_directory(directory)
         _write_reference(directory, opener)
-        _write_state(
+        write_state(
             directory, SealingKeysState(opener.key_id.hex(), ends_ms={opener.key_id.hex(): 0})
         )
         return cls(directory, None, token=opener.token, on_token=True)
@@ -148,7 +150,7 @@ class SealingKeys:
             opener = self._make(suite or self._current.suite)
             state.current = opener.key_id.hex()
             state.ends_ms[state.current] = 0
-            _write_state(self.directory, state)
+            write_state(self.directory, state)
         self.keyring.add(opener)
         self._current = opener
         return opener
@@ -183,13 +185,13 @@ class SealingKeys:
                 # After a crash, a key that is listed with an end but has no file would count as
                 # lost, and a file that is not listed would never be deleted.
                 state.ends_ms |= dict.fromkeys(gone, 0)
-                _write_state(self.directory, state)
+                write_state(self.directory, state)
             for key_id in gone:
                 (self.directory / f"{key_id}{KEY_SUFFIX}").unlink(missing_ok=True)
                 del state.ends_ms[key_id]
                 self.keyring.remove(bytes.fromhex(key_id))
             if gone:
-                _write_state(self.directory, state)
+                write_state(self.directory, state)
         return [bytes.fromhex(key_id) for key_id in gone]
 
     def record(self, signer: Signer, client: str, now_ms: int, not_after_ms: int) -> bytes:
@@ -209,22 +211,31 @@ class SealingKeys:
             self._load()
             state = self._state()
             state.version = key_records.next_version(max(state.version, after), now_ms)
-            ends = {key: min(end, now_ms + _STILL_USED_MS) for key, end in state.ends_ms.items()}
-            ends[state.current] = max(state.ends_ms.get(state.current, 0), not_after_ms)
-            state.ends_ms = ends
+            key = self._current
+            state.current = key.key_id.hex()
+            not_after_ms = self._record_end(key, now_ms, not_after_ms)
+            for key_id in state.ends_ms.keys() - {state.current}:
+                state.ends_ms[key_id] = min(state.ends_ms[key_id], now_ms + _STILL_USED_MS)
+            self._note_end(state, not_after_ms)
             record = key_records.make(
                 signer,
                 client=client,
-                suite=self._current.suite,
-                public_key=self._current.public_key,
+                suite=key.suite,
+                public_key=key.public_key,
                 version=state.version,
                 not_before_ms=now_ms,
                 not_after_ms=not_after_ms,
             )
-            _write_state(self.directory, state)
+            write_state(self.directory, state)
             text = armour(_RECORD_LABEL, record)
             disk.write_file(self.directory / RECORD, text, replace=True)
         return record
+
+    def _record_end(self, key: Opener, now_ms: int, not_after_ms: int) -> int:
+        return not_after_ms
+
+    def _note_end(self, state: SealingKeysState, not_after_ms: int) -> None:
+        state.ends_ms[state.current] = max(state.ends_ms.get(state.current, 0), not_after_ms)
 
     def _still_good(
         self, record: bytes, signer: Signer, client: str, now_ms: int, not_after_ms: int
@@ -242,12 +253,14 @@ class SealingKeys:
         )
 
     def _load(self) -> None:
-        own = {path.name: path for path in self.directory.glob(f"*{KEY_SUFFIX}")}
-        loaded = {f"{opener.key_id.hex()}{KEY_SUFFIX}" for opener in self.keyring}
-        for name, path in sorted({**self._mounted(), **own}.items()):
-            if name.endswith(KEY_SUFFIX) and name not in loaded:
-                self.keyring.add(self._read(path))
+        self._load_files()
         current = bytes.fromhex(self._state().current)
+        if current not in self.keyring and (self.directory / SEEDS).exists():
+            raise IdentityError(
+                f"the keys in {self.directory} follow a schedule, but this process has read an "
+                "identity.toml without [rotation]: restart it if the file has that section. To end "
+                "the schedule, put the section back and run `ciphermq keys schedule --off`"
+            )
         if current not in self.keyring:
             raise IdentityError(
                 f"the private key {self.directory / current.hex()}{KEY_SUFFIX} is missing: restore "
@@ -255,13 +268,30 @@ class SealingKeys:
             )
         self._current = self.keyring.find(current)
 
+    def _load_files(self) -> list[bytes]:
+        """Load the key files that are new, and return the ids of their keys."""
+        own = {path.name: path for path in self.directory.glob(f"*{KEY_SUFFIX}")}
+        loaded = {f"{opener.key_id.hex()}{KEY_SUFFIX}" for opener in list(self.keyring)}
+        added = []
+        for name, path in sorted({**self._mounted(), **own}.items()):
+            if name.endswith(KEY_SUFFIX) and name not in loaded:
+                try:
+                    opener = self._read(path)
+                except IdentityError:
+                    if name not in own or path.is_symlink() or path.exists():
+                        raise
+                    continue  # another process has just deleted it
+                self.keyring.add(opener)
+                added.append(opener.key_id)
+        return added
+
     def _read(self, path: Path) -> Opener:
         data = disk.read_private(path, limit=limits.MAX_KEY_FILE)
         if not is_elsewhere(data):
             try:
                 return decode_key(data, str(path), self._secret)
             except AlgorithmNotApproved as error:
-                return _UnapprovedKey(bytes.fromhex(path.stem.rpartition(".")[2]), error)
+                return UnapprovedKey(bytes.fromhex(path.stem.rpartition(".")[2]), error)
         from ciphermq.crypto.keystore.pkcs11.key_file import decode_reference
 
         return decode_reference(data, str(path), self._token)
@@ -275,10 +305,11 @@ def locked(directory: Path) -> Iterator[None]:
         disk.make_private_directory(directory)  # a mount's state may have none yet
     with disk.writing(directory), disk.locked(directory / _LOCK):
         disk.remove_temporaries(directory, f"*{KEY_SUFFIX}")
+        disk.remove_temporaries(directory, SEEDS)
         yield
 
 
-class _UnapprovedKey:
+class UnapprovedKey:
     """A key of this identity that FIPS 140 mode excludes. What was sealed to it waits until the
     mode is off; a new key can take its place."""
 
@@ -347,12 +378,16 @@ def read_record(directory: Path, mounted: Mapping[str, Path] | None = None) -> b
 
 
 def _write_new_key(directory: Path, suite: Suite, secret: bytes | None) -> FileOpener:
-    private_key = keys.generate(suite)
-    opener = FileOpener(suite, private_key)
-    # The secret is 256 random bits: stretching it would only slow each start.
-    text = encode_key(suite, private_key, secret, passphrase.CHEAP)
-    disk.write_file(directory / f"{opener.key_id.hex()}{KEY_SUFFIX}", text)
+    opener = FileOpener(suite, keys.generate(suite))
+    write_key(directory, opener, secret)
     return opener
+
+
+def write_key(directory: Path, key: FileOpener, secret: bytes | None) -> None:
+    """Write the file of `key`. Raises `FileExistsError`."""
+    # The secret is 256 random bits: stretching it would only slow each start.
+    text = encode_key(key.suite, key.private_bytes(), secret, passphrase.CHEAP)
+    disk.write_file(directory / f"{key.key_id.hex()}{KEY_SUFFIX}", text)
 
 
 def _write_reference(directory: Path, opener: TokenOpener) -> None:
@@ -361,5 +396,6 @@ def _write_reference(directory: Path, opener: TokenOpener) -> None:
     disk.write_file(directory / f"{opener.key_id.hex()}{KEY_SUFFIX}", encode_reference(opener))
 
 
-def _write_state(directory: Path, state: SealingKeysState) -> None:
+def write_state(directory: Path, state: SealingKeysState) -> None:
+    """Replace the state. The caller holds the directory's lock."""
     disk.write_file(directory / STATE, msgspec.json.encode(state) + b"\n", replace=True)

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from ciphermq._common import disk, limits
 from ciphermq._common.installed import needing
-from ciphermq.client.identity import files, sealing_keys
+from ciphermq.client.identity import files, sealing_keys, seed_file
 from ciphermq.client.identity.files import IdentitySettings, TokenSettings
 from ciphermq.client.identity.sealing_keys import KEY_SUFFIX
 from ciphermq.crypto.keystore import passphrase
@@ -216,6 +216,9 @@ def _rewrite(path: Path, before: bytes | None, after: bytes | None) -> None:
                 opener = decode_key(data, str(file), before)
                 text = encode_key(opener.suite, opener.private_bytes(), after, passphrase.CHEAP)
                 disk.write_file(file, text, replace=True)
+        if (path / files.SEALING / sealing_keys.SEEDS).exists():
+            seeds = seed_file.read_seeds(path / files.SEALING, before)
+            seed_file.write_seeds(path / files.SEALING, seeds, after)
 
 
 def wrap_file(path: Path, to: Path, token: Token, key_id: bytes, *, pkcs1: bool = False) -> None:

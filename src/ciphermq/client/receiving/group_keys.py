@@ -1,10 +1,10 @@
 """The keys of the groups that a client is a member of, and what to do with a batch without its key.
 
 A member gets a group's keys from the newest record, which it fetches when a batch names a key that
-it doesn't have. A record that is newer than the batch contains every key that the group ever had.
-If the batch's key is not among them, the sender has invented it. In all other cases the batch is
-requeued with a delay: another member may have the key, or this one will get it with the next
-record.
+it doesn't have. A record that is newer than the batch contains every key that the group still has.
+If the batch's key is not among them, the sender has invented it, or the owner's schedule has
+deleted it. In all other cases the batch is requeued with a delay: another member may have the key,
+or this one will get it with the next record.
 
 In the group's own queue that counts no delivery attempt. In any other queue it does, and the batch
 ends in the dead letters: any client can make a group with any member, and withhold the key.
@@ -129,7 +129,9 @@ class GroupKeys:
             return Postponed(counted)
         client = self._context.name
         if invented:
-            raise UnknownKey(f"the batch is sealed to a key that {invented[0]!r} never had")
+            raise UnknownKey(
+                f"the batch is sealed to a key that {invented[0]!r} never had, or has deleted"
+            )
         raise NotForThisReceiver(
             f"the batch was sealed for {', '.join(names)}, and {client!r} is not a member"
         )

@@ -19,8 +19,9 @@ from functools import lru_cache
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives import hpke
+from cryptography.hazmat.primitives import hashes, hpke
 from cryptography.hazmat.primitives.asymmetric import ec, mlkem, x25519
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from ciphermq.crypto import fips
@@ -35,6 +36,7 @@ _KEY_ID_LABEL: Final = b"CipherMQ/2 key id\0"
 _MLKEM_PUBLIC: Final = 1184
 _MLKEM_SEED: Final = 64
 _P256: Final = ec.SECP256R1()
+_P256_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 _HPKE: Final = {
     suite: hpke.Suite(kem, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
     for suite, kem in (
@@ -61,6 +63,16 @@ def generate(suite: Suite) -> bytes:
     if suite is Suite.X25519:
         return x25519_key
     return mlkem.MLKEM768PrivateKey.generate().private_bytes_raw() + x25519_key
+
+
+def derive(suite: Suite, secret: bytes, info: bytes) -> bytes:
+    """A private key's bytes from a secret, by HKDF-SHA256. For P-256 it draws 48 bytes, and the
+    scalar is 1 + these modulo (the curve's order - 1), as in FIPS 186-5, A.2.1."""
+    size = suite.private_key_size
+    if suite is not Suite.P256:
+        return HKDF(hashes.SHA256(), size, None, info).derive(secret)
+    number = int.from_bytes(HKDF(hashes.SHA256(), size + 16, None, info).derive(secret))
+    return (number % (_P256_ORDER - 1) + 1).to_bytes(size)
 
 
 def load_private(suite: Suite, data: bytes) -> PrivateKey:

@@ -17,8 +17,8 @@ A wrap doesn't name the record's version: so the owner can renew a record althou
 key of some member. It is the owner's signature that binds wraps and record. The nonce can be zero
 because each secret encrypts one list: a later list has a new secret.
 
-Whoever has the present secret can decrypt all former ones, and so can open everything that was ever
-sealed to the group. Nobody gets from a former secret to a later one.
+Whoever has the present secret can decrypt the former ones in the list: all of them, unless the
+owner has a rotation schedule. Nobody gets from a former secret to a later one.
 """
 
 from __future__ import annotations
@@ -52,7 +52,6 @@ _WRAP_LABEL: Final = b"CipherMQ/2 group wrap\0"
 _HISTORY_LABEL: Final = b"CipherMQ/2 group history\0"
 _NONCE: Final = bytes(12)
 _SUITES: Final = {int(suite): suite for suite in Suite}
-_P256_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 _U16: Final = struct.Struct(">H")
 
 
@@ -70,11 +69,7 @@ class GroupKey(NamedTuple):
     def opener(self) -> FileOpener:
         """The private key, which opens what was sealed to the group."""
         info = _KEY_LABEL + bytes([self.suite])
-        size = self.suite.private_key_size
-        if self.suite is Suite.P256:
-            number = int.from_bytes(_derive(self.secret, info, size + 16))
-            return FileOpener(self.suite, (number % (_P256_ORDER - 1) + 1).to_bytes(size))
-        return FileOpener(self.suite, _derive(self.secret, info, size))
+        return FileOpener(self.suite, keys.derive(self.suite, self.secret, info))
 
 
 def wrap(group: str, key: GroupKey, member: ReceiverKey) -> GroupMember:

@@ -1,0 +1,162 @@
+"""``ciphermq keys schedule``: sealing keys that rotate and are deleted by themselves."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from ciphermq._common.limits import DAY
+from ciphermq.cli.common.connecting import load_identity
+from ciphermq.cli.common.connection_options import ConnectionOptions
+from ciphermq.cli.common.options import JsonOption, home_directory
+from ciphermq.cli.common.output import moment, print_json, report
+from ciphermq.cli.common.values import DurationParser
+from ciphermq.errors import IdentityNotFound, UsageError
+
+_DAY_MS: Final = DAY * 1000
+
+
+def _days(name: str, text: str) -> Any:
+    parser = DurationParser(unit="d", min=1, whole=True)
+    return typer.Option(name, parser=parser, metavar="DAYS", help=text, show_default=False)
+
+
+def schedule(
+    access: ConnectionOptions,
+    every: Annotated[int | None, _days("--every", "How long a key is used.  [default: 7]")] = None,
+    offline: Annotated[
+        int | None,
+        _days("--offline", "How long senders reach it while it is offline.  [default: 14]"),
+    ] = None,
+    retention: Annotated[
+        int | None,
+        _days("--retention", "The age at which a key is deleted.  [default: 30]"),
+    ] = None,
+    max_retention: Annotated[
+        int | None,
+        _days(
+            "--max-retention",
+            "The age at which a key is deleted although messages wait.  [default: 3 retentions]",
+        ),
+    ] = None,
+    everybody: Annotated[
+        bool, typer.Option("--all", help="Every identity of the deployment but the administrator.")
+    ] = False,
+    off: Annotated[
+        bool, typer.Option("--off", help="End the schedule. The keys that are left stay.")
+    ] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Have your sealing keys, and those of your groups, rotate and be deleted by themselves.
+
+    This writes the section rotation of identity.toml, and keeps the values that you don't give.
+    Give every copy of the identity the same section, and restart its processes.
+    """
+    from msgspec import structs
+
+    from ciphermq.client.identity.files import IdentitySettings, RotationSettings
+
+    given = {
+        "every_days": every,
+        "offline_days": offline,
+        "retention_days": retention,
+        "max_retention_days": max_retention,
+    }
+    given = {name: days for name, days in given.items() if days is not None}
+    if off:
+        if given or everybody:
+            raise UsageError("--off is for one identity, and takes no times")
+        _end_schedule(access, as_json=as_json)
+        return
+    changed = {}
+    for path in _chosen(access, everybody=everybody):
+        settings = IdentitySettings.read(path)
+        before = structs.asdict(settings.rotation or RotationSettings())
+        try:
+            rotation = RotationSettings(**(before | given))
+        except ValueError as error:
+            raise UsageError(f"{settings.name}: {error}") from None
+        text = structs.replace(settings, rotation=rotation).to_toml()
+        changed[path] = IdentitySettings.parse(text, str(path)), rotation
+    for path, (settings, _) in changed.items():
+        settings.write(path)
+    if as_json:
+        print_json([{"client": each.name, **_values(its)} for each, its in changed.values()])
+        return
+    for settings, its in changed.values():
+        print(
+            f"{settings.name}: a new key every {its.every_days} d, reachable for "
+            f"{its.offline_days} d offline; a key is deleted after {its.retention_days} d, or "
+            f"{its.limit_days} d while messages wait."
+        )
+    print(
+        "Restart its processes. A copy, export or backup that doesn't run deletes nothing, and "
+        "gives every later key: delete those that you don't need."
+    )
+
+
+def describe(path: Path, now_ms: int) -> tuple[dict[str, Any], list[str]]:
+    """The schedule of the identity in `path` as plain values, if it has one, and warnings."""
+    from ciphermq.client.identity import files, sealing_keys
+    from ciphermq.client.identity.directory import IdentityDirectory
+
+    rotation = files.IdentitySettings.read(path).rotation
+    if rotation is None:
+        return {}, []
+    from ciphermq.client.identity.seed_file import first_day
+
+    directory = IdentityDirectory(path).state / files.SEALING
+    if not (directory / sealing_keys.SEEDS).exists():
+        return _values(rotation), []
+    oldest_ms = first_day(directory) * _DAY_MS
+    warnings = []
+    if now_ms - oldest_ms > (rotation.retention_days + 1) * _DAY_MS:
+        warnings.append(
+            "keys are kept beyond their retention: no client of this copy has run for an hour "
+            "since, or its log says what holds them"
+        )
+    return _values(rotation) | {"keys_since": moment(oldest_ms)}, warnings
+
+
+def _values(rotation: Any) -> dict[str, int]:
+    return {
+        "every_days": rotation.every_days,
+        "offline_days": rotation.offline_days,
+        "retention_days": rotation.retention_days,
+        "max_retention_days": rotation.limit_days,
+    }
+
+
+def _chosen(access: ConnectionOptions, *, everybody: bool) -> list[Path]:
+    from ciphermq.client.identity import lookup
+    from ciphermq.client.identity.directory import IdentityDirectory
+
+    home = home_directory(access.home)
+    if not everybody:
+        paths = [lookup.find(access.identity, home)]
+    elif not (paths := [path for path in lookup.known(home) if path.parent == home / "identities"]):
+        raise IdentityNotFound(f"no identity in {home}: make one with `ciphermq identity add`")
+    for path in paths:
+        if IdentityDirectory(path).mounted:
+            raise UsageError(
+                f"{path} is used as a read-only identity: change the schedule where it is made"
+            )
+    return paths
+
+
+def _end_schedule(access: ConnectionOptions, *, as_json: bool) -> None:
+    from msgspec import structs
+
+    from ciphermq.client.identity.scheduled_keys import remove_seeds
+
+    _chosen(access, everybody=False)
+    identity = load_identity(access)
+    # In this order, the same command completes an interrupted one.
+    if identity.scheduled_keys is not None:
+        identity.scheduled_keys.write_key_files()
+        structs.replace(identity.settings, rotation=None).write(identity.path)
+    remove_seeds(identity.keys.directory)
+    said = f"{identity.name} has no schedule. Restart its processes, and copy it again."
+    report(said, {"client": identity.name}, as_json=as_json)

@@ -1,0 +1,319 @@
+"""The sealing keys of an identity with ``[rotation]`` in its ``identity.toml``.
+
+They are derived from its seeds (`ciphermq.crypto.keystore.seeds`), and only the seeds are stored.
+This machine's clock chooses the current key, which changes nothing on disk: a wrong clock can't
+lose a key here. Only `delete_before` does, and `ciphermq.client.rotation.retention` decides when.
+
+The first seed follows from the key that the identity had when it got its schedule. So copies that
+exist by then need only the setting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from ciphermq._common import clock, disk, limits
+from ciphermq.client.identity import files, sealing_keys
+from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory
+from ciphermq.client.identity.files import RotationSettings
+from ciphermq.client.identity.sealing_keys import (
+    KEY_SUFFIX,
+    SEEDS,
+    STATE,
+    SealingKeys,
+    SealingKeysState,
+    UnapprovedKey,
+    locked,
+)
+from ciphermq.client.identity.seed_file import HeldSeed, Seeds, read_seeds, write_seeds
+from ciphermq.crypto import fips
+from ciphermq.crypto.keystore.files import FileOpener
+from ciphermq.crypto.keystore.interface import Opener, Signer
+from ciphermq.crypto.keystore.seeds import KeySeed
+from ciphermq.crypto.pki import dates
+from ciphermq.crypto.pki.dates import DAY_MS
+from ciphermq.errors import AlgorithmNotApproved, IdentityError
+from ciphermq.protocol import keyrecord
+from ciphermq.protocol.keyrecord import KeyRecord
+from ciphermq.protocol.suites import Suite
+
+if TYPE_CHECKING:
+    from ciphermq.crypto.keystore.pkcs11.token import Token
+
+_MOST_DAYS: Final = limits.CA_LIFETIME // limits.DAY
+"""Keys are derived this far beyond a seed at most. A clock that says more is wrong, and would keep
+the process busy for minutes."""
+_LATE_MS: Final = 2 * 3_600_000
+"""Added to a record's life: a client notices a new period only at its next hourly check."""
+_CHECK_GAP_MS: Final = 50 * 60_000
+"""The least time between two checks for keys to delete; a little less than the hourly interval."""
+
+
+class _DerivedKey(NamedTuple):
+    opener: FileOpener
+    made_ms: int
+    """That of its `HeldSeed`."""
+    day: int
+
+
+class ScheduledKeys(SealingKeys):
+    """The derived keys of an identity, and the key files that it had before its schedule."""
+
+    def __init__(
+        self,
+        directory: IdentityDirectory,
+        secret: bytes | None,
+        schedule: RotationSettings,
+        token: Token | None = None,
+    ) -> None:
+        """Makes the first seed if there is none. Raises `IdentityError`, also if the keys are in a
+        place where they can't be deleted or wouldn't last."""
+        check_place(directory)
+        self.schedule = schedule
+        self._seeds: Seeds
+        self._derived: dict[KeySeed, _DerivedKey] = {}
+        self._in_files: dict[bytes, None] = {}
+        self._walked: tuple[tuple[HeldSeed, ...], int, int] | None = None
+        """The seeds, the last day and the step of the last `_derive`."""
+        sealing = directory.state / files.SEALING
+        if not (sealing / SEEDS).exists():
+            certified_ms = dates.to_ms(directory.certificate().not_valid_before_utc)
+            # Another copy may have begun earlier, and this machine's clock may be ahead.
+            day = min(clock.now_ms(), certified_ms) // DAY_MS - schedule.limit_days
+            _make_first_seed(sealing, secret, token, day)
+        super().__init__(sealing, secret, token=token)
+
+    # --- the keys in memory ---------------------------------------------------------------------
+
+    def reload(self) -> None:
+        """Follow the clock and other processes. This also derives the keys of the days between the
+        scheduled ones, which a copy with another schedule may have registered."""
+        self._follow(step=1)
+
+    def _load(self) -> None:
+        self._follow(self.schedule.every_days)
+
+    def _follow(self, step: int) -> None:
+        self._in_files |= dict.fromkeys(self._load_files())
+        self._seeds = seeds = read_seeds(self.directory, self._secret)
+        present = seeds.held[-1].seed
+        today = min(clock.now_ms() // DAY_MS, present.day + _MOST_DAYS)
+        # Tomorrow too: another copy's clock may be some minutes ahead at midnight.
+        if self._walked not in ((seeds.held, today + 1, step), (seeds.held, today + 1, 1)):
+            for held in seeds.held:
+                self._derive(held, today + 1, step)
+            self._walked = seeds.held, today + 1, step
+        self._forget_deleted(seeds.held)
+        try:
+            seed = present.advanced_to(self.schedule.period_of(today))
+            self._current = self._key_of(seed, seeds.held[-1].made_ms)
+        except AlgorithmNotApproved as error:
+            self._current = UnapprovedKey(bytes.fromhex(self._state().current), error)
+
+    def _derive(self, held: HeldSeed, last_day: int, step: int) -> None:
+        seed = held.seed
+        while fips.allows(seed.suite):
+            self._key_of(seed, held.made_ms)
+            if (day := seed.day - seed.day % step + step) > last_day:
+                return
+            seed = seed.advanced_to(day)
+
+    def _key_of(self, seed: KeySeed, made_ms: int) -> FileOpener:
+        key = self._derived.get(seed)
+        if key is None:
+            key = self._derived[seed] = _DerivedKey(seed.opener(), made_ms, seed.day)
+        self.keyring.add(key.opener)
+        return key.opener
+
+    def _forget_deleted(self, held: tuple[HeldSeed, ...]) -> None:
+        """Drop only what is known to be deleted: another thread may have read newer seeds."""
+        first_days = {each.made_ms: each.seed.day for each in held}
+        for seed, key in list(self._derived.items()):
+            if key.made_ms < held[0].made_ms or key.day < first_days.get(key.made_ms, 0):
+                self._derived.pop(seed, None)
+                self.keyring.remove(key.opener.key_id)
+        for key_id in list(self._in_files):
+            if not (self.directory / f"{key_id.hex()}{KEY_SUFFIX}").exists():
+                self._in_files.pop(key_id, None)
+                self.keyring.remove(key_id)
+
+    def _find(self, key_id: bytes) -> _DerivedKey | None:
+        found = list(self._derived.values())
+        return next((key for key in found if key.opener.key_id == key_id), None)
+
+    def lost(self) -> list[str]:
+        """Ids of the key files that are missing, and the seeds that FIPS 140 mode excludes."""
+        suites = (each.seed.suite for each in self._seeds.held)
+        return super().lost() + [f"a seed of {s.name}" for s in suites if not fips.allows(s)]
+
+    # --- records --------------------------------------------------------------------------------
+
+    def record(self, signer: Signer, client: str, now_ms: int, not_after_ms: int) -> bytes:
+        """See `SealingKeys.record`. A new period brings a new key, and so a new record."""
+        self._load()
+        end_ms = self._record_end(self._current, now_ms, not_after_ms)
+        return super().record(signer, client, now_ms, end_ms)
+
+    def _record_end(self, key: Opener, now_ms: int, not_after_ms: int) -> int:
+        """All copies sign the same end, so each knows when the last record of a key expires."""
+        derived = self._find(key.key_id)
+        end_ms = not_after_ms if derived is None else self._end_of(derived.day)
+        return max(now_ms + 1, min(not_after_ms, end_ms))
+
+    def _end_of(self, day: int) -> int:
+        return (day + self.schedule.record_days) * DAY_MS + _LATE_MS
+
+    def _note_end(self, state: SealingKeysState, not_after_ms: int) -> None:
+        """A derived key has no file that could be lost or pruned."""
+
+    def prefers(self, known: KeyRecord, own: bytes) -> bool:
+        """Whether the broker's verified record `known` should stay in the place of this copy's
+        `own`. Raises `IdentityError` if its key is of a seed that this copy lacks."""
+        if known.key_id not in self.keyring:
+            self.reload()
+        ours = keyrecord.parse(own).record
+        if known.key_id == ours.key_id:
+            return (known.not_after_ms, known.version) > (ours.not_after_ms, ours.version)
+        if known.key_id in self.keyring:
+            theirs, mine = self._find(known.key_id), self._find(ours.key_id)
+            return theirs is not None and (mine is None or theirs[1:] > mine[1:])
+        # Versions must not decide: at its next period, a copy that has missed a new seed would
+        # bring the former seed back, which a thief may have.
+        present = self._seeds.held[-1]
+        if known.not_before_ms < max(present.made_ms, present.seed.day * DAY_MS):
+            return False
+        raise IdentityError(
+            f"another copy of {known.client!r} has registered a key that the seeds in "
+            f"{self.directory} don't give: copy the identity from that machine again (`ciphermq "
+            "identity export`), or run `ciphermq keys renew --new-key` here and copy this one"
+        )
+
+    # --- changes --------------------------------------------------------------------------------
+
+    def rotate(self, suite: Suite | None = None) -> Opener:
+        """Start a random seed, which other copies of this identity don't have."""
+        with locked(self.directory):
+            seeds, now_ms = read_seeds(self.directory, self._secret), clock.now_ms()
+            last = seeds.held[-1]
+            seed = KeySeed.create(suite or last.seed.suite, now_ms // DAY_MS)
+            new = HeldSeed(seed, max(now_ms, seeds.checked_ms, last.made_ms + 1))
+            write_seeds(self.directory, seeds._replace(held=(*seeds.held, new)), self._secret)
+        self._load()
+        return self._current
+
+    @property
+    def first_day(self) -> int:
+        """The day of the oldest derived key."""
+        return min(each.seed.day for each in self._seeds.held)
+
+    @property
+    def has_key_files(self) -> bool:
+        """Whether keys from before the schedule are left."""
+        return bool(self._in_files)
+
+    @property
+    def checked_ms(self) -> int:
+        """The time of the last `note_check` of any process, as of the last load."""
+        return self._seeds.checked_ms
+
+    def note_check(self, now_ms: int) -> int | None:
+        """Store the confirmed time `now_ms`, and return that of the check before it.
+
+        None: that was less than an hour ago, or its time was wrong.
+        """
+        self._load()
+        if abs(now_ms - self.checked_ms) < _CHECK_GAP_MS:
+            return None
+        with locked(self.directory):
+            seeds = read_seeds(self.directory, self._secret)
+            if abs(now_ms - seeds.checked_ms) < _CHECK_GAP_MS:
+                return None
+            write_seeds(self.directory, seeds._replace(checked_ms=now_ms), self._secret)
+        self._seeds = seeds._replace(checked_ms=now_ms)
+        return seeds.checked_ms if seeds.checked_ms < now_ms else None
+
+    def first_day_of(self, key_ids: Collection[bytes]) -> int | None:
+        """The earliest day among these keys, with 0 for a key file; None if none is here."""
+        if any(key_id not in self.keyring for key_id in key_ids):
+            self.reload()
+        found = [self._find(key_id) for key_id in key_ids if key_id in self.keyring]
+        return min((0 if key is None else key.day for key in found), default=None)
+
+    def delete_before(self, day: int, file_day: int) -> None:
+        """Delete the derived keys of the days before `day`, and the key files that nobody has
+        sealed to since `file_day`."""
+        if self._in_files:
+            self.prune(file_day * DAY_MS)
+        with locked(self.directory):
+            seeds = read_seeds(self.directory, self._secret)
+            *former, present = seeds.held
+            # A former seed's last key in use is of the day when its successor was made, at most.
+            while former and (*former, present)[1].made_ms // DAY_MS + 1 < day:
+                del former[0]
+            held = tuple(s._replace(seed=s.seed.advanced_to(day)) for s in (*former, present))
+            if held != seeds.held:
+                write_seeds(self.directory, seeds._replace(held=held), self._secret)
+        self._load()
+
+    def write_key_files(self) -> None:
+        """Store the retained keys as an identity without a schedule has them."""
+        with locked(self.directory):
+            self._load()
+            state, now_ms = self._state(), clock.now_ms()
+            for key in list(self._derived.values()):
+                if key.day <= now_ms // DAY_MS or key.opener is self._current:
+                    with suppress(FileExistsError):  # from a run that was interrupted
+                        sealing_keys.write_key(self.directory, key.opener, self._secret)
+                    state.ends_ms[key.opener.key_id.hex()] = self._end_of(key.day)
+            state.current = self._current.key_id.hex()
+            sealing_keys.write_state(self.directory, state)
+
+
+def check_place(directory: IdentityDirectory) -> None:
+    """Raise `IdentityError` unless the sealing keys are where they last and can be deleted."""
+    if not directory.mounted:
+        return
+    target = directory.state / files.SEALING
+    mounted = directory.mounted_files(files.SEALING)
+    if secrets := [str(path) for name, path in mounted.items() if name.endswith((".key", SEEDS))]:
+        raise IdentityError(
+            f"{secrets[0]} can't be deleted, and would give a thief every later key: with "
+            f"[rotation], move the identity's {files.SEALING}/ to {target} on a volume that lasts, "
+            "and leave it out of the read-only identity"
+        )
+    if not (target / STATE).exists():
+        raise IdentityError(
+            f"{target} has no sealing keys. With [rotation] they are only there, so "
+            f"{STATE_VARIABLE} must name a volume that lasts: put the identity's {files.SEALING}/ "
+            "there, or that of another copy"
+        )
+
+
+def remove_seeds(directory: Path) -> None:
+    """Delete the seeds in `directory`, after `ScheduledKeys.write_key_files`."""
+    with locked(directory):
+        (directory / SEEDS).unlink(missing_ok=True)
+        disk.sync_directory(directory)
+
+
+def _make_first_seed(directory: Path, secret: bytes | None, token: Token | None, day: int) -> None:
+    with locked(directory):
+        if (directory / SEEDS).exists():
+            return
+        key = SealingKeys(directory, secret, token=token).current
+        fips.check_suite(key.suite)
+        if not isinstance(key, FileOpener):
+            raise IdentityError(
+                f"the current key in {directory} is on a token, and no key can be derived from it: "
+                "remove [rotation], and run `ciphermq keys renew --new-key` first"
+            )
+        state = sealing_keys.read_state(directory)
+        if not state.ends_ms.get(state.current):
+            # Another copy may have registered it. The first record of a derived key lowers this.
+            state.ends_ms[state.current] = clock.now_ms() + limits.MAX_KEY_RECORD_LIFETIME * 1000
+            sealing_keys.write_state(directory, state)
+        seed = KeySeed.of_key(key).advanced_to(day)
+        write_seeds(directory, Seeds((HeldSeed(seed, 0),)), secret)

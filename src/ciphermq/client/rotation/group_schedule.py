@@ -1,0 +1,104 @@
+"""The schedule of a group, which is its owner's.
+
+The owner's first record in each period has a new key. A record with a new key leaves out the former
+keys whose retention is over. Records have no dates of former keys, and released clients must parse
+them, so each copy of the owner notes when it first found a key replaced. That is never too early.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.context import ClientContext
+from ciphermq.client.identity.scheduled_keys import ScheduledKeys
+from ciphermq.client.rotation.waiting import oldest_waiting
+from ciphermq.crypto.pki import dates
+from ciphermq.crypto.pki.dates import DAY_MS
+from ciphermq.crypto.sealing.groups import GroupKey
+from ciphermq.errors import CipherMQError
+from ciphermq.protocol.grouprecord import GroupRecord
+
+Replaced = Mapping[str, int]
+"""When each former key of a group was replaced, by its `_label`."""
+
+_LABEL: Final = b"CipherMQ/2 group key label\0"
+
+_log = get_logger("client")
+
+
+class GroupSchedule:
+    """Decides when one client's groups get new keys, and which former ones they keep."""
+
+    def __init__(self, context: ClientContext, keys: ScheduledKeys) -> None:
+        self._context = context
+        self._keys = keys
+        self._schedule = keys.schedule
+        self.record_days = keys.schedule.offline_days + 1
+        """The longest life of a record. The owner signs one every day."""
+
+    def needs_new_key(self, record: GroupRecord) -> bool:
+        """Whether a period has begun since `record` was signed."""
+        return record.not_before_ms // DAY_MS < self._schedule.period_of(now_ms() // DAY_MS)
+
+    def needs_former_key(self, record: GroupRecord | None) -> bool:
+        """Whether the owner opens `record` with another key than its current one. While such a
+        record is stored, that key can't be deleted."""
+        own = None if record is None else record.member(self._context.name)
+        secret = None if own is None else own.secret
+        return secret is not None and secret.key_id != self._keys.current.key_id
+
+    def is_past_retention(self, record: GroupRecord) -> bool:
+        """Whether the owner's key for `record` may have been deleted by the schedule."""
+        return record.not_before_ms // DAY_MS < self._keys.first_day + self._schedule.every_days
+
+    async def cut_off(self, group: str, replaced: Replaced) -> int:
+        """The time before which a key must have been replaced for a new record to leave it out."""
+        schedule, checked_ms = self._schedule, min(self._keys.checked_ms, now_ms())
+        # A key was in use for a period before it was replaced, and stays until the next rotation.
+        days = max(self.record_days + 1, schedule.retention_days - 2 * schedule.every_days)
+        due_ms = checked_ms - days * DAY_MS
+        limit_ms = due_ms - (schedule.limit_days - schedule.retention_days) * DAY_MS
+        if all(each >= due_ms for each in replaced.values()):
+            return 0
+        try:
+            since_ms = checked_ms - schedule.limit_days * DAY_MS
+            waiting = await oldest_waiting(self._context, group.__eq__, since_ms)
+        except CipherMQError as error:
+            needed_ms, reason = 0, f"the broker has not said what waits: {error}"
+        else:
+            if waiting is None:
+                return due_ms
+            created_ms = min(max(0, waiting.created_ms), now_ms())
+            needed_ms = created_ms - self.record_days * DAY_MS
+            reason = f"messages wait in {waiting.queue!r} since {dates.to_text(created_ms)}"
+        if any(needed_ms <= each < limit_ms for each in replaced.values()):
+            _log.error(
+                "keys of a group have reached the hard limit of their retention, and are deleted: "
+                "messages may be lost",
+                group=group,
+                reason=reason,
+            )
+        elif any(needed_ms <= each < due_ms for each in replaced.values()):
+            _log.warning(
+                "keys of a group are kept beyond their retention", group=group, reason=reason
+            )
+        return max(limit_ms, min(due_ms, needed_ms))
+
+    @staticmethod
+    def retained(former: Sequence[GroupKey], replaced: Replaced, cut_off_ms: int) -> list[GroupKey]:
+        """Those of the `former` keys that the next record keeps."""
+        return [key for key in former if replaced.get(_label(key), cut_off_ms) >= cut_off_ms]
+
+    @staticmethod
+    def dated(former: Sequence[GroupKey], replaced: Replaced, last: GroupRecord) -> dict[str, int]:
+        """The times of the `former` keys of the record that follows `last`."""
+        at_ms = max(now_ms(), last.not_before_ms)  # this machine's clock may be behind
+        return {label: min(replaced.get(label, at_ms), at_ms) for label in map(_label, former)}
+
+
+def _label(key: GroupKey) -> str:
+    return hashlib.sha256(_LABEL + key.secret).hexdigest()[:16]

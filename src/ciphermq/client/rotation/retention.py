@@ -1,0 +1,164 @@
+"""Deletes an identity's old sealing keys, when a client connects and every hour.
+
+A key can't be brought back, so three things must agree that its time is over:
+
+1. Two clocks. This machine's time counts if the broker's clock says the same, and the process has
+   not seen it jump ahead. Otherwise the last such time counts, plus what the steady clock has
+   measured since: a broker that lies or stays away doesn't stop the deletion.
+2. Two checks. Each acts on the time of the one before, which is an hour ago at least. So after an
+   absence, receivers have an hour for what waits, and an Outbox's relay for its rows.
+3. The broker, which must have a newer record and report no waiting message that may need the key.
+   It can put the deletion off only until the hard limit.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from ciphermq._common import clock
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
+from ciphermq.client.context import ClientContext
+from ciphermq.client.identity.scheduled_keys import ScheduledKeys
+from ciphermq.client.rotation.waiting import oldest_waiting
+from ciphermq.crypto.pki import dates
+from ciphermq.crypto.pki.dates import DAY_MS
+from ciphermq.errors import CipherMQError, ClockWrong, NotFound
+from ciphermq.protocol import ids
+from ciphermq.protocol.cmq2 import frames
+
+_EARLY_MS: Final = 3 * 3_600_000
+"""A key is due this long before its retention ends: deleting it takes two hourly checks, and a
+sender's clock may be behind."""
+
+_log = get_logger("client")
+
+
+class _KeyHold(NamedTuple):
+    """Why keys are still needed."""
+
+    day: int
+    """The first day whose key is."""
+    reason: str
+    holds_files: bool = True
+    """Whether the keys from before the schedule are needed too, whose days are unknown."""
+
+
+class KeyRetention:
+    """Deletes the keys of one client's identity."""
+
+    def __init__(self, context: ClientContext, keys: ScheduledKeys) -> None:
+        self._context = context
+        self._keys = keys
+        self._steady = clock.SteadyClock()
+        certified_ms = dates.to_ms(context.identity.certificate.not_valid_before_utc)
+        self._unconfirmed_ms = max(0, self._steady() - max(keys.checked_ms, certified_ms))
+        """How much of the steady clock's time nobody has confirmed."""
+        self._alerted: dict[str, int] = {}
+        """By message, the day on which it was last logged."""
+
+    async def check(self) -> None:
+        """Delete the keys that are due. Errors are logged."""
+        try:
+            await self._check()
+        except (CipherMQError, OSError) as error:
+            _log.error("old sealing keys can't be deleted", error=str(error))
+
+    async def _check(self) -> None:
+        keys, schedule = self._keys, self._keys.schedule
+        checked_ms = await in_thread(keys.note_check, self._confirmed_ms())
+        if checked_ms is None:
+            return
+        due_day = _first_retained(checked_ms, schedule.retention_days)
+        if (first_day := keys.first_day) >= due_day:
+            return
+        limit_day = _first_retained(checked_ms, schedule.limit_days)
+        holds = await self._holds(checked_ms)
+        day = max(limit_day, min([due_day, *(hold.day for hold in holds)]))
+        file_day = limit_day if any(hold.holds_files for hold in holds) else day
+        await in_thread(keys.delete_before, day, file_day)
+        if day > first_day:
+            _log.info("deleted old sealing keys", before=dates.to_text(day * DAY_MS))
+        hold = min(holds, default=None)
+        if hold is not None and hold.day < limit_day > first_day:
+            _log.error(
+                "sealing keys have reached the hard limit of their retention, and were deleted: "
+                "messages may be lost",
+                reason=hold.reason,
+                before=dates.to_text(day * DAY_MS),
+            )
+        elif hold is not None and hold.day < due_day:
+            self._alert(
+                "sealing keys are kept beyond their retention",
+                reason=hold.reason,
+                hard_limit=dates.to_text((keys.first_day + schedule.limit_days) * DAY_MS),
+            )
+
+    def _confirmed_ms(self) -> int:
+        """A time that has passed for sure, unless two clocks are wrong alike."""
+        steady_ms, told_ms = self._steady(), clock.now_ms()
+        now_ms = min(steady_ms, told_ms)
+        if self._broker_agrees(now_ms):
+            self._unconfirmed_ms = steady_ms - now_ms
+        confirmed_ms = min(now_ms, steady_ms - self._unconfirmed_ms)
+        if told_ms - confirmed_ms > DAY_MS:
+            self._alert(
+                "sealing keys are deleted late: this machine's clock has jumped, or the broker's "
+                "doesn't confirm it. Set the wrong clock, and restart this process",
+                confirmed=dates.to_text(confirmed_ms),
+            )
+        return confirmed_ms
+
+    def _broker_agrees(self, now_ms: int) -> bool:
+        broker_clock = self._context.connection.broker_clock
+        if broker_clock is None:
+            return False
+        try:
+            broker_clock.check(now_ms)
+        except ClockWrong:
+            return False
+        return True
+
+    async def _holds(self, checked_ms: int) -> list[_KeyHold]:
+        context, keys = self._context, self._keys
+        holds = []
+        wrapped_for = await in_thread(context.identity.groups.own_keys)
+        if wrapped_for and (day := await in_thread(keys.first_day_of, wrapped_for)) is not None:
+            holds.append(_KeyHold(day, "the record of an own group is not renewed", day == 0))
+        try:
+            await self._replace_record()
+            since_ms = 0 if keys.has_key_files else keys.first_day * DAY_MS
+            waiting = await oldest_waiting(context, self._may_open, since_ms)
+        except CipherMQError as error:
+            return [*holds, _KeyHold(0, f"the broker has not said what waits: {error}")]
+        if waiting is not None:
+            created_ms = min(max(0, waiting.created_ms), clock.now_ms())
+            day = created_ms // DAY_MS - keys.schedule.record_days - 1
+            reason = f"messages wait in {waiting.queue!r} since {dates.to_text(created_ms)}"
+            holds.append(_KeyHold(day, reason, created_ms < checked_ms))
+        return holds
+
+    async def _replace_record(self) -> None:
+        """Make sure that the broker gives out no former key, also if this client only sends."""
+        context = self._context
+        await in_thread(context.identity.key_record, clock.now_ms())
+        try:
+            await context.request(frames.KeyGet, again=True, client=context.name)
+        except NotFound:
+            return
+        await context.register_key()
+
+    def _may_open(self, receiver: str) -> bool:
+        return receiver == self._context.name or ids.group_owner(receiver) is not None
+
+    def _alert(self, message: str, **fields: str) -> None:
+        """Log a warning, once a day."""
+        today = self._steady() // DAY_MS
+        if self._alerted.get(message) != today:
+            self._alerted[message] = today
+            _log.warning(message, **fields)
+
+
+def _first_retained(now_ms: int, days: int) -> int:
+    """The first day whose key is less than `days` old."""
+    return (now_ms + _EARLY_MS) // DAY_MS - days + 1

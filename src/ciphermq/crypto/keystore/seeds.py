@@ -1,0 +1,77 @@
+"""Sealing keys that follow from a seed: one for each day, and no way back to an earlier one.
+
+Days count from 1970-01-01 in UTC. HKDF is HKDF-SHA256 (RFC 5869) without a salt::
+
+    seed(0)       HKDF(a private key, info "CipherMQ/2 first seed" | 0 | u8 suite), 32 bytes
+    seed(d)       HKDF(seed(d - 1), info "CipherMQ/2 next seed" | 0 | u32 d), 32 bytes
+    private key   `keys.derive` of seed(d), info "CipherMQ/2 scheduled key" | 0 | u8 suite
+    check         HKDF(seed(d), info "CipherMQ/2 seed check" | 0 | u8 suite | u32 d), 16 bytes
+
+A seed gives the keys of its day and of all later days. So all copies of an identity have the same
+keys without a message between them, and to replace a seed by a later one deletes the keys before
+it. A schedule only chooses the days whose keys are registered, so it can change at any time.
+"""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import dataclass, field
+from typing import Final
+
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from ciphermq.crypto import fips
+from ciphermq.crypto.keystore import keys
+from ciphermq.crypto.keystore.files import FileOpener
+from ciphermq.protocol.suites import Suite
+
+_SEED_SIZE: Final = 32
+_CHECK_SIZE: Final = 16
+_FIRST_LABEL: Final = b"CipherMQ/2 first seed\0"
+_NEXT_LABEL: Final = b"CipherMQ/2 next seed\0"
+_KEY_LABEL: Final = b"CipherMQ/2 scheduled key\0"
+_CHECK_LABEL: Final = b"CipherMQ/2 seed check\0"
+_SHA256: Final = hashes.SHA256()
+
+
+@dataclass(frozen=True, slots=True)
+class KeySeed:
+    """The seed of one day."""
+
+    suite: Suite
+    day: int
+    secret: bytes = field(repr=False)
+
+    @classmethod
+    def create(cls, suite: Suite, day: int) -> KeySeed:
+        """A random seed, which no earlier key or seed gives."""
+        fips.check_suite(suite)
+        return cls(suite, day, secrets.token_bytes(_SEED_SIZE))
+
+    @classmethod
+    def of_key(cls, key: FileOpener) -> KeySeed:
+        """The seed of day 0 for all who have this private key."""
+        return cls(key.suite, 0, _derive(key.private_bytes(), _FIRST_LABEL + bytes([key.suite])))
+
+    def advanced_to(self, day: int) -> KeySeed:
+        """The seed of `day`; this one if `day` is not later."""
+        secret = self.secret
+        for each in range(self.day + 1, day + 1):
+            secret = _derive(secret, _NEXT_LABEL + each.to_bytes(4))
+        return KeySeed(self.suite, max(day, self.day), secret)
+
+    def opener(self) -> FileOpener:
+        """The private key of this day. Raises `AlgorithmNotApproved` in FIPS 140 mode, for a suite
+        that it excludes."""
+        info = _KEY_LABEL + bytes([self.suite])
+        return FileOpener(self.suite, keys.derive(self.suite, self.secret, info))
+
+    def check(self) -> bytes:
+        """A value that shows damage to a stored seed, which would give other keys unnoticed."""
+        info = _CHECK_LABEL + bytes([self.suite]) + self.day.to_bytes(4)
+        return _derive(self.secret, info, _CHECK_SIZE)
+
+
+def _derive(secret: bytes, info: bytes, size: int = _SEED_SIZE) -> bytes:
+    return HKDF(_SHA256, size, None, info).derive(secret)

@@ -1,0 +1,60 @@
+"""`ciphermq keys schedule`. It needs no broker."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from ciphermq._common.clock import now_ms
+from ciphermq.cli.main import run
+from cli.live import copied_deployment
+from cli.stored import run_json
+from support.deployment import Deployment
+
+Capture = pytest.CaptureFixture[str]
+
+
+@pytest.fixture
+def deployment(
+    tmp_path_factory: pytest.TempPathFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Deployment:
+    made = copied_deployment(tmp_path_factory, tmp_path, "alice", "bob")
+    monkeypatch.setenv("CIPHERMQ_HOME", str(made.home))
+    monkeypatch.setenv("CIPHERMQ_IDENTITY", "alice")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    return made
+
+
+def test_it_keeps_the_values_that_are_not_given(deployment: Deployment, capsys: Capture) -> None:
+    assert run(["keys", "schedule", "--every", "1d", "--offline", "2w"]) == 0
+    assert run(["keys", "schedule", "--all", "--retention", "40"]) == 0
+    capsys.readouterr()
+    deployment.load("alice")
+    _, shown = run_json(capsys, "keys", "show")
+    names = ("every_days", "offline_days", "retention_days", "max_retention_days")
+    assert [shown[name] for name in names] == [1, 14, 40, 120]
+    assert "keys_since" in shown
+    assert deployment.load("bob").scheduled_keys is not None
+    assert deployment.load("admin").scheduled_keys is None
+
+
+@pytest.mark.parametrize(
+    "words", ["--retention 21", "--every 36h", "--max-retention 5", "--off --all", "--offline 0"]
+)
+def test_a_mistake_changes_nothing(deployment: Deployment, words: str) -> None:
+    assert run(["keys", "schedule", *words.split()]) == 2
+    assert deployment.load("alice").settings.rotation is None
+
+
+def test_off_leaves_the_keys_as_released_clients_read_them(deployment: Deployment) -> None:
+    assert run(["keys", "schedule"]) == 0
+    scheduled = deployment.load("alice")
+    scheduled.key_record(now_ms())
+    for _ in range(2):
+        assert run(["keys", "schedule", "--off"]) == 0
+    alice = deployment.load("alice")
+    assert alice.scheduled_keys is None
+    assert scheduled.current_key.key_id in alice.keyring
+    assert alice.keys.lost() == []
+    assert not (alice.path / "sealing" / "seeds.json").exists()

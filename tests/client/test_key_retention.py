@@ -1,0 +1,417 @@
+"""Sealing keys rotate and are deleted by themselves, with a real broker, while days pass at once.
+
+The schedule is the default: a key for 7 days, 14 offline, deleted at 30 and at 90 at the latest.
+Days count from noon of a period's first day.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import pytest
+from msgspec import structs
+
+from ciphermq._common.clock import now_ms
+from ciphermq.client import Client, Identity, connect
+from ciphermq.client.group_log import GroupLog
+from ciphermq.client.identity import enrol
+from ciphermq.client.rotation.retention import KeyRetention
+from ciphermq.client.rotation.waiting import oldest_waiting
+from ciphermq.crypto.keystore.keyring import Keyring
+from ciphermq.crypto.sealing.groups import open_keys
+from ciphermq.errors import IdentityError, KeyRecordExpired, Unavailable, UnknownKey, WaitTimeout
+from ciphermq.protocol import keyrecord
+from ciphermq.protocol.grouprecord import GroupRecord
+from support.adversary_kit import SECRET, intercept, opens, received
+from support.broker import Broker
+from support.deployment import Deployment
+from support.released import RELEASED, environment
+from support.rotation import HOUR, Calendar, calendar, schedule, stolen_keys
+
+__all__ = ["calendar"]
+
+Logs = pytest.LogCaptureFixture
+GROUP = "bob/jobs"
+ARRIVED = [("alice", SECRET)]
+
+
+class Scene:
+    """Alice has no schedule, and sends to Bob, who has one."""
+
+    def __init__(self, deployment: Deployment, broker: Broker, calendar: Calendar) -> None:
+        self.deployment, self.broker, self.calendar = deployment, broker, calendar
+        self.bob = deployment.identity("bob")
+
+    @asynccontextmanager
+    async def client(self, who: str | Path) -> AsyncIterator[Client]:
+        path = self.deployment.identity(who) if isinstance(who, str) else who
+        async with connect(self.broker.url, identity=path, close_timeout=60) as client:
+            yield client
+
+    async def recorded(self, to: str = "bob") -> bytes:
+        """A batch that only the broker keeps."""
+        async with self.client("alice") as alice:
+            return await intercept(self.broker, alice, to)
+
+    async def send(self, to: str = "bob", **options: float) -> None:
+        async with self.client("alice") as alice:
+            await alice.sender(to).send(SECRET, **options)
+
+    async def receive(self, who: str | Path = "bob", queue: str | None = None) -> object:
+        async with self.client(who) as client:
+            await client.register_key()
+            return await received(self.broker, client, queue)
+
+    async def run_on(self, *days: float, others: tuple[Path, ...] = ()) -> None:
+        for day in days:
+            self.calendar.go_to(day)
+            await self.calendar.run(*others, self.bob)
+
+    def thief_opens(self, sealed: bytes, path: Path | None = None) -> bool:
+        return opens(sealed, stolen_keys(path or self.bob, self.calendar.today + 1))
+
+    async def group_opens(self, sealed: bytes) -> bool:
+        """Whether the group's present record has the key of a batch."""
+        async with self.client("bob") as bob:
+            record: GroupRecord = await bob.groups.show(GROUP)
+            own = record.member("bob")
+            assert own is not None
+            assert own.secret is not None
+            opener = Keyring(stolen_keys(self.bob, self.calendar.today)).find(own.secret.key_id)
+            keys = open_keys(record, "bob", own.secret, opener)
+            return opens(sealed, [key.opener() for key in keys])
+
+
+@pytest.fixture
+async def scene(deployment: Deployment, broker: Broker, calendar: Calendar) -> Scene:
+    made = Scene(deployment, broker, calendar)
+    await calendar.visit([schedule(made.bob)])
+    return made
+
+
+def levels(caplog: Logs, named: str) -> set[int]:
+    """The levels of the log's entries about the retention that name something."""
+    found = (each for each in caplog.records if "retention" in each.getMessage())
+    return {each.levelno for each in found if named in str(vars(each))}
+
+
+# --- rotation -------------------------------------------------------------------------------------
+
+
+async def test_copies_follow_without_being_copied_again(
+    deployment: Deployment, broker: Broker, calendar: Calendar, tmp_path: Path
+) -> None:
+    """Also those from before the schedule, and those whose schedule differs."""
+    scene = Scene(deployment, broker, calendar)
+    await calendar.visit([scene.bob])
+    copies = [shutil.copytree(scene.bob, tmp_path / name / "bob") for name in ("a", "b")]
+    await scene.send()
+    schedule(scene.bob), schedule(copies[0]), schedule(copies[1], every_days=3)
+    assert await scene.receive(copies[0]) == ARRIVED
+    keys = set()
+    for week, registers in enumerate([scene.bob, copies[1], copies[0], copies[1]], 1):
+        calendar.go_to(7 * week + 2)
+        async with scene.client(registers) as bob:
+            keys.add(keyrecord.parse(await bob.register_key()).record.key_id)
+        for path in (scene.bob, *copies):
+            await scene.send()
+            assert await scene.receive(path) == ARRIVED
+    assert len(keys) == 4
+
+
+async def test_a_running_receiver_opens_what_a_copy_has_registered(
+    scene: Scene, tmp_path: Path
+) -> None:
+    copy = shutil.copytree(scene.bob, tmp_path / "copy" / "bob")
+    async with scene.client("bob") as bob:
+        scene.calendar.go_to(15)
+        await scene.calendar.visit([copy])
+        await scene.send()
+        assert await received(scene.broker, bob) == ARRIVED
+
+
+async def test_senders_reach_an_offline_receiver_for_the_stated_time(scene: Scene) -> None:
+    scene.calendar.go_to(6.5 + 14)  # since the last moment of the key's period
+    await scene.send()
+    scene.calendar.wait(3 * HOUR)
+    with pytest.raises(KeyRecordExpired):
+        await scene.send()
+    assert await scene.receive() == ARRIVED
+
+
+async def test_a_released_sender_reaches_a_receiver_and_its_group(
+    deployment: Deployment, broker: Broker, each_release: Path
+) -> None:
+    program = (
+        "import asyncio, sys, ciphermq\n"
+        "async def main():\n"
+        "    async with ciphermq.connect(sys.argv[1], identity=sys.argv[2]) as alice:\n"
+        "        for to in sys.argv[4:]:\n"
+        "            await alice.sender(to).send(sys.argv[3])\n"
+        "asyncio.run(main())"
+    )
+    authority = deployment.authority
+    authority.choose(structs.replace(authority.policy, old_usage=True))  # for the first release
+    for name in ("alice", "bob"):
+        enrol.renew(deployment.identity(name), authority=authority, now_ms=now_ms())
+    async with connect(broker.url, identity=schedule(deployment.identity("bob"))) as bob:
+        await bob.register_key()
+        await bob.groups.create(GROUP)
+        # The first release has no groups.
+        queues = ["bob"] if RELEASED in str(each_release) else ["bob", GROUP]
+        words = (broker.url, deployment.identity("alice"), SECRET, *queues)
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", program, *words, env=environment(each_release)
+        )
+        assert await process.wait() == 0
+        for queue in queues:
+            assert await received(broker, bob, queue) == ARRIVED
+
+
+async def test_a_copy_that_lacks_a_new_seed_never_brings_the_old_one_back(
+    scene: Scene, tmp_path: Path
+) -> None:
+    stale = shutil.copytree(scene.bob, tmp_path / "stale" / "bob")
+    await scene.send()
+    async with scene.client("bob") as bob:
+        await bob.rotate_key()
+    scene.calendar.go_to(8)  # its own record is the newer one now
+    async with scene.client(stale) as bob:
+        with pytest.raises(IdentityError, match="identity export"):
+            await bob.register_key()
+    assert await scene.receive() == ARRIVED
+    assert not scene.thief_opens(await scene.recorded(), stale)
+
+
+# --- deletion -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("receives", [True, False])
+async def test_a_key_is_deleted_when_its_retention_is_over(scene: Scene, receives: bool) -> None:
+    first = await scene.recorded()
+    await scene.run_on(7)
+    second = await scene.recorded()
+    for day, expected in ((29, True), (29.5 - 2 * HOUR, False)):
+        scene.calendar.go_to(day)
+        await scene.calendar.run(scene.bob, receives=receives)
+        assert scene.thief_opens(first) is expected
+    assert scene.thief_opens(second)
+
+
+async def test_the_keys_from_before_the_schedule_and_a_former_seed_go_too(
+    deployment: Deployment, broker: Broker, calendar: Calendar
+) -> None:
+    scene = Scene(deployment, broker, calendar)
+    await calendar.visit([scene.bob])
+    batches = [await scene.recorded()]
+    await calendar.visit([schedule(scene.bob)])
+    batches.append(await scene.recorded())
+    async with scene.client("bob") as bob:
+        await bob.rotate_key()
+    await scene.run_on(28)
+    assert all(map(scene.thief_opens, batches))
+    await scene.run_on(33)
+    assert not any(map(scene.thief_opens, batches))
+    assert not list(scene.bob.glob("sealing/*.key"))
+    assert (scene.bob / "sealing" / "seeds.json").read_text().count("secret") == 1
+
+
+@pytest.mark.parametrize("how", ["ready", "delayed", "dead"])
+async def test_a_waiting_message_puts_the_deletion_off(
+    scene: Scene, how: str, caplog: Logs
+) -> None:
+    first = await scene.recorded()
+    await scene.send(**({"delay": 59 * 86_400} if how == "delayed" else {}))
+    if how == "dead":
+        async with scene.client("bob") as bob:
+            (message,) = await bob.fetch()
+            message.reject()
+    await scene.run_on(60)
+    assert levels(caplog, "dead.bob" if how == "dead" else "'bob'") == {logging.WARNING}
+    assert await scene.receive(queue="dead.bob" if how == "dead" else None) == ARRIVED
+    await scene.run_on(61)
+    assert not scene.thief_opens(first)
+
+
+async def test_the_hard_limit_ends_that_with_an_error_in_the_log(
+    scene: Scene, caplog: Logs
+) -> None:
+    first = await scene.recorded()
+    await scene.send()
+    await scene.run_on(89)
+    assert scene.thief_opens(first)
+    caplog.clear()
+    await scene.run_on(90)
+    assert not scene.thief_opens(first)
+    assert logging.ERROR in levels(caplog, "'bob'")
+    assert await scene.receive() == UnknownKey.code
+
+
+async def test_a_receiver_that_returns_after_the_hard_limit_gets_what_waits(scene: Scene) -> None:
+    await scene.send()
+    scene.calendar.go_to(200)
+    await scene.calendar.visit([scene.bob])
+    assert await scene.receive() == ARRIVED
+
+
+@pytest.mark.both_engines
+async def test_each_engine_says_what_waits(alice: Client, bob: Client) -> None:
+    async def since() -> int | None:
+        waiting = await oldest_waiting(bob._context, "bob".__eq__, 0)
+        return waiting and waiting.created_ms
+
+    async def reported() -> int:
+        while (found := await since()) is None:
+            await asyncio.sleep(0.1)
+        return found
+
+    assert await since() is None
+    await alice.sender("bob").send("later", delay=86_400)
+    delayed_ms = now_ms()
+    assert await reported() <= delayed_ms
+    await alice.sender("bob").send("now")
+    assert await reported() <= delayed_ms
+
+
+# --- clocks and brokers that lie ------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("wrong", ["clients", "broker"])
+async def test_one_wrong_clock_deletes_nothing(scene: Scene, wrong: str) -> None:
+    first = await scene.recorded()
+    scene.calendar.set_clocks(**{wrong: 200})
+    for _ in range(2):
+        await scene.calendar.run(scene.bob, receives=False)
+    scene.calendar.set_clocks()
+    await scene.run_on(1)
+    assert scene.thief_opens(first)
+    await scene.send()
+    assert await scene.receive() == ARRIVED
+
+
+async def test_a_jump_of_both_clocks_deletes_nothing_in_a_running_process(scene: Scene) -> None:
+    first = await scene.recorded()
+    async with scene.client("bob") as bob:
+        assert bob.identity.scheduled_keys is not None
+        retention = KeyRetention(bob._context, bob.identity.scheduled_keys)
+        scene.calendar.set_clocks(clients=200, broker=200)
+        scene.broker.cut()
+        await scene.broker.until(lambda _: bob.connections > 1)
+        for _ in range(3):
+            await retention.check()
+            scene.calendar.wait(HOUR)
+    assert scene.thief_opens(first)
+
+
+async def test_a_broker_that_stays_away_stops_the_deletion_only_until_the_hard_limit(
+    scene: Scene,
+) -> None:
+    first = await scene.recorded()
+    identity = Identity.load(scene.bob)
+    assert identity.scheduled_keys is not None
+    async with connect(scene.broker.url, identity=identity, close_timeout=0.1) as bob:
+        retention = KeyRetention(bob._context, identity.scheduled_keys)
+        await scene.broker.crash()
+        await scene.broker.until(lambda _: not bob.connected)
+        object.__setattr__(bob._context.timeouts, "request", 0.01)
+        for day, expected in ((89, True), (90, False)):
+            scene.calendar.go_to(day)
+            await retention.check()
+            scene.calendar.wait(HOUR)
+            await retention.check()
+            assert scene.thief_opens(first) is expected
+
+
+# --- groups ---------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+async def carol(scene: Scene) -> Path:
+    """A member of Bob's group, with a schedule of her own."""
+    path = schedule(scene.deployment.add("carol"))
+    await scene.calendar.visit([path])
+    async with scene.client("bob") as bob:
+        await bob.groups.create(GROUP, ["carol"])
+    return path
+
+
+async def test_a_groups_keys_rotate_and_are_deleted(scene: Scene, carol: Path) -> None:
+    batches = []
+    for week in range(5):
+        assert week == 0 or await scene.group_opens(batches[0])
+        await scene.run_on(max(0, 7 * week - 0.6))
+        scene.calendar.go_to(7 * week + 2 * HOUR)
+        await scene.calendar.visit([carol, scene.bob])
+        batches.append(await scene.recorded(GROUP))
+    assert [await scene.group_opens(each) for each in batches] == [False, True, True, True, True]
+    await scene.send(GROUP)
+    assert await scene.receive(carol, GROUP) == ARRIVED
+
+
+async def test_a_message_that_waits_keeps_its_groups_key_until_the_hard_limit(
+    scene: Scene, carol: Path, caplog: Logs
+) -> None:
+    first = await scene.recorded(GROUP)
+    await scene.send(GROUP)
+    await scene.send(GROUP)
+    await scene.run_on(7, 42, 49, others=(carol,))
+    assert logging.WARNING in levels(caplog, f"'group': '{GROUP}'")
+    async with scene.client(carol) as member:
+        assert await received(scene.broker, member, GROUP) == ARRIVED
+    await scene.run_on(84, 91, others=(carol,))
+    assert not await scene.group_opens(first)
+    assert logging.ERROR in levels(caplog, f"'group': '{GROUP}'")
+
+
+async def test_each_copy_of_an_owner_lets_go_of_its_old_record(
+    scene: Scene, carol: Path, tmp_path: Path
+) -> None:
+    """The copy that always comes second would otherwise keep the key that opens its record."""
+    first = await scene.recorded()
+    ahead = shutil.copytree(scene.bob, tmp_path / "ahead" / "bob")
+    await scene.run_on(14, 31, others=(carol, ahead))
+    assert not scene.thief_opens(first)
+
+
+async def test_an_owner_that_returns_late_keeps_its_group(scene: Scene, carol: Path) -> None:
+    await scene.send(GROUP)
+    await scene.run_on(200, others=(carol,))
+    assert await scene.receive(carol, GROUP) == ARRIVED
+
+
+async def test_a_group_goes_on_after_the_key_of_its_record_is_deleted(
+    scene: Scene, carol: Path
+) -> None:
+    scene.calendar.go_to(200)
+    keys = Identity.load(scene.bob).scheduled_keys
+    assert keys is not None
+    keys.delete_before(scene.calendar.today - 90, 0)
+    await scene.calendar.visit([carol, scene.bob])
+    await scene.send(GROUP)
+    assert await scene.receive(carol, GROUP) == ARRIVED
+
+
+async def test_an_unconfirmed_removal_holds_after_the_common_keys_are_deleted(
+    scene: Scene, carol: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    away = shutil.copytree(scene.bob, tmp_path / "away" / "bob")
+
+    async def refuse(*_arguments: object) -> bool:
+        raise Unavailable("not now")
+
+    async with connect(scene.broker.url, identity=away, request_timeout=1) as bob:
+        with monkeypatch.context() as patch:
+            patch.setattr(scene.broker.server.context.keys, "put_group", refuse)
+            while not GroupLog(bob.identity).read(GROUP)[1].pending:
+                with suppress(Unavailable, WaitTimeout):
+                    await bob.groups.remove(GROUP, "carol")
+    await scene.run_on(7, 35, 42, others=(carol,))
+    await scene.calendar.visit([away])
+    async with scene.client("alice") as alice:
+        assert (await alice.groups.show(GROUP)).clients == ("bob",)

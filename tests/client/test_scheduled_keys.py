@@ -1,0 +1,216 @@
+"""The files of an identity with a rotation schedule: settings, places, passphrases and crashes."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from ciphermq._common import disk
+from ciphermq._common.clock import now_ms
+from ciphermq.client.identity import bundle, enrol, tokens
+from ciphermq.client.identity.directory import IdentityDirectory
+from ciphermq.client.identity.files import IdentitySettings
+from ciphermq.client.identity.identity import Identity, read_secret
+from ciphermq.client.identity.scheduled_keys import ScheduledKeys
+from ciphermq.client.identity.seed_file import read_seeds
+from ciphermq.crypto.keystore.passphrase import CHEAP
+from ciphermq.crypto.pki.dates import DAY_MS
+from ciphermq.errors import ConfigError, IdentityError, PassphraseError
+from ciphermq.protocol import keyrecord
+from support.deployment import Deployment
+from support.rotation import schedule
+
+HEAD = 'name = "bob"\nurl = ""\n'
+TOKEN = 'custody = "pkcs11"\nsuite = "P256"\n[token]\nmodule = "m.so"\nlabel = "a"\n'
+
+
+def keys_of(path: Path, passphrase: str | None = None) -> ScheduledKeys:
+    keys = Identity.load(path, passphrase).scheduled_keys
+    assert keys is not None
+    return keys
+
+
+@pytest.fixture
+def bob_path(deployment: Deployment) -> Path:
+    """With periods so long that none ends during a test, on all days but one in a year."""
+    return schedule(deployment.identity("bob"), every_days=300, retention_days=400)
+
+
+@pytest.mark.parametrize(
+    ("text", "named"),
+    [
+        ("[rotation]\nevery_days = 0", "every_days"),
+        ("[rotation]\noffline_days = -1", "offline_days"),
+        ("[rotation]\nevery_days = 351\nretention_days = 900", "364"),
+        ("[rotation]\nretention_days = 21", "22"),
+        ("[rotation]\nretention_days = 1001", "1000"),
+        ("[rotation]\nmax_retention_days = 29", "max_retention_days"),
+        ('[rotation]\nevery_days = "7d"', "every_days"),
+        ("[rotation]\nevery = 7", "every"),
+        (f"{TOKEN}[rotation]", "pkcs11"),
+    ],
+)
+def test_a_schedule_that_cant_hold_is_refused(text: str, named: str) -> None:
+    with pytest.raises(ConfigError, match=named):
+        IdentitySettings.parse(f"{HEAD}{text}".encode(), "identity.toml")
+
+
+def test_an_empty_section_is_a_schedule_and_no_section_is_none() -> None:
+    found = IdentitySettings.parse(f"{HEAD}[rotation]".encode(), "identity.toml")
+    assert found.rotation is not None
+    assert (found.rotation.record_days, found.rotation.limit_days) == (21, 90)
+    assert IdentitySettings.parse(found.to_toml(), "identity.toml") == found
+    assert b"rotation" not in IdentitySettings("bob", "").to_toml()
+
+
+def test_keys_must_be_in_a_state_directory_that_lasts(
+    bob_path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CIPHERMQ_STATE_HOME", str(tmp_path / "volume"))
+    (first_key,) = bob_path.glob("sealing/*.key")
+    with pytest.raises(IdentityError, match=first_key.name):
+        Identity.load(bob_path)
+    target = IdentityDirectory(bob_path).state / "sealing"
+    shutil.move(bob_path / "sealing", target)
+    before = sorted(bob_path.rglob("*"))
+    Identity.load(bob_path).key_record(now_ms())
+    assert (target / "seeds.json").exists()
+    assert sorted(bob_path.rglob("*")) == before
+
+    monkeypatch.setenv("CIPHERMQ_STATE_HOME", str(tmp_path / "empty"))
+    with pytest.raises(IdentityError, match="CIPHERMQ_STATE_HOME"):
+        Identity.load(bob_path)
+    assert not list((tmp_path / "empty").rglob("seeds.json"))
+
+
+def test_a_passphrase_protects_the_seeds_also_in_an_export(
+    deployment: Deployment, tmp_path: Path
+) -> None:
+    path = schedule(deployment.add("carol", passphrase="correct horse"))
+    key = keys_of(path, "correct horse").rotate()
+    with pytest.raises(PassphraseError):
+        read_seeds(path / "sealing", None)
+    exported = bundle.unpack(enrol.export(path, None, CHEAP))
+    enrol.import_identity(exported, tmp_path / "imported", now_ms())
+    assert key.key_id in keys_of(tmp_path / "imported", "correct horse").keyring
+
+    password = read_secret(path, "correct horse", None)
+    seeds = read_seeds(path / "sealing", password)
+    tokens._rewrite(path, password, None)  # as `hsm unwrap` does
+    assert read_seeds(path / "sealing", None) == seeds
+
+
+def test_a_new_certificate_key_brings_a_new_seed(deployment: Deployment, bob_path: Path) -> None:
+    former = keys_of(bob_path).current.key_id
+    enrol.renew_with_new_key(
+        bob_path, authority=deployment.authority, now_ms=now_ms(), passphrase=None
+    )
+    keys = keys_of(bob_path)
+    assert former in keys.keyring
+    assert former != keys.current.key_id
+    assert len(read_seeds(keys.directory, None).held) == 2
+
+
+def test_a_record_follows_a_renewed_certificate(deployment: Deployment) -> None:
+    path = schedule(deployment.add("carol", lifetime=5 * 86_400))
+    carol = Identity.load(path)
+    first = keyrecord.parse(carol.key_record(now_ms())).record
+    assert first.not_after_ms <= now_ms() + 5 * DAY_MS
+    enrol.renew(path, authority=deployment.authority, now_ms=now_ms())
+    carol.refresh()
+    second = keyrecord.parse(carol.key_record(now_ms())).record
+    assert second.certificate_sha256 == carol.signer.certificate_sha256
+    assert 14 * DAY_MS < second.not_after_ms - now_ms() < 22 * DAY_MS
+
+
+def test_a_process_without_the_section_says_what_it_lacks(bob_path: Path) -> None:
+    Identity.load(bob_path).key_record(now_ms())
+    text = (bob_path / "identity.toml").read_text()
+    (bob_path / "identity.toml").write_text(text.partition("[rotation]")[0])
+    with pytest.raises(IdentityError, match=r"\[rotation\]"):
+        Identity.load(bob_path)
+
+
+class _Killed(BaseException):
+    pass
+
+
+def test_a_kill_at_any_write_loses_no_key_and_leaves_none(
+    bob_path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    today, write = now_ms() // DAY_MS, disk.write_file
+    keys_of(bob_path).rotate()
+    needed = keys_of(bob_path).current.key_id
+    left = 0
+
+    def dying(path: Path, data: bytes, **options: Any) -> None:
+        nonlocal left
+        left -= 1
+        if left == 0:
+            write(disk._temporary_name(path), data)
+            raise _Killed
+        write(path, data, **options)
+
+    def work(path: Path) -> None:
+        identity = Identity.load(path)
+        assert identity.scheduled_keys is not None
+        identity.key_record(now_ms())
+        identity.scheduled_keys.note_check(now_ms())
+        identity.scheduled_keys.delete_before(today, today + 2)
+
+    monkeypatch.setattr(disk, "write_file", dying)
+    for count in range(1, 7):
+        path, left = shutil.copytree(bob_path, tmp_path / str(count)), count
+        with pytest.raises(_Killed):
+            work(path)
+        keys = keys_of(path)
+        assert needed in keys.keyring
+        assert keys.lost() == []
+        work(path)
+        assert not [*path.glob("sealing/*.key"), *path.glob("sealing/.*.key.*")]
+        assert [each.name for each in path.glob("sealing/*seeds*")] == ["seeds.json"]
+        assert keys_of(path).first_day == today
+
+
+def test_processes_that_share_a_directory_drop_what_another_deletes(bob_path: Path) -> None:
+    one, other = keys_of(bob_path), keys_of(bob_path)
+    Identity.load(bob_path).key_record(now_ms())
+    assert one.note_check(now_ms()) == 0
+    assert other.note_check(now_ms()) is None
+    before = {key.key_id for key in other.keyring}
+    one.delete_before(now_ms() // DAY_MS + 2, now_ms() // DAY_MS + 2)
+    other.reload()
+    assert before.isdisjoint(key.key_id for key in other.keyring)
+    assert other.current.key_id == one.current.key_id
+
+
+_VALUES = st.one_of(st.integers(), st.text(max_size=50), st.booleans(), st.none(), st.just([]))
+
+
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(data=st.data())
+def test_a_damaged_file_never_gives_other_keys(bob_path: Path, data: st.DataObject) -> None:
+    path = bob_path / "sealing" / "seeds.json"
+    if not path.exists():
+        keys_of(bob_path)
+    good = path.read_bytes()
+    seed = read_seeds(path.parent, None).held[0].seed
+    content = json.loads(good)
+    place = data.draw(st.sampled_from([content, content["seeds"][0]]))
+    place[data.draw(st.sampled_from(sorted(place)))] = data.draw(_VALUES)
+    at = data.draw(st.integers(0, len(good) - 1))
+    flipped = good[:at] + data.draw(st.binary(max_size=2)) + good[at + 1 :]
+    try:
+        for text in (json.dumps(content).encode(), flipped):
+            path.write_bytes(text)
+            with suppress(IdentityError):
+                assert read_seeds(path.parent, None).held[0].seed == seed
+    finally:
+        path.write_bytes(good)
