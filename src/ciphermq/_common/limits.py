@@ -342,8 +342,9 @@ ACK_INTERVAL: Final = 1.0
 """How often a receiver tells the broker which messages of a batch are done."""
 
 ACK_LINGER: Final = 0.02
-"""How long a receiver with more batches in flight delays an ack to send it with the next ones. The
-broker delays the ack's confirm likewise. Each separate frame would wake the other side."""
+"""How long a busy receiver delays an ack to send it with the next ones: one that has more batches
+in flight, or whose last ack is more recent than this. The broker delays the ack's confirm likewise.
+Each separate frame would wake the other side."""
 
 ACK_RENEWAL: Final = 60.0
 """How often a receiver whose application makes progress restarts the `ACK_TIMEOUT` of the batches

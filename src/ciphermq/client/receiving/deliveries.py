@@ -57,6 +57,7 @@ class ConsumerDeliveries:
         self._ack_timeout_ms: int | None = None
         self._settled_tag = 0
         self._renewed = clock.source.monotonic()
+        self._last_ack = -math.inf
         self._latest: dict[bytes, BrokerDelivery] = {}
         """The last delivery of each batch in `held`."""
         self._acked: dict[bytes, Bitmap] = {}
@@ -127,6 +128,13 @@ class ConsumerDeliveries:
         """The broker has ended the consumer."""
         if self._on_cancelled is not None:
             self._on_cancelled(self, error)
+
+    def next_linger(self) -> float:
+        """How long the ack that is being sent may wait for others: not at all, unless more are
+        likely, because other deliveries are unacked or acks follow each other closely."""
+        before, self._last_ack = self._last_ack, clock.source.monotonic()
+        busy = len(self.held) > 1 or self._last_ack - before < limits.ACK_LINGER
+        return limits.ACK_LINGER if busy else 0.0
 
     def acked(self, batch: bytes, bits: Bitmap) -> None:
         """Note that these messages of a batch were acked."""
@@ -219,9 +227,7 @@ class BrokerDelivery:
         if bits:
             self.live ^= bits
             consumer = self._consumer
-            # With other unacked deliveries, more acks or credit will follow.
-            linger = limits.ACK_LINGER if len(consumer.held) > 1 else 0.0
-            consumer.connection.ack(self.tag, self._encoded(bits), linger=linger)
+            consumer.connection.ack(self.tag, self._encoded(bits), linger=consumer.next_linger())
             consumer.acked(self.batch, bits)
             consumer.settled(self, bits.bit_count())
 
