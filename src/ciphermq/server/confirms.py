@@ -15,7 +15,8 @@ class ConfirmBatcher:
     """Confirms a connection's publishes, or its acks.
 
     A CONFIRM covers all numbers up to its own, so none is sent beyond a number that still waits.
-    Everything settled within one iteration of the event loop shares one frame.
+    Everything settled within one iteration of the event loop shares one frame. The frame for a
+    connection's last waiting publish has nothing to wait for, and is written at once.
     """
 
     def __init__(
@@ -29,6 +30,7 @@ class ConfirmBatcher:
         may linger until the next frame, since the client does not wait for it."""
         self._connection = connection
         self._kind = kind
+        self._awaited = kind is ConfirmKind.PUBLISH
         self._on_idle = on_idle
         self._held = held
         self._loop = asyncio.get_running_loop()
@@ -48,15 +50,18 @@ class ConfirmBatcher:
             first = waiting.popleft()
             if settled.pop(first):
                 self._reached = first
-        if not self._due:
+        if self._awaited and not waiting:
+            self._send(urgent=True)
+        elif not self._due:
             self._due = True
             self._loop.call_soon(self._send)
 
-    def _send(self) -> None:
+    def _send(self, *, urgent: bool = False) -> None:
         self._due = False
         if self._reached > self._sent:
             self._sent = self._reached
             linger = limits.ACK_LINGER if self._held else 0.0
-            self._connection.send(ConfirmFrame(self._kind, self._reached), linger=linger)
+            frame = ConfirmFrame(self._kind, self._reached)
+            self._connection.send(frame, linger=linger, urgent=urgent)
         if not self.waiting:
             self._on_idle()

@@ -10,7 +10,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -55,7 +55,7 @@ _STOPPED: Final = "its receiver stopped without an ack"
 _pack = msgspec.msgpack.Encoder().encode
 
 
-class SentDelivery(NamedTuple):
+class SentDelivery(msgspec.Struct, frozen=True, gc=False):
     """A delivery that was sent, and which of its messages the client has not settled yet."""
 
     consumer: int
@@ -406,11 +406,11 @@ class ConsumerHandler:
         if held is None:
             return None
         left = 0 if bits is None else held.bits & ~bits
-        if left:
-            self._held[tag] = held._replace(bits=left)
-        else:
+        if not left:
             self._forget(tag)
-        return held._replace(bits=held.bits & ~left)
+            return held
+        self._held[tag] = msgspec.structs.replace(held, bits=left)
+        return msgspec.structs.replace(held, bits=held.bits & ~left)
 
     def _forget_deliveries_of(self, consumer: int) -> None:
         """Forget an ended consumer's unacked deliveries, which the engine has requeued."""

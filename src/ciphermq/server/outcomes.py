@@ -19,7 +19,7 @@ def when_done(outcome: Awaitable[T], then: Callable[[asyncio.Future[T]], None]) 
 
     A refusal must take effect before the next frame is handled.
     """
-    future = asyncio.ensure_future(outcome)
+    future = outcome if isinstance(outcome, asyncio.Future) else asyncio.ensure_future(outcome)
     if future.done():
         then(future)
     else:

@@ -75,9 +75,10 @@ class FrameConnection(MessageConnection):
         """Whether this side can still send all that its role allows."""
         return not self._lost and self._machine.ours is ConnectionState.OPEN
 
-    def send(self, frame: Frame, *, linger: float = 0.0) -> None:
+    def send(self, frame: Frame, *, linger: float = 0.0, urgent: bool = False) -> None:
         """Write `frame` together with all others of this iteration of the loop, or with the next
-        one that is sent within `linger` seconds; never blocks.
+        one that is sent within `linger` seconds; never blocks. An `urgent` frame, which the peer
+        waits for and no other is likely to follow, is written at once.
 
         Does nothing once this side has closed or the connection is lost, which can happen at any
         time. Raises `LocalProtocolError` for a frame that this side may not send now.
@@ -85,7 +86,7 @@ class FrameConnection(MessageConnection):
         if self._lost or self._machine.ours is ConnectionState.CLOSED:
             return
         buffers = self._machine.send(frame)
-        self._write(buffers, sum(map(len, buffers)), linger)
+        self._write(buffers, sum(map(len, buffers)), linger, urgent=urgent)
 
     # --- the end ----------------------------------------------------------------------------
 

@@ -1,9 +1,10 @@
 """The part of a connection that all protocols share: write coalescing, backpressure, timeouts.
 
 Everything sent in one iteration of the event loop is written together, so that small frames share
-TLS records and packets. A frame that may linger is written with the next one that may not. While
-too much waits for a peer that does not read, nothing is read from it either. One timer checks all
-timeouts, and `on_lost` is called once, with the reason.
+TLS records and packets. A frame that may linger is written with the next one that may not, and an
+urgent one at once, with all before it. While too much waits for a peer that does not read, nothing
+is read from it either. One timer checks all timeouts, and `on_lost` is called once, with the
+reason.
 """
 
 from __future__ import annotations
@@ -113,15 +114,19 @@ class MessageConnection(ABC):
             return False
         return self._queued + self._tls.unsent > self.options.max_unsent
 
-    def _write(self, buffers: Iterable[Buffer], size: int, linger: float = 0.0) -> None:
+    def _write(
+        self, buffers: Iterable[Buffer], size: int, linger: float = 0.0, *, urgent: bool = False
+    ) -> None:
         """Write `buffers`, of `size` bytes in all, together with the others of this iteration of
-        the loop, or with the next ones within `linger` seconds."""
+        the loop, or with the next ones within `linger` seconds; at once if they are `urgent`."""
         with self._tls.lock:
             self._unwritten += buffers
             self._queued += size
-        if self._flush_due:
+        if urgent:
+            self._flush()
+        elif self._flush_due:
             return
-        if not linger:
+        elif not linger:
             self._flush_due = True
             self._loop.call_soon(self._flush)
         elif self._flush_timer is None:

@@ -1,8 +1,8 @@
 """Logs a line for each message that passes: published, delivered, acknowledged.
 
 With one log record and one queue entry for each line, logging would take longer than handling the
-messages. So the event loop only collects what happened. Hundreds of these events go to the log's
-thread in one record, and are formatted there together.
+messages. So a message's path only notes what happened. Hundreds of these notes become events
+together, which go to the log's thread in one record, and are formatted there.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from typing import ClassVar, Final
 
 import msgspec
@@ -129,6 +130,9 @@ KINDS: Final[tuple[type[MessageEvent], ...]] = (
     *(BatchPublished, BatchDelivered, BatchAcknowledged),
 )
 
+_Note = tuple[float, type[MessageEvent], tuple[str | int, ...]]
+"""When something happened, what, and the members that this kind adds."""
+
 
 class MessageLog:
     """Collects the events of one event loop's messages. Costs next to nothing when they are not
@@ -139,22 +143,14 @@ class MessageLog:
         self._take = take
         self.wanted = take is not None
         """Whether the events are logged; otherwise `note` does nothing."""
-        self._notes: list[MessageEvent] = []
-        self._ms = 0
-        self._moment = ""
+        self._notes: list[_Note] = []
 
     def note(self, kind: type[MessageEvent], *members: str | int) -> None:
         """Note an event that happens now. `members`: those that `kind` adds, in their order."""
         if self._take is None:
             return
-        ms = int(clock.source.time() * 1000)
-        if ms != self._ms:
-            self._ms, self._moment = ms, format_event(ms)
-        before, after, end = kind.words
-        place = members[kind.place] if kind.place else ""
-        message = f"{before}{members[0]}{after}{place}{end}"
         notes = self._notes
-        notes.append(kind(self._moment, _LEVEL, _LOGGER, message, kind.what, *members))
+        notes.append((clock.source.time(), kind, members))
         if len(notes) == 1:
             asyncio.get_running_loop().call_later(LOG_FLUSH, self.flush)
         elif len(notes) >= LOG_CHUNK:
@@ -164,13 +160,28 @@ class MessageLog:
         """Pass the collected events to the log."""
         notes, self._notes = self._notes, []
         if notes and self._take is not None:
-            self._take(notes)
+            self._take(list(_events(notes)))
+
+
+def _events(notes: list[_Note]) -> Iterator[MessageEvent]:
+    last_ms, moment = 0, ""
+    for seconds, kind, members in notes:
+        if (ms := int(seconds * 1000)) != last_ms:
+            last_ms, moment = ms, format_event(ms)
+        before, after, end = kind.words
+        place = members[kind.place] if kind.place else ""
+        message = f"{before}{members[0]}{after}{place}{end}"
+        yield kind(moment, _LEVEL, _LOGGER, message, kind.what, *members)
 
 
 def format_event(ms: int) -> str:
     """Format a time for a log line: RFC 3339 in UTC."""
-    whole = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(ms // 1000))
-    return f"{whole}.{ms % 1000:03}000Z"
+    return f"{_format_second(ms // 1000)}.{ms % 1000:03}000Z"
+
+
+@lru_cache(maxsize=1)
+def _format_second(second: int) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
 
 
 _encode: Final = msgspec.json.Encoder().encode_lines

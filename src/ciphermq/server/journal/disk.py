@@ -187,12 +187,11 @@ def write_all(files: Files, fd: int, buffers: Sequence[Buffer], offset: int) -> 
     if len(buffers) > IOV_MAX:  # one copy costs less than several calls
         buffers = [b"".join(buffers)]
     rest = list(buffers)
-    while rest:
-        done = files.pwritev(fd, rest, offset)
-        if done <= 0 and any(map(len, rest)):
+    while (done := files.pwritev(fd, rest, offset)) < sum(map(len, rest)):
+        if done <= 0:
             raise OSError(errno.EIO, "the device wrote no bytes and reported no error")
         offset += done
-        while rest and done >= len(rest[0]):
+        while done >= len(rest[0]):
             done -= len(rest.pop(0))
         if done:
             rest[0] = memoryview(rest[0])[done:]

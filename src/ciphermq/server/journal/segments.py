@@ -13,6 +13,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import msgspec
+
 from ciphermq.errors import JournalInUse, PayloadDamaged, SegmentDropped
 from ciphermq.server.journal.checksum import crc32
 from ciphermq.server.journal.disk import Buffer, Files, write_all
@@ -230,7 +232,7 @@ class Readers:
                 self._discard(segment)
 
 
-class Written(NamedTuple):
+class Written(msgspec.Struct, frozen=True):
     """What a group adds to its segment, in bytes unless stated otherwise."""
 
     size: int

@@ -9,12 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Collection
-from typing import Any, NamedTuple
+from typing import Any
+
+import msgspec
 
 from ciphermq.errors import JournalFailed
 
 
-class Waiter(NamedTuple):
+class Waiter(msgspec.Struct, frozen=True):
     """A future that is completed once a record is durable."""
 
     lsn: int
@@ -71,9 +73,9 @@ class DurabilityWaiters:
             self._refused = {lsn for lsn in self._refused if lsn > self.durable}
         waiting, durable = self._waiting, self.durable
         while waiting and waiting[0].lsn <= durable:
-            _, _, future, result = waiting.popleft()
-            if not future.done():
-                future.set_result(result)
+            waiter = waiting.popleft()
+            if not waiter.future.done():
+                waiter.future.set_result(waiter.result)
         return durable
 
     def group_refused(self, lsns: Collection[int], error: Callable[[], Exception]) -> int:
