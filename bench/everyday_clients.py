@@ -79,8 +79,7 @@ class CipherMQAddress:
 
         async with ciphermq.connect(identity=Deployment(self.home).identity("bob")) as client:
             await client.register_key()
-            # Two handlers: `reply` waits for its confirm, which the peers' replies don't have.
-            running = asyncio.create_task(client.receiver().run(handle, concurrency=2))
+            running = asyncio.create_task(client.receiver().run(handle))
             yield
             running.cancel()
 

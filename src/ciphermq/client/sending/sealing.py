@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
@@ -26,6 +26,10 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.body import Body
 from ciphermq.protocol.envelope import check_header_size
 from ciphermq.protocol.numbering import Numbering, Run
+
+_RECENT_ROUTES: Final = 256
+"""Prepared routes that outlive their senders. Requests, replies, Celery and many applications make
+a sender for each message."""
 
 _token_log = get_logger("client.token")
 
@@ -134,6 +138,7 @@ class Sealer:
         self._context = context
         self._crl_forwarding = CrlForwarding()
         self._streams = SenderStreams()
+        self._recent: dict[tuple[tuple[str, ...], str, str], _PreparedRoute] = {}
         self.keys = key_cache.keys
 
     @property
@@ -169,9 +174,13 @@ class Sealer:
         return SealedBatch(sealed.batch_id, sealed.data, True, confirmed)
 
     def _prepare(self, route: Route, keys: list[ReceiverKey], now: int) -> _PreparedRoute:
-        identity, prepared = self._context.identity, route.prepared
+        identity, names = self._context.identity, (route.to, route.exchange, route.routing_key)
+        prepared = route.prepared or self._recent.get(names)
         if prepared is None or not prepared.holds(identity, keys, now):
-            prepared = route.prepared = _PreparedRoute(identity, route, keys, now)
+            prepared = self._recent[names] = _PreparedRoute(identity, route, keys, now)
+            if len(self._recent) > _RECENT_ROUTES:
+                del self._recent[next(iter(self._recent))]
+        route.prepared = prepared
         return prepared
 
     async def seal(
