@@ -273,6 +273,9 @@ class Sender:
             if not sent:
                 await self._wake.wait()
         self._task = None
+        if (prepared := self.route.prepared) is not None:
+            # After the connection's write, so while the broker stores the batch.
+            self._loop.call_soon(prepared.sealer.encapsulate_ahead)
 
     async def _send_batch(self) -> bool:
         """Seal and send one batch; False when none may go now."""

@@ -3,6 +3,8 @@
 `cryptography` needs the private key in memory to open HPKE. If the key is on a token, the token
 does the ECDH, and this module does the rest (RFC 9180, base mode, sections 4.1 and 5.1), with
 HKDF-SHA256 and AES-256-GCM. Tests compare it with the RFC's vectors and with `cryptography`.
+
+`encapsulation` uses the key schedule too, with another KEM.
 """
 
 from __future__ import annotations
@@ -18,6 +20,9 @@ from ciphermq.errors import WrapRefused
 
 POINT_SIZE: Final = 65
 """An uncompressed P-256 point, as sent: 0x04, x, y."""
+
+DHKEM_P256: Final = 0x0010
+MLKEM768_X25519: Final = 0x647A
 
 AES_128_GCM: Final = 0x0001
 AES_256_GCM: Final = 0x0002
@@ -76,10 +81,12 @@ def shared_secret(shared: bytes, enc: bytes, public_key: bytes) -> bytes:
     return _expand(_KEM, prk, b"shared_secret", enc + public_key, 32)
 
 
-def key_schedule(secret: bytes, info: bytes, aead: int = AES_256_GCM) -> tuple[bytes, bytes]:
+def key_schedule(
+    secret: bytes, info: bytes, aead: int = AES_256_GCM, *, kem: int = DHKEM_P256
+) -> tuple[bytes, bytes]:
     """Key and base nonce (section 5.1, base mode). The first message uses the base nonce as it
     is."""
-    suite = b"HPKE\x00\x10\x00\x01" + aead.to_bytes(2, "big")
+    suite = b"HPKE" + kem.to_bytes(2, "big") + b"\x00\x01" + aead.to_bytes(2, "big")
     context = (
         _MODE_BASE
         + _extract(suite, b"", b"psk_id_hash", b"")

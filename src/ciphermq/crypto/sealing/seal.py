@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Iterable, Sequence
+from functools import cached_property
 
 import msgspec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from ciphermq.crypto.keystore import keys
+from ciphermq.crypto.keystore.encapsulation import Encapsulation, HybridEncapsulator
 from ciphermq.crypto.keystore.interface import Signer
 from ciphermq.crypto.sealing import derivation
 from ciphermq.protocol import envelope
@@ -61,6 +63,25 @@ class BatchSealer:
                 for receiver in self._receivers
             ),
         )
+        self._sealed = 0
+        self._ahead: dict[str, Encapsulation] = {}
+        """Encapsulations for the next batch, by receiver."""
+
+    def encapsulate_ahead(self) -> None:
+        """Do now what the next `seal` would spend most of its time on.
+
+        Does nothing before the second batch: many routes never have another one.
+        """
+        if self._sealed > 1 and not self._ahead:
+            self._ahead = {name: each.encapsulate() for name, each in self._encapsulators.items()}
+
+    @cached_property
+    def _encapsulators(self) -> dict[str, HybridEncapsulator]:
+        return {
+            receiver.client: HybridEncapsulator(receiver.public_key)
+            for receiver in self._receivers
+            if receiver.suite is Suite.MLKEM768_X25519
+        }
 
     def seal(
         self,
@@ -86,7 +107,11 @@ class BatchSealer:
         wraps = b""
         for receiver in self._receivers:
             info = derivation.wrap_info(header_bytes, receiver.client, receiver.key_id)
-            wraps += keys.wrap(receiver.suite, receiver.public_key, session_key, info)
+            if (ahead := self._ahead.pop(receiver.client, None)) is not None:
+                wraps += ahead.wrap(session_key, info)
+            else:
+                wraps += keys.wrap(receiver.suite, receiver.public_key, session_key, info)
+        self._sealed += 1
         return assemble(header_bytes, wraps, batch_keys.body, body.data, self._signer, self._label)
 
 

@@ -1,0 +1,58 @@
+"""The first half of an HPKE seal to a hybrid key, made before there is anything to seal.
+
+Most of a wrap's time goes into the KEM, which needs only the receiver's public key. A sender can do
+that while it waits for the broker. `cryptography` seals in one call only, so this module takes its
+ML-KEM and X25519, combines them as X-Wing does (draft-connolly-cfrg-xwing-kem, section 5.3), and
+goes on with `hpke.key_schedule`. The result is what `keys.wrap` gives, and `cryptography` opens it.
+
+The shared secret waits in memory, and opens only the wrap that is made with it later. If a fork or
+a snapshot copies it, the copies still derive different keys, since no two wraps have the same info.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final
+
+from cryptography.hazmat.primitives.asymmetric import mlkem, x25519
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from ciphermq.crypto.keystore import hpke, keys
+
+_COMBINER_LABEL: Final = b"\\.//^\\"
+
+
+class HybridEncapsulator:
+    """Makes encapsulations for one public key of the suite MLKEM768_X25519."""
+
+    def __init__(self, public_key: bytes) -> None:
+        """`keys.wrap` must have accepted `public_key`."""
+        self._mlkem = mlkem.MLKEM768PublicKey.from_public_bytes(public_key[: keys.MLKEM_PUBLIC])
+        self._x25519_bytes = public_key[keys.MLKEM_PUBLIC :]
+        self._x25519 = x25519.X25519PublicKey.from_public_bytes(self._x25519_bytes)
+
+    def encapsulate(self) -> Encapsulation:
+        """Return a new encapsulation, for one wrap."""
+        post_quantum, ciphertext = self._mlkem.encapsulate()
+        ephemeral = x25519.X25519PrivateKey.generate()
+        classical, point = (
+            ephemeral.exchange(self._x25519),
+            ephemeral.public_key().public_bytes_raw(),
+        )
+        combined = b"".join((post_quantum, classical, point, self._x25519_bytes, _COMBINER_LABEL))
+        return Encapsulation(ciphertext + point, hashlib.sha3_256(combined).digest())
+
+
+class Encapsulation:
+    """A shared secret, and the bytes from which the receiver gets it."""
+
+    __slots__ = ("_enc", "_secret")
+
+    def __init__(self, enc: bytes, secret: bytes) -> None:
+        self._enc = enc
+        self._secret = secret
+
+    def wrap(self, session_key: bytes, info: bytes) -> bytes:
+        """Seal the session key, as `keys.wrap` does. Call this once."""
+        key, nonce = hpke.key_schedule(self._secret, info, kem=hpke.MLKEM768_X25519)
+        return self._enc + AESGCM(key).encrypt(nonce, session_key, None)
