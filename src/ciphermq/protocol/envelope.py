@@ -136,7 +136,7 @@ class Envelope:
     def wrap_of(self, index: int) -> bytes:
         """The wrapped session key of the header's receiver `index`."""
         receivers = self.header.receivers
-        start = sum(ref.suite.wrap_size for ref in receivers[:index])
+        start = sum(ref.suite.wrap_size for ref in receivers[:index]) if index else 0
         return bytes(self.wraps[start : start + receivers[index].suite.wrap_size])
 
 
@@ -418,6 +418,7 @@ def encode_chain(certificates: tuple[bytes, ...]) -> bytes:
     return b"".join(parts)
 
 
+@lru_cache(maxsize=64)
 def decode_chain(data: bytes) -> tuple[bytes, ...]:
     """The DER certificates of a chain, leaf first; at least one, and not parsed yet."""
     if len(data) > limits.MAX_CHAIN:

@@ -106,6 +106,11 @@ class QueueSubscription:
         This matters only if siblings could take them.
         """
 
+    @property
+    def buffered(self) -> bool:
+        """Whether `take` has a delivery."""
+        return bool(self._buffer)
+
     def take(self) -> BrokerDelivery | None:
         """The oldest delivery in the buffer."""
         return self._buffer.popleft() if self._buffer else None

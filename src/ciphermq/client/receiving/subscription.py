@@ -61,6 +61,8 @@ class Subscription:
         self._token_missing = False
         """Whether a missing token was logged, and its return was not."""
         self._waiting = False
+        self._woken = False
+        """Whether `wait` has let the event loop run since the last `take`."""
 
     @property
     def refused(self) -> int:
@@ -113,7 +115,9 @@ class Subscription:
         # First, so that everything that happens from here on ends the next `wait`.
         self._feed.arrived.clear()
         # A loop whose body never awaits would otherwise block the event loop.
-        await asyncio.sleep(0)
+        if self._feed.buffered and not self._woken:
+            await asyncio.sleep(0)
+        self._woken = False
         self.renew_in_time()
         if self._feed.failure is not None:
             raise self._feed.failure
@@ -166,12 +170,16 @@ class Subscription:
         look = None if self._retry_token_at is None else self._retry_token_at - self._loop.time()
         waits = [each for each in (due, left, look) if each is not None]
         limit = max(0.0, min(waits)) if waits else None
-        self._waiting = True
+        arrived = self._feed.arrived
+        self._waiting, self._woken = True, not arrived.is_set()
         try:
-            async with asyncio.timeout(limit):
-                await self._feed.arrived.wait()
+            if limit is None:  # a timeout of None would cost as much as the wait itself
+                await arrived.wait()
+            else:
+                async with asyncio.timeout(limit):
+                    await arrived.wait()
         except TimeoutError:
-            if limit == left:
+            if limit == left and not arrived.is_set():
                 raise WaitTimeout(
                     f"no message came in queue {self.queue!r} within {of:g} s: "
                     + self._context.connection.describe()
