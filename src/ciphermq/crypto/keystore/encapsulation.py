@@ -17,8 +17,9 @@ from typing import Final
 from cryptography.hazmat.primitives.asymmetric import mlkem, x25519
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from ciphermq.crypto.keystore import hpke, keys
+from ciphermq.crypto.keystore import hpke
 
+_X25519_SIZE: Final = 32
 _COMBINER_LABEL: Final = b"\\.//^\\"
 
 
@@ -27,8 +28,8 @@ class HybridEncapsulator:
 
     def __init__(self, public_key: bytes) -> None:
         """`keys.wrap` must have accepted `public_key`."""
-        self._mlkem = mlkem.MLKEM768PublicKey.from_public_bytes(public_key[: keys.MLKEM_PUBLIC])
-        self._x25519_bytes = public_key[keys.MLKEM_PUBLIC :]
+        self._mlkem = mlkem.MLKEM768PublicKey.from_public_bytes(public_key[:-_X25519_SIZE])
+        self._x25519_bytes = public_key[-_X25519_SIZE:]
         self._x25519 = x25519.X25519PublicKey.from_public_bytes(self._x25519_bytes)
 
     def encapsulate(self) -> Encapsulation:

@@ -33,8 +33,7 @@ PrivateKey = hpke.MLKEM768X25519PrivateKey | x25519.X25519PrivateKey | ec.Ellipt
 PublicKey = hpke.MLKEM768X25519PublicKey | x25519.X25519PublicKey | ec.EllipticCurvePublicKey
 
 _KEY_ID_LABEL: Final = b"CipherMQ/2 key id\0"
-MLKEM_PUBLIC: Final = 1184
-"""Bytes of ML-KEM's part of a hybrid public key."""
+_MLKEM_PUBLIC: Final = 1184
 _MLKEM_SEED: Final = 64
 _P256: Final = ec.SECP256R1()
 _P256_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
@@ -127,8 +126,8 @@ def load_public(suite: Suite, data: bytes) -> PublicKey:
         if suite is Suite.P256:
             return ec.EllipticCurvePublicKey.from_encoded_point(_P256, data)
         return hpke.MLKEM768X25519PublicKey(
-            mlkem.MLKEM768PublicKey.from_public_bytes(data[:MLKEM_PUBLIC]),
-            x25519.X25519PublicKey.from_public_bytes(data[MLKEM_PUBLIC:]),
+            mlkem.MLKEM768PublicKey.from_public_bytes(data[:_MLKEM_PUBLIC]),
+            x25519.X25519PublicKey.from_public_bytes(data[_MLKEM_PUBLIC:]),
         )
     except ValueError as error:
         raise KeyRecordMalformed(f"not a public key of suite {suite.name}: {error}") from error
