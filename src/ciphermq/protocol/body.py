@@ -73,6 +73,8 @@ _NO_NUMBERS: Final[Mapping[str, int]] = MappingProxyType({})
 
 _HEAD: Final = struct.Struct(">BH")
 _U16: Final = struct.Struct(">H")
+_NO_HEADERS: Final = bytes(4)
+"""Encoded properties up to their headers: an empty content type, and a count of 0."""
 _SWAP: Final = sys.byteorder == "little"
 
 
@@ -166,15 +168,16 @@ class Body:
     def _with_header(self, name: str, value: str) -> Body | None:
         own = _first_properties(self.data, self.count)
         try:
-            if own:
+            if name.encode() in own:  # the application may use this name, whose value is replaced
                 first = decode_properties(own)
-                headers = {**first.headers, name: value}
-                properties = _encode_properties(first.content_type or "", headers)
+                others = {key: text for key, text in first.headers.items() if key != name}
+                kept = encode_properties(first.content_type, others)
             else:
-                properties = _encode_header(name, value)
+                kept = own
+            properties, headers = _add_header(kept, _encode_header(name, value))
         except BatchTooLarge:
             return None
-        if not self._has_space(len(properties) - len(own)):
+        if not self._has_space(own, properties, headers):
             return None
         return self._with_first(properties, self.data[0])
 
@@ -187,35 +190,23 @@ class Body:
         """
         own = _first_properties(self.data, self.count)
         value = numbering_codec.encode(numbering, self.count)
-        at = 2 + int.from_bytes(own[:2], "big")
-        headers = int.from_bytes(own[at : at + 2], "big") + 1
-        properties = b"".join(
-            (
-                own[:at] or bytes(2),
-                _U16.pack(headers),
-                own[at + 2 :],
-                _numbering_name(batch_id),
-                _U16.pack(len(value)),
-                value,
-            )
-        )
-        added = len(properties) - len(own)
+        header = _numbering_name(batch_id) + _U16.pack(len(value)) + value
+        properties, headers = _add_header(own, header)
         if numbering.receipts or numbering.again:
-            if len(self.data) + added > limits.MAX_PLAINTEXT:
+            if len(self.data) + len(properties) - len(own) > limits.MAX_PLAINTEXT:
                 raise BatchTooLarge("the batch leaves no space for its numbering")
-        elif (
-            headers > MAX_HEADERS
-            or len(properties) > limits.MAX_PROPERTIES
-            or not self._has_space(added)
-        ):
+        elif not self._has_space(own, properties, headers):
             return None
         return self._with_first(properties, AGAIN_LAYOUT if numbering.again else self.data[0])
 
-    def _has_space(self, added: int) -> bool:
+    def _has_space(self, own: bytes, properties: bytes, headers: int) -> bool:
+        """Whether the first message can have `properties` with so many headers, for its `own`."""
+        if headers > MAX_HEADERS or len(properties) > limits.MAX_PROPERTIES:
+            return False
         # A header alone must not make a batch too large for older receivers.
         larger = len(self.data) > limits.COMMON_PLAINTEXT
         most = limits.MAX_PLAINTEXT if larger else limits.COMMON_PLAINTEXT
-        return len(self.data) + added <= most
+        return len(self.data) + len(properties) - len(own) <= most
 
     def _with_first(self, properties: bytes, layout: int) -> Body:
         body = Body.__new__(Body)
@@ -436,8 +427,16 @@ def _encode_content_type(content_type: str) -> bytes:
 
 @lru_cache(maxsize=8)
 def _encode_header(name: str, value: str) -> bytes:
-    # Most messages have no properties beside the CRL's number.
-    return _encode_properties("", {name: value})
+    # Cached, since nearly every batch has the same CRL numbers as the one before.
+    return _encode_properties("", {name: value})[len(_NO_HEADERS) :]
+
+
+def _add_header(properties: bytes, header: bytes) -> tuple[bytes, int]:
+    """Encoded properties with one more encoded header, and how many headers they have then."""
+    properties = properties or _NO_HEADERS
+    at = 2 + _U16.unpack_from(properties)[0]
+    headers = _U16.unpack_from(properties, at)[0] + 1
+    return b"".join((properties[:at], _U16.pack(headers), properties[at + 2 :], header)), headers
 
 
 def _encode_properties(content_type: str, headers: Mapping[str, str]) -> bytes:
@@ -556,17 +555,24 @@ def _take_crl(properties: list[Properties]) -> bytes | None:
 def _take_numbers(properties: list[Properties]) -> Mapping[str, int]:
     """Remove the CRLs' numbers from the first message's headers and return them."""
     text = properties[0].headers.get(NUMBER_HEADER)
-    if text is None or not _NUMBERS.fullmatch(text):
+    if text is None or (numbers := _parse_numbers(text)) is None:
         return _NO_NUMBERS
     properties[0] = _without(properties[0], NUMBER_HEADER)
-    return {each[:16]: int(each[17:]) for each in text.split(",")}
+    return numbers
+
+
+@lru_cache(maxsize=8)
+def _parse_numbers(text: str) -> Mapping[str, int] | None:
+    if not _NUMBERS.fullmatch(text):
+        return None
+    return MappingProxyType({each[:16]: int(each[17:]) for each in text.split(",")})
 
 
 def _without(properties: Properties, header: str) -> Properties:
     content_type, headers = properties
-    left = {name: value for name, value in headers.items() if name != header}
-    if not left and not content_type:
+    if len(headers) == 1 and not content_type:
         return NO_PROPERTIES
+    left = {name: value for name, value in headers.items() if name != header}
     return Properties(content_type, MappingProxyType(left))
 
 
