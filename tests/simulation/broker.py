@@ -184,7 +184,7 @@ class TappedConnection(FrameConnection):
 
         super().attach(received, *others, **more)
 
-    def send(self, frame: Frame, *, linger: float = 0.0) -> None:
+    def send(self, frame: Frame, *, linger: float = 0.0, urgent: bool = False) -> None:
         ledger = self._world.ledger
         if isinstance(frame, Return) and frame.seq in self._published:
             ledger.unreturned[self._published[frame.seq]] -= 1
@@ -196,13 +196,13 @@ class TappedConnection(FrameConnection):
         for feature in self._world.features:
             frames = [new for each in frames for new in feature.to_client(self, each)]
         for each in frames:
-            self.send_unchanged(each, linger=linger)
+            self.send_unchanged(each, linger=linger, urgent=urgent)
 
-    def send_unchanged(self, frame: Frame, *, linger: float = 0.0) -> None:
+    def send_unchanged(self, frame: Frame, *, linger: float = 0.0, urgent: bool = False) -> None:
         """Send a frame past the features, such as one that a feature has held back."""
         self._note("to", frame)
         try:
-            super().send(frame, linger=linger)
+            super().send(frame, linger=linger, urgent=urgent)
         except LocalProtocolError:
             # The connection refuses to answer what a forged CONFIRM has answered already.
             if not self._world.plan.hostile:
