@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import secrets
+import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
@@ -87,7 +88,7 @@ class Application:
 
     def __init__(self, driver: str) -> None:
         self.driver = driver
-        self.blocking = driver in BLOCKING
+        self.blocking = driver in (*BLOCKING, "sqlite3")
         self.connection: Any = None
         self._thread = ThreadPoolExecutor(1)
         self._context = contextvars.Context()
@@ -123,7 +124,9 @@ class Application:
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[None]:
         """The library's own transaction; inside another, its savepoint."""
-        if self.driver == "django":
+        if self.driver == "sqlite3":
+            block = _sqlite_transaction(self.connection)
+        elif self.driver == "django":
             from django.db import transaction
 
             block = transaction.atomic(self.connection.alias)
@@ -138,14 +141,29 @@ class Application:
 
     async def execute(self, statement: str) -> None:
         """Run a statement without parameters."""
+        await self.do(self.execute_here, statement)
+
+    def execute_here(self, statement: str) -> Any:
+        """Make the library's own call for a statement, in this thread."""
         if self.driver == "django":
-            await self.do(lambda: self.connection.cursor().execute(statement))
-        elif self.driver.startswith("sqlalchemy"):
+            return self.connection.cursor().execute(statement)
+        if self.driver.startswith("sqlalchemy"):
             import sqlalchemy
 
-            await self.do(self.connection.execute, sqlalchemy.text(statement))
-        else:
-            await self.do(self.connection.execute, statement)
+            return self.connection.execute(sqlalchemy.text(statement))
+        return self.connection.execute(statement)
+
+
+@contextmanager
+def _sqlite_transaction(connection: sqlite3.Connection) -> Iterator[None]:
+    nested = connection.in_transaction
+    connection.execute("SAVEPOINT test" if nested else "BEGIN IMMEDIATE")
+    try:
+        yield
+    except BaseException:
+        connection.execute("ROLLBACK TO test" if nested else "ROLLBACK")
+        raise
+    connection.execute("RELEASE test" if nested else "COMMIT")
 
 
 @asynccontextmanager
@@ -158,7 +176,10 @@ async def application(
     unprepared = {"prepare_threshold": None} if pooler else {}
     async with AsyncExitStack() as stack:
         stack.callback(app._thread.shutdown, wait=False)
-        if driver.startswith("psycopg"):
+        if driver == "sqlite3":  # `url` is its file
+            level = None if autocommit else "DEFERRED"
+            app.connection = await app.do(sqlite3.connect, url, timeout=120, isolation_level=level)
+        elif driver.startswith("psycopg"):
             kind = psycopg.Connection if app.blocking else psycopg.AsyncConnection
             app.connection = await app.do(kind.connect, url, autocommit=autocommit, **unprepared)
         elif driver == "asyncpg":

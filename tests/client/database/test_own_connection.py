@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from types import SimpleNamespace
 from urllib.parse import parse_qsl, quote
 
@@ -15,7 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ciphermq.client.database.address import DatabaseAddress
-from ciphermq.client.database.connection import OwnConnection
+from ciphermq.client.database.connection import PASSWORD_COMMAND, OwnConnection
 from ciphermq.client.database.operations import Operation, Sql, query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import StoreError, UsageError
@@ -102,6 +104,32 @@ def test_a_wrong_password_is_no_temporary_error_and_is_not_quoted(database: Data
         OwnConnection(url, OLD).run(query(NOTES))
     assert not raised.value.temporary
     assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize("mode", ["require", "verify-full", "requier"])
+def test_tls_that_is_asked_for_is_not_left_out(
+    own: OwnConnection, database: Database, mode: str
+) -> None:
+    with pytest.raises(StoreError, match=r"(?i)ssl|certificate"):
+        OwnConnection(f"{database.url}?sslmode={mode}", OLD).run(query(NOTES))
+
+
+def test_a_password_comes_from_a_key_service_and_may_be_rotated(
+    own: OwnConnection, database: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    role, file = f"role_{secrets.token_hex(6)}", tmp_path / "password"
+    database.execute(f"CREATE ROLE {role} LOGIN IN ROLE pg_read_all_data")
+    monkeypatch.setenv(PASSWORD_COMMAND, f"cat '{file}'")
+    url = f"postgresql://{role}@127.0.0.1:{database.server.port}/{database.name}"
+    connection = OwnConnection(url, OLD)
+    with pytest.raises(StoreError, match=PASSWORD_COMMAND) as raised:
+        connection.run(query(NOTES))
+    assert raised.value.temporary
+    for password in ("first", "second"):
+        file.write_text(password)
+        database.execute(f"ALTER ROLE {role} PASSWORD '{password}'")
+        ((pid,),) = connection.run(query("SELECT pg_backend_pid()"))
+        database.execute(f"SELECT pg_terminate_backend({pid}, 120000)")
 
 
 def test_a_host_that_is_down_is_skipped(own: OwnConnection, database: Database) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from difflib import get_close_matches
 from typing import Any, Final
 from urllib.parse import quote, unquote, urlencode
 
@@ -43,6 +44,7 @@ _IGNORED: Final = frozenset(
 )  # fmt: skip
 _DEMANDS: Final = ("channel_binding", "gssencmode")
 """Settings that are harmless to ignore, unless they say ``require``."""
+_UNSUPPORTED: Final = ("assume_role", "hostaddr", "require_auth", "requirepeer", "sslsni")
 
 
 class DatabaseAddress:
@@ -57,10 +59,12 @@ class DatabaseAddress:
             settings.setdefault("sslmode", settings.pop("ssl"))
         # A setting that is dropped silently might be the one that protects the connection.
         if unknown := sorted(settings.keys() - _USED - _IGNORED):
-            named = repr(unknown[0]) if unknown[0] in (*_DEMANDS, "assume_role") else "one of them"
+            # Any other name may be a part of a password that was not escaped.
+            known = get_close_matches(unknown[0], [*_USED, *_DEMANDS, *_UNSUPPORTED], cutoff=0.8)
             raise UsageError(
-                f"CipherMQ's own connection to PostgreSQL can't apply all settings of the address "
-                f"({named}): give it a URL with no others than {', '.join(sorted(_USED))}"
+                "CipherMQ's own connection to PostgreSQL can't apply "
+                f"{repr(unknown[0]) if known else 'a setting'} of the database's address: give it "
+                f"an address with no others than {', '.join(sorted(_USED))}"
             )
         self.hosts = _hosts(settings.pop("host", ""), settings.pop("port", ""))
         """Names and ports. None leaves them to the environment, as libpq does."""
@@ -68,6 +72,7 @@ class DatabaseAddress:
         used.setdefault("application_name", "ciphermq")
         self.login = "postgresql://?" + urlencode(used, quote_via=quote)
         """All other settings, the password among them, as asyncpg reads them."""
+        self.has_password = "password" in settings
         self._database = settings.get("dbname", "")
 
     def __str__(self) -> str:

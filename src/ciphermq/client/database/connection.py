@@ -21,12 +21,12 @@ from typing import Any, Final, TypeVar
 
 import asyncpg
 
-from ciphermq._common import limits, threads
+from ciphermq._common import key_service, limits, threads
 from ciphermq.client.database import failures
 from ciphermq.client.database.address import DatabaseAddress, host_text
 from ciphermq.client.database.operations import Operation, Rows, Sql, perform_async
 from ciphermq.client.database.schema import TableSet
-from ciphermq.errors import UsageError
+from ciphermq.errors import KeyServiceFailed, UsageError
 
 DATABASE_CONNECT: Final = 5.0  # limit
 """How long an Inbox or Outbox waits for a host of PostgreSQL to connect, before it tries the
@@ -34,6 +34,8 @@ next."""
 
 DATABASE_MIGRATION: Final = 3600.0  # limit
 """How long a statement of `create_tables` may take: an upgrade may have to rewrite a table."""
+
+PASSWORD_COMMAND: Final = "CIPHERMQ_POSTGRES_PASSWORD_COMMAND"  # noqa: S105 - a variable's name
 
 T = TypeVar("T")
 
@@ -116,6 +118,8 @@ class _DatabaseSession:
         self._hosts = list(address.hosts)
         self._tables = tables
         self._connection: Any = None
+        self._password: str | None = None
+        """What the key service has answered, until the database refuses it."""
         self._checked = False
         self._lock = asyncio.Lock()
         self._loop = asyncio.new_event_loop()
@@ -181,32 +185,53 @@ class _DatabaseSession:
 
     async def _connect(self) -> None:
         """Connect to the first host that takes writes, beginning with the last one that did."""
-        reasons, temporary = [], False
+        fetched = await self._fetch_password()
+        reasons, temporary, refused = [], False, False
         for host in self._hosts:
             try:
                 async with asyncio.timeout(DATABASE_CONNECT):
                     await self._connect_to(*host)
-            except ValueError:
-                raise UsageError(
-                    f"a setting in the address of {self._address} has a value that is not allowed"
-                ) from None
             except _FAILURES as error:
                 self._disconnect()
                 reasons.append(f"{host_text(*host)}: {failures.reason(error)}")
                 temporary |= failures.is_temporary(error)
+                refused |= failures.is_login_refused(error)
+            except ValueError:  # its text may quote the value
+                raise UsageError(
+                    f"a setting in the address of {self._address} has a value that is not allowed"
+                ) from None
             else:
                 self._hosts.sort(key=lambda each: each != host)
+                return
+        if refused and self._password is not None:
+            self._password = None
+            if not fetched:  # it may have been rotated since
+                await self._connect()
                 return
         raise self._tables.error(
             f"the {self._tables.name} can't connect to {self._address} ({'; '.join(reasons)})",
             temporary=temporary,
         )
 
+    async def _fetch_password(self) -> bool:
+        """Ask the key service, if that has the password and was not asked yet."""
+        command = os.environ.get(PASSWORD_COMMAND, "").strip()
+        if not command or self._address.has_password or self._password is not None:
+            return False
+        try:
+            fetch = key_service.fetch_secret
+            self._password = await threads.in_thread(fetch, command, PASSWORD_COMMAND)
+        except KeyServiceFailed as error:
+            message = f"the {self._tables.name} has no password for {self._address}: {error}"
+            raise self._tables.error(message, temporary=True) from error
+        return True
+
     async def _connect_to(self, host: str | None, port: int | None) -> None:
         self._connection = await asyncpg.connect(
             self._address.login,
             host=host,
             port=port,
+            password=self._password,
             statement_cache_size=0,  # a pooler would not keep named statements
         )
         read_only = "SELECT WHERE current_setting('transaction_read_only') = 'on'"

@@ -39,14 +39,23 @@ def reason(error: BaseException) -> str:
     return str(error).strip().partition("\n")[0] or type(error).__name__
 
 
+def is_login_refused(error: BaseException) -> bool:
+    """Whether the server refused the user or the password. PgBouncer has no code for that."""
+    state = sqlstate(error)
+    return state.startswith("28") or (state == "08P01" and "authentication failed" in reason(error))
+
+
 def is_temporary(error: BaseException) -> bool:
     """Whether the same call may succeed later, without a person's help."""
+    if is_login_refused(error):
+        return False
     if state := sqlstate(error):
         return state.startswith(_TEMPORARY)
     error = original(error)
     names = [kind.__name__ for kind in type(error).__mro__]
     disconnected = any(name in names for name in _DISCONNECTED)
-    return isinstance(error, OSError) or (disconnected and not isinstance(error, ValueError))
+    # A wrong setting and a refused certificate are `ValueError`s too.
+    return (disconnected or isinstance(error, OSError)) and not isinstance(error, ValueError)
 
 
 def explained(error: BaseException, tables: TableSet, place: str) -> CipherMQError:
