@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from ssl import CERT_NONE
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
@@ -64,11 +65,9 @@ class CipherMQAddress:
     @asynccontextmanager
     async def sending(self) -> AsyncIterator[SendingClient]:
         async with ciphermq.connect(identity=Deployment(self.home).identity("alice")) as client:
-
-            async def request(payload: bytes, *, durable: bool) -> None:
-                await client.request("bob", payload)
-
-            yield SendingClient(client.sender("bob").send, request, {True})
+            yield SendingClient(
+                client.sender("bob").send, partial(client.request, "bob"), {True, False}
+            )
 
     @asynccontextmanager
     async def receiving(self, note: Note) -> AsyncIterator[None]:
@@ -79,7 +78,10 @@ class CipherMQAddress:
 
         async with ciphermq.connect(identity=Deployment(self.home).identity("bob")) as client:
             await client.register_key()
-            running = asyncio.create_task(client.receiver().run(handle))
+            receiver = client.receiver()
+            running = asyncio.create_task(receiver.run(handle))
+            while not (receiver.source.consuming or running.done()):  # a transient request needs it
+                await asyncio.sleep(0.01)
             yield
             running.cancel()
 

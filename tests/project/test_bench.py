@@ -224,7 +224,7 @@ def test_the_peers(names: list[str], tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("names", "rows"),
     [
-        (["ciphermq"], ["loop", "at-1000", "request"]),
+        (["ciphermq"], ["loop", "at-1000", "request", "transient"]),
         pytest.param(["ciphermq", "nats", "rabbitmq-quorum"], list(ROWS), marks=[long, with_nats]),
     ],
 )
