@@ -60,6 +60,13 @@ groups:
         annotations:
           summary: "The first message in {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}"
           action: "The receivers are too slow or stand still. The page says what holds the queue up."
+      - alert: CipherMQClientAlert
+        expr: ciphermq_client_alerts > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The client {{ $labels.client }} needs a person: {{ $labels.what }}"
+          action: "Its log has the cause, and `ciphermq identity show` there warns of its state directory."
       - alert: CipherMQDeadLetters
         # A reason has no series before its first dead letters, and `increase` doesn't count these.
         expr: >

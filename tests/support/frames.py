@@ -26,6 +26,7 @@ _MEMBERS: dict[Any, st.SearchStrategy[Any]] = {
     int: st.integers(-(2**63), 2**64 - 1),
     int | None: st.none() | u32,
     bool: st.booleans(),
+    list[str]: st.lists(texts, max_size=3),
     str: texts,
     str | None: st.none() | texts,
     bytes: st.binary(max_size=128),

@@ -17,6 +17,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.connection import expired_crl
+from ciphermq.client.connection.alerts import ClientAlerts
 from ciphermq.client.connection.audit_witness import AuditWitness
 from ciphermq.client.connection.broker_connection import BrokerConnection, open_connection
 from ciphermq.client.connection.crl_updates import CrlUpdates
@@ -80,6 +81,8 @@ class ClientContext:
         self.timeouts = timeouts
         self._link = link
         self.connection = ReconnectingConnection(url, self._open, timeouts.close)
+        self.alerts = ClientAlerts(lambda: self.connection.current)
+        self._watching: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
         connected = partial(self.connection.wait_connected, timeouts.request)
         self.crls = CrlUpdates(identity, connected, on_newer=self._changed.set)
@@ -124,10 +127,15 @@ class ClientContext:
         self._starting = loop.create_task(self._do_on_start())
         self._following = loop.create_task(self._follow_changes())
         self._hourly_checks = loop.create_task(self._check_hourly())
+        if self.identity.directory.mounted:
+            from ciphermq.client.connection.mount_watch import MountWatch
+
+            watch = MountWatch(self.identity, self.alerts, self._publish_files)
+            self._watching = loop.create_task(watch.run())
 
     async def close(self, limit: float) -> None:
         """End the connection. Waits up to `limit` seconds for what was begun at the start."""
-        background = (self._starting, self._following, self._hourly_checks)
+        background = (self._watching, self._starting, self._following, self._hourly_checks)
         tasks = [task for task in background if task is not None]
         # A cancellation ends one wait. The rest is still closed: last in, first out.
         async with AsyncExitStack() as stack:
@@ -201,6 +209,7 @@ class ClientContext:
             self._check_hello(connection)
             self._witness.note_hello(connection, asked_ms)
             await self.crls.compare(connection)
+            await self.alerts.report(connection)
         except BaseException:
             connection.close()
             raise
@@ -225,6 +234,13 @@ class ClientContext:
     def _refresh(self) -> None:
         if self.identity.refresh():
             _log.info("loaded renewed files of the identity", client=self.name)
+
+    async def _publish_files(self) -> None:
+        """Give the broker the CRL and the key record of a mount that was swapped."""
+        self._changed.set()
+        await self.crls.hand_over(await self.connection.wait_connected(self.timeouts.request))
+        if self._receives:
+            await self.register_key()
 
     def _check_hello(self, connection: BrokerConnection) -> None:
         hello = connection.hello

@@ -12,6 +12,7 @@ import asyncio
 import heapq
 import os
 import resource
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
@@ -28,6 +29,7 @@ from ciphermq.server.client_certificates import MonitoredClient, first_expiry_ms
 from ciphermq.server.cluster_parts import ClusterMonitor
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Disk
+from ciphermq.server.session import Session
 from ciphermq.transport.acceptor import ConnectionAcceptor
 from ciphermq.version import __version__
 
@@ -98,6 +100,13 @@ FAMILIES: Final[tuple[Family, ...]] = (
         "gauge",
         f"Until a client's certificate expires: the first {MAX_NAMED_CLIENTS:,}, if `http.names`",
         ("client",),
+    ),
+    Family(
+        "client_alerts",
+        "gauge",
+        "Connections whose client reports a fault of its own; `client` is empty without "
+        "`http.names`",
+        ("what", "client"),
     ),
     Family("queues", "gauge", "Queues, whether or not they are named here"),
     Family("payloads", "gauge", "Large payloads of which the broker has chunks"),
@@ -185,6 +194,7 @@ async def page(sources: MetricSources, *, names: bool) -> bytes:
         queues.add([info for name in some if (info := engine.queue(name)) is not None])
         await asyncio.sleep(0)
     values = {**dict(_values(sources)), **_certificates(sources, names=names), **queues.sums()}
+    values["client_alerts"] = client_alerts(sources.context, names=names)
     if sources.cluster is not None:
         values |= sources.cluster.metrics()
     parts = [render(PREFIX, FAMILIES, values)]
@@ -351,6 +361,16 @@ def _certificates(sources: MetricSources, *, names: bool) -> dict[str, Values]:
             for end_ms, name in heapq.nsmallest(MAX_NAMED_CLIENTS if names else 0, clients)
         ],
     }
+
+
+def client_alerts(context: ServerContext, *, names: bool) -> Values:
+    """Return how many connections report each alert, by client for the first of them."""
+    counts: Counter[tuple[str, str]] = Counter()
+    for session in context.sessions:
+        for what in session.alerts if isinstance(session, Session) else ():
+            named = names and len(counts) < MAX_NAMED_CLIENTS
+            counts[what, session.client if named else ""] += 1
+    return list(counts.items())
 
 
 def _labelled(counts: Mapping[str, int]) -> Values:

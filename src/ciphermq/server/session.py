@@ -17,6 +17,8 @@ from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import AccessRefused, CipherMQError
 from ciphermq.protocol.cmq2.frames import (
+    CLIENT_ALERTS,
+    Alerts,
     Close,
     Consume,
     CrlPut,
@@ -66,6 +68,8 @@ class Session:
         self.client = client
         self.connection = connection
         self._context = context
+        self.alerts: tuple[str, ...] = ()
+        """What the client has last reported with ALERTS."""
         self._software = ""
         self._since_ms = context.now_ms()
         self._read_pause = ReadPause(connection.pause_reading, connection.resume_reading)
@@ -91,6 +95,7 @@ class Session:
         }
         self._request_handlers: dict[FrameType, Callable[[Any], Awaitable[Any]]] = {
             FrameType.CONSUME: self.consuming.consume,
+            FrameType.ALERTS: self._on_alerts,
             FrameType.CANCEL: self.consuming.cancel,
             FrameType.FETCH: self.consuming.fetch,
             FrameType.READ_PIECE: self.consuming.read,
@@ -146,6 +151,7 @@ class Session:
                 crl_number=context.keys.crl_number,
                 client=self.client,
                 max_payload=context.max_payload,
+                takes_alerts=True,
                 audit_head=context.audit.head,
                 takes_updates=True,
                 takes_transient=context.transient.enabled,
@@ -174,6 +180,10 @@ class Session:
         if abs(client_ms - self._context.now_ms()) <= limits.CLOCK_SKEW * 1000:
             self._other_clock_ms = None
             self.connection.send(Reconnect(reason="the broker's clock was corrected"))
+
+    async def _on_alerts(self, frame: Alerts) -> None:
+        # Only known names: each would be a series in Prometheus.
+        self.alerts = tuple(name for name in CLIENT_ALERTS if name in frame.names)
 
     def _on_nack(self, frame: Nack) -> None:
         self._nacks += 1

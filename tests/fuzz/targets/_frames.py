@@ -31,6 +31,7 @@ REQUESTS: list[frames.Frame] = [
     frames.Declare(1, queue={"name": "other"}, route=frames.MessageRoute("", "bob", ("bob",), 9)),
     frames.Declare(1, exchange={"name": "news", "type": "topic"}),
     frames.Update(1, "orders", PROPERTIES),
+    frames.Alerts(1, ["mount"]),
     frames.Delete(1, queue="orders", if_empty=True, if_unused=True),
     frames.Delete(1, exchange="events"),
     frames.Bind(1, "events", "orders", "eu.*"),

@@ -23,6 +23,7 @@ CONNECTION_ONLY = {
     FrameType.OK,
     FrameType.PING,
     FrameType.CLOSE,
+    FrameType.ALERTS,
     # These name a delivery or a consumer that this very connection was given.
     FrameType.ACK,
     FrameType.NACK,

@@ -81,6 +81,19 @@ tests:
           - {labels: '{alertname="CipherMQDeadLetters"}', value: 2}
           - {labels: '{alertname="CipherMQCertificateEnds"}', value: 2}
 
+  - name: a client that reports a fault for long, and one whose fault passes
+    interval: 1m
+    input_series:
+      - series: ciphermq_client_alerts{what="state_directory", client="shop"}
+        values: 1x10
+      - series: ciphermq_client_alerts{what="mount", client="billing"}
+        values: _x8 1x2
+    promql_expr_test:
+      - expr: count by (alertname, client) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="CipherMQClientAlert", client="shop"}', value: 1}
+
   - name: a cluster that is well, or well again
     interval: 1m
     input_series:

@@ -50,12 +50,11 @@ class MountedTrust(TrustFile):
         """Go on with known clients: refusing a newer record would not make an older one safer. A
         new pin is refused, since each restart would let the broker choose the key again."""
         content = self.read()
-        before = _pins(content)
+        before = self._pins(content)
         result = change(content)
-        if _pins(content) != before:
+        if self._pins(content) != before:
             raise StoreNotWritten(
-                f"a new pin can't be stored, so it is refused: {cause}. Repair the state "
-                "directory, or set CIPHERMQ_STATE_HOME"
+                f"a new pin is refused, since it can't be stored: {cause}"
             ) from cause
         if self._unsaved is None:
             _log.error(
@@ -104,12 +103,14 @@ class MountedTrust(TrustFile):
             _log.info("the state directory can be written again", directory=str(self.path.parent))
             self._unsaved = None
 
-
-def _pins(content: TrustContent) -> tuple[dict[str, tuple[str, bool]], dict[str, str]]:
-    """All that `content` pins. A group has no pin of its own: its owner's counts."""
-    clients = content.clients.items()
-    pins = {name: (known.pin, known.by_hand) for name, known in clients if ids.is_client_id(name)}
-    return pins, dict(content.one_x)
+    def _pins(self, content: TrustContent) -> tuple[dict[str, tuple[str, bool]], dict[str, str]]:
+        """The pins of other clients. A group has none of its own: its owner's counts."""
+        pins = {
+            name: (known.pin, known.by_hand)
+            for name, known in content.clients.items()
+            if ids.is_client_id(name) and name != self._owner
+        }
+        return pins, dict(content.one_x)
 
 
 def _add_versions(content: TrustContent, other: TrustContent) -> None:

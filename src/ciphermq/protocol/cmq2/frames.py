@@ -19,7 +19,7 @@ numbered for each connection, from 1 without gaps; a RETURN answers the publish 
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 import msgspec
 
@@ -68,6 +68,7 @@ class FrameType(IntEnum):
     CRL_PUT = 35
     UPDATE = 36
     DROPPED = 37
+    ALERTS = 41
 
 
 class ConfirmKind(IntEnum):
@@ -150,6 +151,8 @@ class Hello(Packed, frozen=True):
     takes_crls: dict[str, int] = {}
     """Server only: the number of its CRL for each CA whose newer CRL it takes with CRL_PUT. A CA
     is the first 16 hexadecimal digits of the SHA-256 of its certificate."""
+    takes_alerts: bool = False
+    """Server only: whether it knows ALERTS."""
     takes_updates: bool = False
     """Server only: whether it knows UPDATE."""
     takes_transient: bool = False
@@ -459,6 +462,19 @@ class CheckAccess(Packed, frozen=True):
     """``queue:NAME``, ``exchange:NAME`` or ``broker``."""
 
 
+CLIENT_ALERTS: Final = ("state_directory", "mount", "key_retention")
+"""The names that ALERTS can have. A server ignores others."""
+
+
+class Alerts(Packed, frozen=True):
+    """All that needs a person at this client now, for the server's metrics. Only for a server whose
+    HELLO had `takes_alerts`. OK: None."""
+
+    TYPE: ClassVar = FrameType.ALERTS
+    request: int
+    names: list[str] = []
+
+
 class AuditHead(Packed, frozen=True):
     """Only for a server whose HELLO had `audit_head`. OK: the current head of its audit trail."""
 
@@ -512,6 +528,7 @@ Request = (
     | CheckAccess
     | AuditHead
     | Page
+    | Alerts
     | Ping
 )
 Frame = (

@@ -104,6 +104,7 @@ RULES: Final[Mapping[FrameType, FrameRule]] = {
     FrameType.CLOSE: FrameRule(frames.Close, _ASK, _ASK),
     FrameType.CANCELLED: FrameRule(frames.Cancelled, 0, _ASK),
     FrameType.CHECK_ACCESS: FrameRule(frames.CheckAccess, _ASK, 0),
+    FrameType.ALERTS: FrameRule(frames.Alerts, _ASK, 0),
     FrameType.PAGE: FrameRule(frames.Page, _ASK, 0),
     FrameType.UPDATE: FrameRule(frames.Update, _ASK, 0),
     FrameType.DROPPED: FrameRule(frames.Dropped, 0, _ASK),

@@ -1,0 +1,74 @@
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- include "ciphermq.labels" (list $ "broker") | nindent 4 }}
+spec:
+  # Two brokers with journals of their own would each have a part of the messages.
+  replicas: 1
+  serviceName: {{ .Release.Name }}-metrics
+  selector:
+    matchLabels: {{- include "ciphermq.labels" (list $ "broker") | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "ciphermq.labels" (list $ "broker") | nindent 8 }}
+      annotations:
+        # A new configuration restarts the broker. It takes up a new Secret without that.
+        checksum/config: {{ include "ciphermq.config" . | sha256sum | quote }}
+    spec:
+      {{- include "ciphermq.pod" . | nindent 6 }}
+      {{- with .Values.serviceAccountName }}
+      serviceAccountName: {{ . }}
+      {{- end }}
+      nodeSelector: {{ toJson .Values.nodeSelector }}
+      tolerations: {{ toJson .Values.tolerations }}
+      terminationGracePeriodSeconds: 60
+      containers:
+        - name: broker
+          {{- include "ciphermq.container" . | nindent 10 }}
+          command: [ciphermq, server, --config, /etc/ciphermq/config/config.toml]
+          env:
+            - {name: XDG_STATE_HOME, value: /var/lib/ciphermq/state}
+            {{- with .Values.env }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          ports:
+            - {name: cmq, containerPort: 7443}
+            - {name: http, containerPort: 7480}
+          # Recovering a long journal must not count as a hang: allow half an hour.
+          startupProbe:
+            httpGet: {path: /health/live, port: http}
+            periodSeconds: 5
+            failureThreshold: 360
+          # Not /health/ready: a restart helps neither a full disk nor an expired certificate.
+          livenessProbe:
+            httpGet: {path: /health/live, port: http}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /health/ready, port: http}
+            timeoutSeconds: 5
+          resources: {{ toJson .Values.resources }}
+          # No subPath: Kubernetes doesn't update such files.
+          volumeMounts:
+            - {name: config, mountPath: /etc/ciphermq/config, readOnly: true}
+            - {name: secret, mountPath: /etc/ciphermq/secret, readOnly: true}
+            - {name: data, mountPath: /var/lib/ciphermq}
+            - {name: scratch, mountPath: /tmp}
+      volumes:
+        - name: config
+          configMap: {name: {{ .Release.Name }}}
+        - name: secret
+          {{ include "ciphermq.secret" .Values.secretName }}
+        - name: scratch
+          emptyDir: {}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ quote .Values.storage.size }}}
