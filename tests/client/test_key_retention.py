@@ -31,8 +31,9 @@ from ciphermq.protocol.grouprecord import GroupRecord
 from support.adversary_kit import SECRET, intercept, opens, received
 from support.broker import Broker
 from support.deployment import Deployment
+from support.passing_days import HOUR, Calendar, calendar
 from support.released import RELEASED, environment
-from support.rotation import HOUR, Calendar, calendar, schedule, stolen_keys
+from support.scheduled import schedule, stolen_keys
 
 __all__ = ["calendar"]
 
@@ -253,6 +254,22 @@ async def test_the_hard_limit_ends_that_with_an_error_in_the_log(
     assert await scene.receive() == UnknownKey.code
 
 
+async def test_the_broker_gets_an_alert_for_as_long_as_keys_are_overdue(scene: Scene) -> None:
+    await scene.send()
+    async with scene.client("bob") as bob:
+        check = bob._context.delete_old_keys
+        assert check is not None
+        scene.calendar.go_to(40)
+        for expected in ([], [], ["key_retention"]):
+            await check()
+            assert bob._context.alerts._reported[1] == expected
+            scene.calendar.wait(2 * HOUR)
+        assert await received(scene.broker, bob) == ARRIVED
+        await scene.broker.reaches("bob", 0, 0)
+        await check()
+        assert bob._context.alerts._reported[1] == []
+
+
 async def test_a_receiver_that_returns_after_the_hard_limit_gets_what_waits(scene: Scene) -> None:
     await scene.send()
     scene.calendar.go_to(200)
@@ -293,6 +310,22 @@ async def test_one_wrong_clock_deletes_nothing(scene: Scene, wrong: str) -> None
     assert scene.thief_opens(first)
     await scene.send()
     assert await scene.receive() == ARRIVED
+
+
+@pytest.mark.parametrize("day", [8, 40], ids=["the same version", "an expired record"])
+async def test_the_versions_of_a_clock_that_was_ahead_stop_no_copy(
+    scene: Scene, tmp_path: Path, day: int
+) -> None:
+    here, there = scene.bob, shutil.copytree(scene.bob, tmp_path / "copy" / "bob")
+    ahead_ms = now_ms() + 200 * 86_400_000
+    Identity.load(here).make_key_record(now_ms(), after=ahead_ms)
+    if day == 8:
+        Identity.load(there).make_key_record(now_ms(), after=ahead_ms - 1)
+    await scene.calendar.visit([here])
+    scene.calendar.go_to(day)
+    await scene.calendar.visit([there])
+    await scene.send()
+    assert await scene.receive(there) == ARRIVED
 
 
 async def test_a_jump_of_both_clocks_deletes_nothing_in_a_running_process(scene: Scene) -> None:

@@ -25,7 +25,7 @@ from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import ConfigError, IdentityError, PassphraseError
 from ciphermq.protocol import keyrecord
 from support.deployment import Deployment
-from support.rotation import schedule
+from support.scheduled import schedule
 
 HEAD = 'name = "bob"\nurl = ""\n'
 TOKEN = 'custody = "pkcs11"\nsuite = "P256"\n[token]\nmodule = "m.so"\nlabel = "a"\n'

@@ -25,10 +25,12 @@ from ciphermq.client.connection.reconnect import ReconnectingConnection
 from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.client.identity.files import AUDIT_HEADS
 from ciphermq.client.identity.identity import Identity
+from ciphermq.crypto import key_records
 from ciphermq.errors import (
     CipherMQError,
     ConnectionLost,
     IdentityError,
+    KeyRecordExpired,
     NotFound,
     PreconditionFailed,
     Refused,
@@ -314,16 +316,18 @@ class ClientContext:
             newest = self.identity.accept(known, self.name, now_ms())
         except StoreError:
             raise
+        except KeyRecordExpired:
+            # A copy whose clock was ahead once leaves versions that outlast their records.
+            signed = keyrecord.parse(known)
+            is_own = key_records.is_signed_by(signed, self.identity.certificate)
+            return self._successor(record, signed.record.version) if is_own else record
         except CipherMQError:
             return record  # what the broker has is no record of ours
-        is_older = newest.version <= keyrecord.parse(record).record.version
         if (keys := self.identity.scheduled_keys) is not None:
-            if keys.prefers(newest, record):
-                return known
-            if is_older:
-                return record
-            return self.identity.make_key_record(now_ms(), after=newest.version)
-        if is_older:
+            return (
+                known if keys.prefers(newest, record) else self._successor(record, newest.version)
+            )
+        if newest.version <= keyrecord.parse(record).record.version:
             return record
         if newest.key_id == self.identity.current_key.key_id:
             return known
@@ -336,6 +340,12 @@ class ClientContext:
             f"{self.identity.path}: copy the identity from that machine again (`ciphermq identity "
             "export`), or run `ciphermq keys renew` here to return to this key"
         )
+
+    def _successor(self, record: bytes, version: int) -> bytes:
+        """`record`, or a new one if the broker wouldn't take it after `version`."""
+        if keyrecord.parse(record).record.version > version:
+            return record
+        return self.identity.make_key_record(now_ms(), after=version)
 
     # --- periodic checks --------------------------------------------------------------------------
 

@@ -335,6 +335,8 @@ class Groups:
             except NotFound:
                 lost = 0
             await in_thread(self._signed.remove, name)
+        if (keys := self._context.identity.scheduled_keys) is not None:
+            keys.held_groups.pop(name, None)
         return lost
 
     async def keep(self, *, starting: bool = False) -> None:

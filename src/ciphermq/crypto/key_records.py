@@ -10,7 +10,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+
 from ciphermq._common import limits
+from ciphermq.crypto.keystore import signatures
 from ciphermq.crypto.keystore.interface import Signer
 from ciphermq.crypto.keystore.keys import key_id
 from ciphermq.crypto.pki import dates, names
@@ -167,6 +171,14 @@ def check_version(record: VerifiedRecord, highest_version: int) -> None:
             f"{highest_version} was seen before: nothing was sealed. If the broker was restored "
             f"from a backup, have {record.client!r} run `ciphermq keys renew`"
         )
+
+
+def is_signed_by(signed: SignedRecord[KeyRecord], certificate: x509.Certificate) -> bool:
+    """Whether the key of `certificate` has signed a record, whatever its dates."""
+    key = certificate.public_key()
+    return isinstance(key, ec.EllipticCurvePublicKey) and signatures.verifies(
+        key, signed.signature, keyrecord.signed_bytes(signed.body)
+    )
 
 
 def warning(record: KeyRecord, now_ms: int) -> str | None:

@@ -23,6 +23,7 @@ MODULES = {
         "Administrator of a cluster's PostgreSQL": ["test_postgresql_administrator"],
         "Stolen disk": ["test_stolen_disk"],
         "Stolen client": ["test_stolen_client"],
+        "Stolen client with a rotation schedule": ["test_stolen_client_with_a_schedule"],
         "Stolen machine of a client with a token": ["test_stolen_machine_with_a_token"],
         "Intruder on a running machine with a token": ["test_intruder_with_a_token"],
         "Another client": ["test_another_client", "test_routes_and_senders"],

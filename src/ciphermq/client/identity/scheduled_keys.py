@@ -73,6 +73,8 @@ class ScheduledKeys(SealingKeys):
         place where they can't be deleted or wouldn't last."""
         check_place(directory)
         self.schedule = schedule
+        self.held_groups: dict[str, bool] = {}
+        """For own groups, whether the last new key has kept former ones past their retention."""
         self._seeds: Seeds
         self._derived: dict[KeySeed, _DerivedKey] = {}
         self._in_files: dict[bytes, None] = {}

@@ -62,6 +62,7 @@ class GroupSchedule:
         days = max(self.record_days + 1, schedule.retention_days - 2 * schedule.every_days)
         due_ms = checked_ms - days * DAY_MS
         limit_ms = due_ms - (schedule.limit_days - schedule.retention_days) * DAY_MS
+        self._keys.held_groups[group] = False
         if all(each >= due_ms for each in replaced.values()):
             return 0
         try:
@@ -75,6 +76,8 @@ class GroupSchedule:
             created_ms = min(max(0, waiting.created_ms), now_ms())
             needed_ms = created_ms - self.record_days * DAY_MS
             reason = f"messages wait in {waiting.queue!r} since {dates.to_text(created_ms)}"
+        is_held = any(needed_ms <= each < due_ms for each in replaced.values())
+        self._keys.held_groups[group] = is_held
         if any(needed_ms <= each < limit_ms for each in replaced.values()):
             _log.error(
                 "keys of a group have reached the hard limit of their retention, and are deleted: "
@@ -82,7 +85,7 @@ class GroupSchedule:
                 group=group,
                 reason=reason,
             )
-        elif any(needed_ms <= each < due_ms for each in replaced.values()):
+        elif is_held:
             _log.warning(
                 "keys of a group are kept beyond their retention", group=group, reason=reason
             )

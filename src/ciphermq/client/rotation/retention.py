@@ -56,6 +56,8 @@ class KeyRetention:
         """How much of the steady clock's time nobody has confirmed."""
         self._alerted: dict[str, int] = {}
         """By message, the day on which it was last logged."""
+        self._overdue_ms: int | None = None
+        """Since when this process has found keys that are due, by the steady clock."""
 
     async def check(self) -> None:
         """Delete the keys that are due. Errors are logged."""
@@ -63,6 +65,17 @@ class KeyRetention:
             await self._check()
         except (CipherMQError, OSError) as error:
             _log.error("old sealing keys can't be deleted", error=str(error))
+        is_held = self._is_overdue() or any(self._keys.held_groups.values())
+        await self._context.alerts.set("key_retention", active=is_held)
+
+    def _is_overdue(self) -> bool:
+        """Whether keys have been due for longer than deleting takes, for whatever reason."""
+        keys, steady_ms = self._keys, self._steady()
+        if keys.first_day >= _first_retained(clock.now_ms(), keys.schedule.retention_days):
+            self._overdue_ms = None
+        elif self._overdue_ms is None:
+            self._overdue_ms = steady_ms
+        return self._overdue_ms is not None and steady_ms - self._overdue_ms >= _EARLY_MS
 
     async def _check(self) -> None:
         keys, schedule = self._keys, self._keys.schedule

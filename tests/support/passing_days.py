@@ -1,4 +1,4 @@
-"""Identities with a rotation schedule, days that pass at once, and what a thief finds."""
+"""Days that pass at once, for a real broker and its clients in this process."""
 
 from __future__ import annotations
 
@@ -8,38 +8,13 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from msgspec import structs
 
 from ciphermq._common import clock
 from ciphermq.client import connect
-from ciphermq.client.identity import files
-from ciphermq.client.identity.files import IdentitySettings, RotationSettings
-from ciphermq.client.identity.sealing_keys import SEEDS
-from ciphermq.client.identity.seed_file import read_seeds
-from ciphermq.crypto.keystore.files import FileOpener
-from ciphermq.crypto.keystore.interface import Opener
 from ciphermq.crypto.pki.dates import DAY_MS
 from support.broker import Broker
 
 HOUR = 1 / 24
-
-
-def schedule(path: Path, **days: int) -> Path:
-    """Give the identity in `path` a schedule, as an editor would."""
-    structs.replace(IdentitySettings.read(path), rotation=RotationSettings(**days)).write(path)
-    return path
-
-
-def stolen_keys(path: Path, last_day: int) -> list[Opener]:
-    """The keys of all key files beneath `path`, and all that its seeds give until `last_day`."""
-    found: list[Opener] = [FileOpener.load(file) for file in path.glob(f"{files.SEALING}/*.key")]
-    assert [file.name for file in path.rglob(f"*{SEEDS}*")] == [SEEDS]
-    for held in read_seeds(path / files.SEALING, None).held:
-        seed = held.seed
-        while seed.day <= last_day:
-            found.append(seed.opener())
-            seed = seed.advanced_to(seed.day + 1)
-    return found
 
 
 class Calendar:
