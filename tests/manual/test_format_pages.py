@@ -17,7 +17,7 @@ from ciphermq._common import limits
 from ciphermq.client.identity import files
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.sealing_keys import SealingKeysState
-from ciphermq.client.identity.trust import KnownClient, TrustFile, _TrustContent
+from ciphermq.client.identity.trust import KnownClient, TrustContent, TrustFile
 from ciphermq.protocol.body import MAX_HEADERS
 from ciphermq.protocol.envelope import HeaderTemplate, ReceiverRef
 from ciphermq.protocol.suites import Suite
@@ -92,7 +92,7 @@ def test_every_code_of_the_vectors_has_its_step(name: str, section: str) -> None
     ("section", "head", "kind"),
     [
         ("## keys.json", "member", SealingKeysState),
-        ("## trust.json", "member", _TrustContent),
+        ("## trust.json", "member", TrustContent),
         ("## trust.json", "member of a client", KnownClient),
     ],
 )

@@ -23,7 +23,7 @@ from ciphermq.client.identity.bundle import Bundle
 from ciphermq.client.identity.files import IdentitySettings, TokenSettings, V1IdentitySettings
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.sealing_keys import SealingKeysState
-from ciphermq.client.identity.trust import KnownClient, _TrustContent
+from ciphermq.client.identity.trust import KnownClient, TrustContent
 from ciphermq.crypto import key_records
 from ciphermq.crypto.keystore import files as key_files
 from ciphermq.crypto.keystore import formats, passphrase
@@ -110,7 +110,7 @@ def _box() -> bytes:
 
 _BOBS_RECORD = _record(_BOB)
 _REQUEST, _COMPANION = _requests()
-_TRUST = _TrustContent(
+_TRUST = TrustContent(
     format=1,
     clients={
         "bob": KnownClient(key_sha256(_pki.private_key("bob").public_key()).hex(), 1, 1, True)
