@@ -9,6 +9,7 @@ from typing import Final
 
 import ciphermq
 from ciphermq.errors import BatchError
+from ciphermq.protocol import payload
 from ciphermq.protocol.cmq2.frames import ConfirmFrame, ConfirmKind, Frame, PublishFrame, Return
 from ciphermq.protocol.envelope import read_header
 from ciphermq.server.engine.embedded import EmbeddedEngine
@@ -57,7 +58,10 @@ class Duplicates(Feature):
     def from_client(self, connection: TappedConnection, frame: Frame) -> Iterable[Frame]:
         if isinstance(frame, PublishFrame) and not (frame.transient or self.world.plan.hostile):
             with suppress(BatchError):  # a hostile client's bytes may be no batch
-                batch_id = read_header(frame.sealed).batch_id
+                header = read_header(frame.sealed)
+                if payload.parse_queue(header.routing_key):
+                    return (frame,)  # a chunk is known by its number, whatever its id
+                batch_id = header.batch_id
                 self._published[connection, frame.seq] = batch_id
                 self._first_seen.setdefault((connection.client, batch_id), self.world.scheduler.now)
         return (frame,)

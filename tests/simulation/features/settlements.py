@@ -51,8 +51,9 @@ class Settlements(Feature):
         queues = map(self._state.queues.get, self.world.queues)
         return next((each.held[tag] for each in queues if each and tag in each.held), None)
 
-    def _meant(self, tag: int, bits: int | None) -> list[tuple[_Batch, int]]:
-        if (held := self._unacked(tag)) is None:
+    def _meant(self, tag: int, bits: int | None, by: object = None) -> list[tuple[_Batch, int]]:
+        """`by`: the connection that settles them, which can't settle those of another."""
+        if (held := self._unacked(tag)) is None or by not in (None, held.owner):
             return []
         batch = held.entry.queue.spec.name, held.entry.batch.id, held.entry.batch.sender
         return [(batch, held.bits if bits is None else held.bits & bits)]
@@ -66,7 +67,7 @@ class Settlements(Feature):
             if not outcome.cancelled() and outcome.exception() is None:
                 self._remove(meant)
 
-        meant, outcome = self._meant(tag, bits), ack(owner, tag, bits)
+        meant, outcome = self._meant(tag, bits, owner), ack(owner, tag, bits)
         outcome.add_done_callback(durable)
         return outcome
 
@@ -79,7 +80,7 @@ class Settlements(Feature):
             and "dead-letters" not in self.world.plan.features
         ):
             until = self.world.scheduler.now + (how["delay_ms"] - 2) / 1000  # times are rounded
-            for batch, meant in self._meant(tag, bits):
+            for batch, meant in self._meant(tag, bits, owner):
                 self._delayed.setdefault(batch, []).append((meant, until))
         return nack(owner, tag, bits, **how)
 
