@@ -13,6 +13,7 @@ from ciphermq.client.identity import bundle, files
 from ciphermq.errors import CatalogError, ConfigError, KeyServiceFailed, PassphraseError
 from ciphermq.server.catalog.configured import configured_catalog
 from ciphermq.server.settings import load_server_settings
+from ciphermq.testing.processes import CommandProcess
 from support.clients import deployment, template
 from support.deployment import Deployment
 
@@ -80,6 +81,25 @@ async def test_the_at_rest_key_from_a_command_opens_the_catalog_of_its_file(
         with pytest.raises(CatalogError) as caught:
             await start()
         assert wrong not in str(caught.value)
+
+
+def test_a_broker_without_its_key_service_asks_for_a_restart_and_logs_no_secret(
+    deployment: Deployment, tmp_path: Path
+) -> None:
+    config = with_command(deployment, "echo s3cret; echo s3cret: connection refused >&2; false")
+    words = ["server", "--config", str(config)]
+    broker = CommandProcess("broker", words, log=tmp_path / "output.log", environment={})
+    assert broker.wait() == 4
+    assert "at_rest_key_command" in broker.output
+    assert not [path for path in tmp_path.rglob("*.log") if "s3cret" in path.read_text()]
+
+
+def test_a_command_of_the_wrong_type_is_not_shown(deployment: Deployment) -> None:
+    config = with_command(deployment, "x")
+    config.write_text(config.read_text().replace("'x'", '["fetch", "s3cret"]'))
+    with pytest.raises(ConfigError, match="at_rest_key_command") as caught:
+        load_server_settings(config)
+    assert "s3cret" not in str(caught.value)
 
 
 def test_a_file_and_a_command_are_refused_together(

@@ -269,9 +269,8 @@ def locked(path: Path) -> Iterator[None]:
         if error.errno not in {errno.EROFS, errno.EACCES, errno.EPERM}:
             raise
         raise IdentityError(
-            f"{path.parent} can't be written ({error.strerror}), but this identity keeps the keys "
-            "of other clients there. Make it writable for this user, or set CIPHERMQ_STATE_HOME to "
-            "a directory that is"
+            f"{path.parent} can't be written ({error.strerror}): make it writable for this user, "
+            "or change the files where the mount is made"
         ) from error
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)

@@ -55,6 +55,7 @@ class Directory:
         self.generation = 0
         """Counts the changes that `refresh` has found: see `state`."""
         self._source = source
+        self._state_failing = False
         self._known: dict[str, _Known] = {}
         self._clock = SteadyClock()  # records also age while the machine is suspended
 
@@ -70,6 +71,10 @@ class Directory:
         """Reload the identity's renewed files, and install newer CRLs from the source.
 
         Raises as `Identity.refresh` does. An unavailable source is only logged."""
+        fault = self.identity.directory.state_warning()
+        if fault and not self._state_failing:
+            _log.error(fault, alert="state_directory")
+        self._state_failing = fault is not None
         try:
             if self.identity.refresh():
                 self.generation += 1

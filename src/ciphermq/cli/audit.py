@@ -193,7 +193,9 @@ def _given_heads(paths: list[Path]) -> Iterator[HeadFile]:
 def _heads_here(home: Path) -> Iterator[HeadFile]:
     from ciphermq._common.audit.heads import read_witness
     from ciphermq.client.identity import lookup
+    from ciphermq.client.identity.directory import IdentityDirectory
     from ciphermq.client.identity.files import AUDIT_HEADS
 
     for identity in lookup.known(home):
-        yield read_witness(identity / AUDIT_HEADS)
+        for directory in dict.fromkeys((identity, IdentityDirectory(identity).state)):
+            yield read_witness(directory / AUDIT_HEADS)

@@ -22,7 +22,7 @@ from ciphermq.testing.processes import CommandProcess, free_port
 from support.tools import tool
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs/guides/key-services.md"
-UNWRAP = "vault write -field=plaintext transit/decrypt/ciphermq ciphertext=@{} | base64 -d"
+UNWRAP = "vault write -field=plaintext transit/decrypt/queue ciphertext=@{} | base64 -d"
 CONFIG = """
 storage "inmem" {{}}
 disable_mlock = true
@@ -110,7 +110,7 @@ async def test_the_recipe_and_each_way_in_which_vault_fails(
     assert not (tmp_path / "ciphermq/server/at-rest.key").exists()
     assert (tmp_path / "ciphermq/identities/shop/key.pass").exists()
 
-    monkeypatch.setenv("VAULT_TOKEN", vault.token("ciphermq"))
+    monkeypatch.setenv("VAULT_TOKEN", vault.token("queue"))
     monkeypatch.setenv("CIPHERMQ_PASSPHRASE_COMMAND", UNWRAP.format(tmp_path / "identity.wrapped"))
     address = f"127.0.0.1:{free_port}"
     settings = {"CIPHERMQ_SERVER__ADDRESS": address, "CIPHERMQ_STORAGE__RESERVE_MB": "0"}

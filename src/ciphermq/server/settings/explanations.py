@@ -22,7 +22,7 @@ from ciphermq.server.settings.server import (
 _HEADER: Final = re.compile(r"\s*\[\[?\s*(?P<name>[\w.-]+)\s*\]")
 _TABLE: Final = re.compile(r"\s*\[\[\s*(?P<name>[\w.-]+)\s*\]\]")
 _KEY: Final = re.compile(r"\s*(?P<name>[\w.-]+)\s*=")
-_SECRET: Final = re.compile(r"pass|secret|token|(^|_)key$", re.IGNORECASE)
+_SECRET: Final = re.compile(r"pass|secret|token|command|(^|_)key$", re.IGNORECASE)
 _SECRET_SECTIONS: Final = frozenset({"database", "encryption", "engine"})
 _MAX_VALUE_LENGTH: Final = 80
 

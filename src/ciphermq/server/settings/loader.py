@@ -11,6 +11,7 @@ import os
 import stat
 import tomllib
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -71,7 +72,7 @@ def load_server_settings(path: Path, *, secrets: bool = True) -> ServerSettings:
     settings = _with_absolute_paths(settings, path.parent, values).with_left_out(left_out)
     if settings.one_x.enabled and "v1" not in CONVERTERS:
         raise missing_extension(f"{path}: one_x.enabled", "v1")
-    _check_commands(values, path)
+    _check_commands(values, path, text)
     if secrets:
         _check_secrets(settings, path)
     return settings
@@ -86,7 +87,7 @@ def _convert_v1_file(values: dict[str, Any], path: Path) -> tuple[str, ...]:
     return ()
 
 
-def _check_commands(values: dict[str, Any], path: Path) -> None:
+def _check_commands(values: dict[str, Any], path: Path, text: str) -> None:
     """Refuse commands in a file that others can change: they would run as this user, who may be
     root with the file of a broker that was broken into."""
     commands = [
@@ -98,8 +99,16 @@ def _check_commands(values: dict[str, Any], path: Path) -> None:
     ]
     if not commands:
         return
-    found = path.stat()
-    if found.st_uid not in (0, os.geteuid()) or found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+    trusted = False
+    with suppress(OSError, UnicodeDecodeError), path.open("rb") as file:
+        found = os.fstat(file.fileno())
+        trusted = (
+            found.st_uid in (0, os.geteuid())
+            and not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+            # The directory's owner could have put a file of root's in place of the one just read.
+            and textfile.decode(file.read()) == text
+        )
+    if not trusted:
         raise ConfigError(
             f"{path}: {commands[0]} names a command, and another user can change the file: give "
             f"it to root (chown root {path}) or to this user, and run: chmod go-w {path}"
