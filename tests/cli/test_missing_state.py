@@ -268,6 +268,23 @@ def test_an_empty_data_directory_takes_one_command(server: Path, capsys: Capture
         start(server)
 
 
+@pytest.mark.parametrize("listed", ["kept", "deleted", "damaged"])
+def test_start_empty_reserves_the_names_of_the_list(
+    server: Path, capsys: Capture, listed: str
+) -> None:
+    (path,) = server.glob("storage-*.names")
+    if listed != "kept":
+        path.unlink() if listed == "deleted" else path.write_text("{")
+    for _ in range(2):  # a second loss comes before any name is back
+        remove(server / "data")
+        status, said = run_json(capsys, "journal", "start-empty", server)
+        assert (status, said["complete"], said["names"]) == (0, *[listed == "kept"] * 2)
+        start(server)
+    awaited = json.loads((server / "data" / "recovery.json").read_text())
+    assert awaited.get("queues") == ({"q": ""} if listed == "kept" else None)
+    assert awaited["since_ms"] > 0
+
+
 def test_a_start_empty_that_was_not_used_ends_with_the_next_start(server: Path) -> None:
     volume = unmount(server)
     assert run(["journal", "start-empty", str(server)]) == 0

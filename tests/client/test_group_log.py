@@ -289,7 +289,12 @@ async def test_a_server_with_a_stale_cache_lets_no_record_undo_a_removal(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     first = await alice.groups.create(GROUP, ["bob"])
-    other = KeyDirectory(broker.engine, broker.catalog, lambda: alice.identity.verifier)
+    other = KeyDirectory(
+        broker.engine,
+        broker.catalog,
+        lambda: alice.identity.verifier,
+        broker.server.context.lost_names,
+    )
     await other.load_groups()
     removal = await alice.groups.remove(GROUP, "bob")
     fields = {name: getattr(first, name) for name in GroupRecord.__struct_fields__}

@@ -49,6 +49,7 @@ class Administration:
         """
         queue = {"name": name, **queue_properties.in_milliseconds(properties)}
         await self._context.request(frames.Declare, again=True, queue=queue)
+        self._context.store.declared(frames.Declare, queue=queue)
 
     async def update_queue(self, name: str, **properties: Any) -> None:
         """Change properties of a queue or an inbox queue. Its messages and receivers stay.
@@ -120,6 +121,7 @@ class Administration:
             raise UsageError(f"no exchange type {kind!r}: use {', '.join(ExchangeType)}")
         exchange = {"name": name, "type": ExchangeType(kind).value}
         await self._context.request(frames.Declare, again=True, exchange=exchange)
+        self._context.store.declared(frames.Declare, exchange=exchange)
 
     async def delete_queue(
         self, name: str, *, if_empty: bool = False, if_unused: bool = False
@@ -145,9 +147,10 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
-        lost: int = await self._context.request(
-            frames.Delete, queue=name, if_empty=if_empty, if_unused=if_unused
-        )
+        with self._context.store.removing(queue=name):
+            lost: int = await self._context.request(
+                frames.Delete, queue=name, if_empty=if_empty, if_unused=if_unused
+            )
         return lost
 
     async def delete_exchange(self, name: str, *, if_unused: bool = False) -> None:
@@ -168,7 +171,8 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
-        await self._context.request(frames.Delete, exchange=name, if_unused=if_unused)
+        with self._context.store.removing(exchange=name):
+            await self._context.request(frames.Delete, exchange=name, if_unused=if_unused)
 
     async def bind(self, exchange: str, queue: str, routing_key: str = "") -> None:
         """Bind a queue to an exchange, unless that binding exists.
@@ -191,9 +195,9 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
-        await self._context.request(
-            frames.Bind, again=True, exchange=exchange, queue=queue, routing_key=routing_key
-        )
+        binding: dict[str, Any] = {"exchange": exchange, "queue": queue, "routing_key": routing_key}
+        await self._context.request(frames.Bind, again=True, **binding)
+        self._context.store.declared(frames.Bind, **binding)
 
     async def unbind(self, exchange: str, queue: str, routing_key: str = "") -> None:
         """Remove a binding. Messages in the queue stay there.
@@ -213,9 +217,9 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
-        await self._context.request(
-            frames.Unbind, again=True, exchange=exchange, queue=queue, routing_key=routing_key
-        )
+        binding: dict[str, Any] = {"exchange": exchange, "queue": queue, "routing_key": routing_key}
+        with self._context.store.removing(**binding):
+            await self._context.request(frames.Unbind, again=True, **binding)
 
     async def purge(self, queue: str) -> int:
         """Delete the waiting messages of a queue.

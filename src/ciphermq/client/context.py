@@ -23,6 +23,7 @@ from ciphermq.client.connection.broker_connection import BrokerConnection, open_
 from ciphermq.client.connection.crl_updates import CrlUpdates
 from ciphermq.client.connection.reconnect import ReconnectingConnection
 from ciphermq.client.connection.retry import while_unavailable
+from ciphermq.client.connection.store_changes import StoreChanges
 from ciphermq.client.identity.files import AUDIT_HEADS
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto import key_records
@@ -88,6 +89,7 @@ class ClientContext:
         self._changed = asyncio.Event()
         connected = partial(self.connection.wait_connected, timeouts.request)
         self.crls = CrlUpdates(identity, connected, on_newer=self._changed.set)
+        self.store = StoreChanges(self.register_key, lambda: self.connection.current)
         self._hourly_checks: asyncio.Task[None] | None = None
         self._following: asyncio.Task[None] | None = None
         self.hourly: list[Callable[[], Awaitable[None]]] = []
@@ -142,6 +144,7 @@ class ClientContext:
         # A cancellation ends one wait. The rest is still closed: last in, first out.
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._witness.close)
+            stack.push_async_callback(self.store.close)
             stack.push_async_callback(self.connection.close)
             stack.push_async_callback(_cancel_all, tasks)
             await asyncio.gather(*(stop(limit) for stop in self.consumers))
@@ -212,6 +215,7 @@ class ClientContext:
             self._witness.note_hello(connection, asked_ms)
             await self.crls.compare(connection)
             await self.alerts.report(connection)
+            await self.store.compare(connection)
         except BaseException:
             connection.close()
             raise
@@ -300,6 +304,7 @@ class ClientContext:
         if known != record:
             await connection.request(frames.KeyPut, record=record)
             _log.info("registered the key record", client=self.name)
+        self.store.has_registered = True
         return record
 
     def _newest_record(self, record: bytes, known: bytes) -> bytes:
@@ -355,9 +360,12 @@ class ClientContext:
             _log.warning(warning)
 
     async def _do_on_start(self) -> None:
-        if self.on_start is not None:
+        connection = self.connection.current
+        # The usual checks would not ask the broker for records that are not due.
+        lost = connection is not None and connection.hello.awaits_records
+        if (checks := self.on_change if lost else self.on_start) is not None:
             try:
-                await self.on_start()
+                await checks()
             except (CipherMQError, OSError) as error:
                 _log.warning("the checks at the start failed", error=str(error))
         if self.delete_old_keys is not None:

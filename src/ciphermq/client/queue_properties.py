@@ -35,10 +35,10 @@ async def update_queue(context: ClientContext, name: str, properties: Mapping[st
         raise Unavailable(
             f"this broker ({connection.hello.software}) can't update queues: upgrade it"
         )
-    update = partial(
-        connection.request, frames.Update, queue=name, properties=in_milliseconds(properties)
-    )
+    members: dict[str, Any] = {"queue": name, "properties": in_milliseconds(properties)}
+    update = partial(connection.request, frames.Update, **members)
     await while_unavailable(update, context.timeouts.request)
+    context.store.declared(frames.Update, **members)
 
 
 async def queue_info(rows: Rows, name: str) -> dict[str, Any]:

@@ -32,6 +32,7 @@ from ciphermq.server.client_session import ClientSession
 from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
+from ciphermq.server.lost_names import LostNames
 from ciphermq.server.reply_queues import ReplyQueues
 from ciphermq.server.transient import TransientQueues
 from ciphermq.transport.tls_connection import TlsConnection
@@ -77,6 +78,7 @@ class ServerContext:
     access: Access
     dead_letters: DeadLetterPolicy
     keys: KeyDirectory
+    lost_names: LostNames
     backpressure: Backpressure
     transient: TransientQueues
     now_ms: Callable[[], int]

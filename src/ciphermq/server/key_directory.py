@@ -32,6 +32,7 @@ from ciphermq.errors import (
     NotFound,
     PreconditionFailed,
     ReceiverFault,
+    Refused,
     ResourceLimit,
     Unavailable,
 )
@@ -43,6 +44,7 @@ from ciphermq.server.access.policy import Resource, ResourceKind
 from ciphermq.server.catalog.interface import Catalog
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_changes import EVERYTHING, UnreadChanges
+from ciphermq.server.lost_names import LostNames
 
 _DELETED: Final = b""
 """Stored in the place of a deleted group's record. Its version remains: no earlier record of that
@@ -74,12 +76,18 @@ class KeyDirectory:
     """Key records, groups and the CRL, for clients."""
 
     def __init__(
-        self, engine: Engine, catalog: Catalog, verifier: Callable[[], ChainVerifier]
+        self,
+        engine: Engine,
+        catalog: Catalog,
+        verifier: Callable[[], ChainVerifier],
+        lost_names: LostNames,
     ) -> None:
         """`verifier` returns the present verifier, which changes when certificates are reloaded."""
         self._engine = engine
         self._catalog = catalog
         self._verifier = verifier
+        self._lost_names = lost_names
+        lost_names.has_group = self.has_group
         self._groups: dict[str, _Registered] = {}
         self._registering = asyncio.Lock()
         self._unread = UnreadChanges()
@@ -123,6 +131,7 @@ class KeyDirectory:
         await self._make_inbox(client, client, "your inbox")
         with _refusing("the key record"):
             await self._catalog.put_key(client, verified.version, record)
+        self._lost_names.note("queue", client)
         self._engine.tell_servers(_KEY_NOTICE + client)
         _log.info("key registered", client=client, version=verified.version)
 
@@ -149,6 +158,7 @@ class KeyDirectory:
 
     async def _make_inbox(self, name: str, owner: str, whose: str) -> None:
         """Create the queue of a client or group if there is none."""
+        await self._lost_names.make_way(name)
         info = self._engine.queue(name)
         if info is None:
             await self._engine.declare_queue(QueueSpec(name=name, owner=owner, inbox=True))
@@ -252,6 +262,17 @@ class KeyDirectory:
                 except CatalogError as error:
                     self._unreadable(group, error)
 
+    async def restore_group_queues(self) -> None:
+        """Make the queues of groups whose records have outlasted a loss of the journal.
+
+        Their owners see that the broker has the records, and so would not register them again.
+        """
+        for group in list(self._groups) if self._lost_names.recovering else ():
+            if self._engine.queue(group) is None:
+                with suppress(Refused):  # a broker with a full disk must start
+                    await self._make_inbox(group, group_owner(group) or "", "the group")
+                    self._lost_names.note("queue", group)
+
     async def _load_group(self, group: str) -> bytes | None:
         """Read who a group's members are; return its stored record, or the mark of its deletion."""
         record = await self._catalog.get_key(group)
@@ -312,6 +333,7 @@ class KeyDirectory:
                     "registered a record"
                 )
             self._remember(verified)
+        self._lost_names.note("queue", group)
         self._engine.tell_servers(group)
         _log.info("group registered", group=group, version=verified.version)
         return before is not None and not before.members <= self._groups[group].members

@@ -81,8 +81,10 @@ class PublishHandler:
         waiting.append(seq)
         if frame.restart:
             self._refused = 0
+        header = None
         try:
             header = self._check(frame.sealed)
+            context.require_publish(self._client, header)
             if frame.due_ms:
                 self._check_due(frame.due_ms, header)
             elif frame.transient and context.transient.enabled:
@@ -92,7 +94,7 @@ class PublishHandler:
                 PublishRequest(self._client, header, frame.sealed, frame.due_ms)
             )
         except Refused as error:
-            self._return(seq, error)
+            self._return(seq, error, header)
             return
         when_done(outcome, partial(self._on_outcome, seq, header, frame.sealed))
         context.backpressure.check(self._read_pause)
@@ -114,7 +116,7 @@ class PublishHandler:
             )
 
     def _check(self, sealed: Sealed) -> Header:
-        """Return the batch's header, if this client may publish the batch now."""
+        """Return the batch's header, if it is a batch of this client that can be taken now."""
         if self._refused:
             raise AfterRefusal(
                 f"publish {self._refused} was refused, and this one must not overtake it"
@@ -138,7 +140,6 @@ class PublishHandler:
                     f"{self._client!r} may not publish a batch whose sender is {header.sender!r}"
                 )
             self._check_times(header)
-        context.require_publish(self._client, header)
         return header
 
     def _check_times(self, header: Header) -> None:
@@ -176,7 +177,7 @@ class PublishHandler:
             self._confirms.settle(seq)
             self._note_stored(header, sealed, duplicate=outcome.result().duplicate)
         elif isinstance(error, Refused) and not outcome.cancelled():
-            self._return(seq, error)
+            self._return(seq, error, header)
         else:
             self._on_failure(error)
 
@@ -200,7 +201,9 @@ class PublishHandler:
                 Publication(batch_id, client, exchange, key, count, len(sealed), context.now_ms())
             )
 
-    def _return(self, seq: int, error: Refused) -> None:
+    def _return(self, seq: int, error: Refused, header: Header | None) -> None:
+        if header is not None and not error.maybe_stored:
+            error = self._context.lost_names.deferred(self._client, header, error)
         if not self._refused:
             self._refused = seq
         self._context.counters["publishes_returned"] += 1

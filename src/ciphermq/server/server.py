@@ -28,12 +28,14 @@ from ciphermq.server.crl_cache import CRL_CACHE, crl_cache_path
 from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
+from ciphermq.server.lost_names import LostNames
 from ciphermq.server.open_files import allow_all_open_files, connections_possible
 from ciphermq.server.reply_queues import ReplyQueues
 from ciphermq.server.session import Session
 from ciphermq.server.settings import ServerSettings
 from ciphermq.server.settings.connections import rabbitmq_warnings
 from ciphermq.server.settings.ineffective import ineffective_settings
+from ciphermq.server.storage.marker import journal_id
 from ciphermq.server.tls_reload import TlsReloader
 from ciphermq.server.transient import TransientQueues
 from ciphermq.server.warnings import store_warnings
@@ -126,12 +128,14 @@ class Server:
         refusals = Refusals(now_ms)
         access = Access(settings.access)
         transient = TransientQueues(engine, now_ms)
+        lost_names = LostNames(engine, access, self.audit, now_ms)
         self.context = ServerContext(
             engine=engine,
             catalog=catalog,
             access=access,
             dead_letters=DeadLetterPolicy(access, self.audit),
-            keys=KeyDirectory(engine, catalog, self._tls.verifier),
+            keys=KeyDirectory(engine, catalog, self._tls.verifier, lost_names),
+            lost_names=lost_names,
             backpressure=Backpressure(engine),
             transient=transient,
             now_ms=now_ms,
@@ -261,6 +265,10 @@ class Server:
                 await move.start(self._failed)
             if self._sharing is not None:
                 await self._sharing.compare()  # an engine's start can take minutes
+            storage, embedded = self._settings.storage, self._settings.engine.kind == "embedded"
+            journal = journal_id(storage.journal_directory) if embedded else ""
+            self.context.lost_names.start(storage.directory, catalog.identity, journal)
+            await self.context.keys.restore_group_queues()
             where = self.listener.start()
             self._start_zmq()
         except BaseException:
@@ -475,6 +483,8 @@ class Server:
             "batches_held": sum(session.consuming.held for session in context.sessions),
             "publisher_stops": context.backpressure.stops,
             "crl_number": context.keys.crl_number,
+            "store_id": context.lost_names.store_id,
+            "names_awaited": context.lost_names.count,
             **self._tls.counters.snapshot(),
             **self._access_rules.counters.snapshot(),
             **self.acceptor.counters.snapshot(),

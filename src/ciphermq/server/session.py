@@ -15,7 +15,7 @@ import msgspec
 
 from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
-from ciphermq.errors import AccessRefused, CipherMQError
+from ciphermq.errors import AccessRefused, CipherMQError, Refused
 from ciphermq.protocol.cmq2.frames import (
     CLIENT_ALERTS,
     Alerts,
@@ -155,6 +155,8 @@ class Session:
                 audit_head=context.audit.head,
                 takes_updates=True,
                 takes_transient=context.transient.enabled,
+                store_id=context.lost_names.store_id,
+                awaits_records=context.lost_names.awaits_records_of(self.client),
                 takes_crls=context.crls.numbers() if context.crls else {},
             )
         )
@@ -224,7 +226,10 @@ class Session:
                 self.consuming.consumer_confirmed(result, frame)
             else:
                 self.connection.send(Ok(request=frame.request, result=result))
-        except Exception as error:  # noqa: BLE001  (the client waits for an answer to any error)
+        except Exception as failed:  # noqa: BLE001  (the client waits for an answer to any error)
+            error = failed
+            if isinstance(failed, Refused):
+                error = self._context.lost_names.deferred(self.client, frame, failed)
             record_request(self._context, self.client, frame, error)
             self._send_error(frame.request, error)
 

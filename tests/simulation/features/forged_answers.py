@@ -165,6 +165,8 @@ class ForgedAnswers(Tricks):
             "client": ("", "admin", "\x1b[2J"),
             "takes_crls": ({}, dict.fromkeys(frame.takes_crls, -1)),
             "takes_updates": (False,),
+            "store_id": ("", "another", "\x1b[2J" * 1000),
+            "awaits_records": (True,),
         }
         name = self.choices.choice(list(values))
         return replace(frame, **{name: self.choices.choice(values[name])})

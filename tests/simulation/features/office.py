@@ -72,6 +72,7 @@ class Office(Feature):
         "forged-records",
         "good-behaviour",
         "group-requests",
+        "lost-office",
     )
 
     def __init__(self, world: World) -> None:

@@ -200,17 +200,28 @@ def start_empty(
 
     Without this it refuses to, since its volume may only be unmounted. Deletes nothing, and refuses
     a directory that has data. Run it as the broker's user.
+
+    Clients then register their keys and declare their queues again by themselves. Until they have,
+    no other client can take these names, and senders wait.
     """
     from ciphermq.server.storage import acceptance
 
     _, storage = locate(directory)
     if storage is None:
         raise UsageError(f"{directory} holds a journal, and this command deletes nothing")
-    acceptance.start_empty(storage)
+    names = acceptance.start_empty(storage)
+    count = len(names.inboxes) + len(names.queues) + len(names.exchanges)
     if as_json:
-        print_json({"directory": str(storage.directory)})
+        listed = {"names": count, "complete": names.complete}
+        print_json({"directory": str(storage.directory), **listed})
+        return
+    print(f"the next start makes a new journal and catalog in {storage.directory}")
+    if names.complete:
+        print(f"{count} names stay reserved until their owners register or declare them again")
     else:
-        print(f"the next start makes a new journal and catalog in {storage.directory}")
+        print(
+            "there is no complete list of the former names: those in the access rules are reserved"
+        )
 
 
 @group.command()

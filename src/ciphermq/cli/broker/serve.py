@@ -21,7 +21,7 @@ from ciphermq.server.journal.reserve import free_space_for_start
 from ciphermq.server.logs import Logging
 from ciphermq.server.move_watch import abandon_move, warn_of_the_other_engine, watch_for_move
 from ciphermq.server.settings import ServerSettings, check_files, load_server_settings
-from ciphermq.server.storage import marker
+from ciphermq.server.storage import marker, names
 from ciphermq.server.storage.inspection import check_before_start
 from ciphermq.server.storage.move_note import MoveFile
 from ciphermq.server.storage.presence import server_present
@@ -104,6 +104,8 @@ async def _serve(
         _print_ready(where, broker.zmq_where, broker.web.where, as_json=as_json)
         file = MoveFile(settings.storage.move_path)
         watching.append(loop.create_task(watch_for_move(file, config, broker.move, stop)))
+        listed = names.list_paths(settings, config)
+        others.append(loop.create_task(broker.context.lost_names.keep_list(listed)))
         others.append(loop.create_task(warn_of_the_other_engine(settings)))
 
     try:

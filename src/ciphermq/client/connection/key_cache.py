@@ -107,13 +107,13 @@ class KeyCache:
         until_ms = now_ms() + self._lifetime_ms
         crls = self._context.identity.verifier.revocation_lists
         if ids.group_owner(client) is not None:
-            group = await group_record(self._context, client, retry=False)
+            group = await group_record(self._context, client, retry=False, awaited=True)
             self._warn(client, group.version, group_records.warning(group, now_ms()))
             exposed = any(not crl.serials.isdisjoint(group.certificates) for crl in crls)
             key = ReceiverKey(client, group.key_id, group.suite, group.public_key)
             expires_ms = min(group.not_after_ms, until_ms)
             return _VerifiedKey(key, expires_ms, group, crls, group.clients, exposed)
-        record = await client_record(self._context, client, retry=False)
+        record = await client_record(self._context, client, retry=False, awaited=True)
         self._warn(client, record.version, key_records.warning(record, now_ms()))
         key = ReceiverKey(client, record.key_id, record.suite, record.public_key)
         return _VerifiedKey(key, min(record.not_after_ms, until_ms), record, crls)

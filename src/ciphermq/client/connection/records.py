@@ -22,13 +22,15 @@ T = TypeVar("T")
 
 
 async def client_record(
-    context: ClientContext, client: str, *, retry: bool = True
+    context: ClientContext, client: str, *, retry: bool = True, awaited: bool = False
 ) -> VerifiedRecord:
     """The newest key record of `client`, verified, and remembered as seen.
 
     `retry`: whether to ask again, within the timeout for sending, while the broker answers
-    `Unavailable`. Raises `Unavailable`, `UnknownReceiver` or another `KeyRecordError`;
-    `WaitTimeout` without a connection.
+    `Unavailable`. `awaited`: a record that the broker has lost is `Unavailable`, not unknown.
+
+    Raises `Unavailable`, `UnknownReceiver` or another `KeyRecordError`; `WaitTimeout` without a
+    connection.
     """
     unknown = (
         f"no client {client!r} has registered a key: a client does so when it first receives "
@@ -36,12 +38,22 @@ async def client_record(
     )
     accept = context.identity.accept
     return await _fetch(
-        context, client, unknown, lambda record: accept(record, client, now_ms()), retry=retry
+        context,
+        client,
+        unknown,
+        lambda record: accept(record, client, now_ms()),
+        retry=retry,
+        awaited=awaited,
     )
 
 
 async def group_record(
-    context: ClientContext, group: str, *, ended: bool = False, retry: bool = True
+    context: ClientContext,
+    group: str,
+    *,
+    ended: bool = False,
+    retry: bool = True,
+    awaited: bool = False,
 ) -> VerifiedGroup:
     """The newest record of `group`, fetched like `client_record`; `ended`: see
     `group_records.verify`.
@@ -52,16 +64,32 @@ async def group_record(
     )
     accept = partial(context.identity.accept_group, ended=ended)
     return await _fetch(
-        context, group, unknown, lambda record: accept(record, group, now_ms()), retry=retry
+        context,
+        group,
+        unknown,
+        lambda record: accept(record, group, now_ms()),
+        retry=retry,
+        awaited=awaited,
     )
 
 
 async def _fetch(
-    context: ClientContext, name: str, unknown: str, accept: Callable[[bytes], T], *, retry: bool
+    context: ClientContext,
+    name: str,
+    unknown: str,
+    accept: Callable[[bytes], T],
+    *,
+    retry: bool,
+    awaited: bool,
 ) -> T:
     try:
         record = await context.request(
-            frames.KeyGet, again=True, retry=retry, limit=context.timeouts.send, client=name
+            frames.KeyGet,
+            again=True,
+            retry=retry,
+            limit=context.timeouts.send,
+            client=name,
+            awaited=awaited,
         )
     except NotFound as error:
         raise UnknownReceiver(unknown) from error

@@ -157,6 +157,10 @@ class Hello(Packed, frozen=True):
     """Server only: whether it knows UPDATE."""
     takes_transient: bool = False
     """Server only: whether it passes transient batches on without storing them."""
+    store_id: str = ""
+    """Server only: changes when the broker has lost its queues or its key records as a whole."""
+    awaits_records: bool = False
+    """Server only: it has lost this client's key record, or that of one of its groups."""
     takes_repeats: bool = False
     """Client only: whether a DELIVER may omit a sealed batch that the client has just received."""
 
@@ -431,6 +435,8 @@ class KeyGet(Packed, frozen=True):
     TYPE: ClassVar = FrameType.KEY_GET
     request: int
     client: str
+    awaited: bool = False
+    """The answer for a record that the broker has lost is to be `unavailable`, not `not-found`."""
 
 
 class CrlGet(Packed, frozen=True):

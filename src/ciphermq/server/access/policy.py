@@ -244,6 +244,7 @@ class Access:
             )
             for number, rule in enumerate(section.rules, 1)
         ]
+        self._named = self._administrators.union(*(rule.clients for rule in self._rules))
         self._decided = lru_cache(MAX_ACCESS_DECISIONS)(self.explain)
         self._rules_for = lru_cache(MAX_ACCESS_DECISIONS)(self._find_rules)
 
@@ -312,6 +313,19 @@ class Access:
     def is_administrator(self, client: str) -> bool:
         """Whether `client` is an administrator, whom no rule restricts."""
         return self._allow_all or client in self._administrators
+
+    def has_rules(self, client: str) -> bool:
+        """Whether rules replace ownership for `client`."""
+        return any(rule.actions != {"dead-letter"} for rule in self._rules_for(client))
+
+    def is_named(self, client: str) -> bool:
+        """Whether the configuration has this client id, and not just a pattern for it."""
+        return client in self._named
+
+    def has_object(self, kind: str, name: str) -> bool:
+        """Whether a rule names this queue or exchange, other than by ``*`` alone."""
+        objects = (each for rule in self._rules for each in rule.objects if each.name != "*")
+        return any(each.kind == kind and matches(each.name, name) for each in objects)
 
     def require(self, client: str, action: Action, resource: Resource) -> None:
         """Raise `AccessRefused` unless `client` may do that.

@@ -40,7 +40,9 @@ async def declare(context: ServerContext, client: str, frame: Declare) -> str | 
     elif frame.exchange is not None:
         spec = _spec(ExchangeSpec, "exchange", frame.exchange, client, frozenset({"owner"}))
         context.access.require(client, Action.DECLARE, exchange_resource(spec))
+        context.lost_names.check_declare(client, "exchange", spec.name)
         await context.engine.declare_exchange(spec)
+        context.lost_names.note("exchange", spec.name)
     return None
 
 
@@ -85,7 +87,9 @@ async def _declare_queue(context: ServerContext, client: str, members: dict[str,
         left = context.engine.queue(DEAD_PREFIX + spec.name)
         if left is not None:
             context.dead_letters.require(client, spec.name, left.spec)
+    context.lost_names.check_declare(client, "queue", spec.name)
     await context.engine.declare_queue(spec)
+    context.lost_names.note("queue", spec.name)
     context.reply_queues.note(spec.name)
 
 
@@ -190,11 +194,13 @@ async def delete(context: ServerContext, client: str, frame: Delete) -> int:
         lost = await context.engine.delete_queue(
             frame.queue, if_empty=frame.if_empty, if_unused=frame.if_unused
         )
+        context.lost_names.note("queue", frame.queue)
         await context.keys.delete_group(frame.queue)
         return lost
     if frame.exchange is not None:
         context.access.require(client, Action.DELETE, context.exchange(frame.exchange))
         await context.engine.delete_exchange(frame.exchange, if_unused=frame.if_unused)
+        context.lost_names.note("exchange", frame.exchange)
     return 0
 
 

@@ -19,6 +19,7 @@ from ciphermq.server.storage.marker import (
     outer_paths,
     write_marker,
 )
+from ciphermq.server.storage.names import NameList, begin_recovery, list_paths
 from ciphermq.server.storage.presence import is_server_absent
 
 
@@ -55,9 +56,18 @@ def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
     if not catalog and key is not None and not key.exists():
         AtRestKey.create(key)
         done.append(f"{key} is a new at-rest key")
+    if parts - {LostPart.MARKER}:
+        _begin_recovery(storage)
     marker = Marker(journal_id(storage.journal), catalog, str(storage.directory), accepted=True)
     write_marker(storage.directory / INNER, marker)
     return done
+
+
+def _begin_recovery(storage: BrokerStorage) -> NameList:
+    settings, config = storage.settings, storage.config
+    return begin_recovery(
+        storage.directory, list_paths(settings, config) if settings and config else []
+    )
 
 
 def _set_aside(catalog: Path) -> Path:
@@ -73,8 +83,11 @@ def _set_aside(catalog: Path) -> Path:
     return aside
 
 
-def start_empty(storage: BrokerStorage) -> None:
+def start_empty(storage: BrokerStorage) -> NameList:
     """Let the next start make a new journal and catalog in an empty data directory.
+
+    Returns:
+        The names that the broker will await.
 
     Raises:
         UsageError: The directory has data, or its configuration is not known.
@@ -90,7 +103,9 @@ def start_empty(storage: BrokerStorage) -> None:
     _check_stopped(storage)
     copies = modification_times(outer_paths(storage.settings, storage.config))
     marker = Marker(directory=str(storage.directory), accepted=True, copies=copies)
+    names = _begin_recovery(storage)  # first: the marker lets the broker start
     write_marker(storage.directory / INNER, marker)
+    return names
 
 
 def _check_stopped(storage: BrokerStorage) -> None:

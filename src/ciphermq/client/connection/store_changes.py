@@ -1,0 +1,163 @@
+"""Gives a broker that has lost its data what it had from this client.
+
+A HELLO has the id of the broker's store. When that changes, the client registers its key record
+again and repeats its declarations, before its senders and receivers get the connection. What the
+broker can't take yet, such as a binding to another client's exchange, is retried in the background.
+
+The id is the broker's word, so nothing is forgotten because of it: no pin, version, CRL number or
+audit head. A hostile broker that claims a loss gets again what the client has sent it before.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final, NamedTuple
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.connection.backoff import Backoff
+from ciphermq.client.connection.broker_connection import BrokerConnection
+from ciphermq.errors import (
+    CipherMQError,
+    NotFound,
+    Refused,
+    TokenAway,
+    TransportError,
+    Unavailable,
+)
+from ciphermq.protocol.cmq2 import frames
+
+MAX_DECLARATIONS: Final = 16_384  # limit
+"""Queues, exchanges, bindings and updates that a client remembers for a broker that loses its data.
+Above it the client forgets the oldest."""
+
+_MAX_ID: Final = 64
+
+_log = get_logger("client.connection")
+
+
+class _Declaration(NamedTuple):
+    """What a request has made or changed."""
+
+    kind: type[frames.Request]
+    queue: str | None = None
+    exchange: str | None = None
+    routing_key: str | None = None
+
+
+_KEY_RECORD: Final = _Declaration(frames.KeyPut)
+
+
+class StoreChanges:
+    """Follows the store id of one client's broker, and remembers what the client has declared."""
+
+    def __init__(
+        self,
+        register: Callable[[BrokerConnection], Awaitable[object]],
+        current: Callable[[], BrokerConnection | None],
+    ) -> None:
+        """`register` registers the key record; `current` returns the client's connection."""
+        self._register = register
+        self._current = current
+        self._store_id = ""
+        self.has_registered = False
+        """Whether this client has registered its key record."""
+        self._made: dict[_Declaration, dict[str, Any]] = {}
+        """The members of each request, in the order in which they succeeded."""
+        self._pending: dict[_Declaration, None] = {}
+        self._retrying: asyncio.Task[None] | None = None
+
+    # --- what the client declares ---------------------------------------------------------------
+
+    def declared(self, kind: type[frames.Request], **members: Any) -> None:
+        """Remember a DECLARE, UPDATE or BIND that has succeeded."""
+        if kind is frames.Declare:
+            queue, exchange = (members.get(each, {}).get("name") for each in ("queue", "exchange"))
+            what = _Declaration(kind, queue, exchange)
+        else:
+            what = _Declaration(kind, *map(members.get, ("queue", "exchange", "routing_key")))
+        if kind is frames.Update and what in self._made:
+            members["properties"] = self._made[what]["properties"] | members["properties"]
+        self._made[what] = members
+        if len(self._made) > MAX_DECLARATIONS:
+            del self._made[next(iter(self._made))]
+
+    @contextmanager
+    def removing(self, **names: str) -> Iterator[None]:
+        """Wrap a DELETE or an UNBIND. What has these names is forgotten, unless it is refused."""
+        stays = False
+        try:
+            yield
+        except Refused as error:
+            stays = not isinstance(error, NotFound)
+            raise
+        finally:
+            for what in [] if stays else list(self._made):
+                if all(getattr(what, member) == name for member, name in names.items()):
+                    del self._made[what]
+
+    # --- a new connection -----------------------------------------------------------------------
+
+    async def compare(self, connection: BrokerConnection) -> None:
+        """Act on a new connection's HELLO. Raises a `TransportError` if the connection fails."""
+        hello = connection.hello
+        former, self._store_id = self._store_id, hello.store_id[:_MAX_ID] or self._store_id
+        changed = former not in ("", self._store_id)
+        if changed:
+            _log.warning(
+                "the broker's store id has changed, so it has lost its data: registering and "
+                "declaring again",
+                before=former,
+                now=self._store_id,
+            )
+            self._pending = dict.fromkeys(self._made)
+        elif hello.awaits_records and not former:
+            _log.warning("the broker has lost its data: registering again")
+        if hello.awaits_records or (changed and self.has_registered):
+            self._pending = {_KEY_RECORD: None} | self._pending  # first: it makes the inbox
+        await self._repeat_pending(connection)
+        if self._pending and (self._retrying is None or self._retrying.done()):
+            self._retrying = asyncio.get_running_loop().create_task(
+                self._retry(), name="ciphermq declarations"
+            )
+
+    async def _retry(self) -> None:
+        backoff = Backoff()
+        while self._pending:
+            await asyncio.sleep(backoff.next())
+            if (connection := self._current()) is not None:
+                with suppress(TransportError):
+                    await self._repeat_pending(connection)
+
+    async def _repeat_pending(self, connection: BrokerConnection) -> None:
+        pending = self._pending  # a further loss replaces it
+        for what in list(pending):
+            try:
+                await self._repeat(connection, what)
+            except (Unavailable, TokenAway):
+                continue
+            except TransportError:
+                raise
+            except (CipherMQError, OSError) as error:
+                _log.warning(
+                    "the broker has lost its data, and something can't be declared again",
+                    request=what.kind.TYPE.name,
+                    name=what.queue or what.exchange or "",
+                    reason=str(error),
+                )
+            pending.pop(what, None)
+
+    async def _repeat(self, connection: BrokerConnection, what: _Declaration) -> None:
+        if what is _KEY_RECORD:
+            await self._register(connection)
+        elif (members := self._made.get(what)) is not None:
+            if what.kind is frames.Update and not connection.hello.takes_updates:
+                raise Unavailable("this server is too old")  # it would end the connection
+            await connection.request(what.kind, **members)
+
+    async def close(self) -> None:
+        """Stop retrying."""
+        if self._retrying is not None:
+            self._retrying.cancel()
+            await asyncio.gather(self._retrying, return_exceptions=True)

@@ -1,0 +1,299 @@
+"""After a loss of data: reserves the former names for their owners, and lets other clients wait.
+
+An empty broker would give each name to the first client that declares it, and would tell senders
+that their receivers don't exist. So for `RECOVERY_PERIOD` it awaits the names of its last list
+(`ciphermq.server.storage.names`). Only the former owner may declare such a name, and whoever needs
+it meanwhile gets `Unavailable`, which clients of every version retry.
+
+The list may be lost, too. Then the access rules still name what matters most, and a client's key
+record proves that a queue of its name is in the wrong place.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import Final, Literal
+
+from ciphermq._common import limits
+from ciphermq._common.audit.trail import AuditTrail
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
+from ciphermq.errors import AccessRefused, NotFound, Refused, Unavailable, Unroutable
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.envelope import Header
+from ciphermq.protocol.ids import DEAD_PREFIX, group_owner, receipt_queue_owner, reply_queue_owner
+from ciphermq.protocol.payload import parse_queue
+from ciphermq.server.access.policy import Access
+from ciphermq.server.engine.interface import Engine
+from ciphermq.server.storage.names import RECOVERY, NameList, read_names, write_names
+
+RECOVERY_PERIOD: Final = 30 * limits.DAY  # limit
+"""How long a broker that has lost its data reserves the former names. A group's record, whose
+owner must connect in between, is valid for as long."""
+
+UNKNOWN_NAME_WAIT: Final = 3600  # limit
+"""How long a broker that has also lost its list of names lets clients wait for any name that is
+missing. Afterwards a mistyped name gets its usual error again."""
+
+_COMPARE_INTERVAL: Final = 10.0
+"""Seconds after which the list has what other servers of a cluster have declared."""
+_PAUSE_FACTOR: Final = 20
+"""Comparing the list takes no more than this part of the event loop's time."""
+
+Kind = Literal["queue", "exchange"]
+
+_log = get_logger("server")
+
+
+class LostNames:
+    """The names that a broker awaits after a loss of data, and the list for the next loss."""
+
+    def __init__(
+        self, engine: Engine, access: Access, audit: AuditTrail, now_ms: Callable[[], int]
+    ) -> None:
+        self._engine = engine
+        self._access = access
+        self._audit = audit
+        self._now_ms = now_ms
+        self.store_id = ""
+        """Changes when the queues or the key records are lost as a whole."""
+        self.has_group: Callable[[str], bool] = lambda _: False
+        """Whether the broker has a group's record; set by the key directory."""
+        self._awaited: NameList | None = None
+        self._path = Path()
+        self._changed = asyncio.Event()
+
+    def start(self, directory: Path, *parts: str) -> None:
+        """Read what a data directory awaits. `parts`: the ids of the catalog and the journal."""
+        self.store_id = sha256(" ".join(("store", *parts)).encode()).hexdigest()[:32]
+        self._path = directory / RECOVERY
+        self._awaited = read_names(self._path)
+        if (awaited := self._recovery()) is not None:
+            awaited.since_ms = awaited.since_ms or self._now_ms()
+            self._forget_existing(awaited)
+            _log.info(
+                "the broker has lost data: it reserves the former names until clients declare them",
+                names=self.count if awaited.complete else "unknown",
+                store_id=self.store_id,
+            )
+
+    def _recovery(self, seconds: int = RECOVERY_PERIOD) -> NameList | None:
+        """What is awaited, if the loss was less than `seconds` ago."""
+        awaited = self._awaited
+        if awaited is None or not awaited.since_ms:
+            return awaited
+        return awaited if self._now_ms() - awaited.since_ms < seconds * 1000 else None
+
+    @property
+    def recovering(self) -> bool:
+        """Whether the broker has lost data within `RECOVERY_PERIOD`."""
+        return self._recovery() is not None
+
+    @property
+    def count(self) -> int:
+        """How many names of the list have not come back."""
+        awaited = self._recovery() or NameList()
+        return len(awaited.inboxes) + len(awaited.queues) + len(awaited.exchanges)
+
+    def _exists(self, kind: Kind, name: str) -> bool:
+        found = self._engine.queue(name) if kind == "queue" else self._engine.exchange(name)
+        return found is not None
+
+    def note(self, kind: Kind, name: str) -> None:
+        """Note that a queue or an exchange was made or deleted."""
+        if kind == "queue" and _is_short_lived(name):
+            return
+        self._changed.set()
+        if (awaited := self._awaited) is not None:
+            for names in (
+                (awaited.inboxes, awaited.queues) if kind == "queue" else (awaited.exchanges,)
+            ):
+                names.pop(name, None)
+
+    # --- reserving ------------------------------------------------------------------------------
+
+    def check_declare(self, client: str, kind: Kind, name: str) -> None:
+        """Raise `AccessRefused` if a name is reserved for another client.
+
+        The caller has checked the client's rights, so a client with rules has one that grants this.
+        """
+        awaited, access = self._recovery(), self._access
+        if awaited is None or self._exists(kind, name):
+            return
+        owner = (awaited.queues if kind == "queue" else awaited.exchanges).get(name)
+        if kind == "queue" and (name in awaited.inboxes or (not owner and access.is_named(name))):
+            raise AccessRefused(
+                f"{name!r} can't be declared: it is the inbox of that client, or the queue of that "
+                "group, which has not connected since the broker lost its data"
+            )
+        if client == owner or access.is_administrator(client) or access.has_rules(client):
+            return
+        if owner is not None:
+            raise AccessRefused(
+                f"{client!r} may not declare {kind} {name!r}: it was that of "
+                f"{owner or 'an administrator'!r} before the broker lost its data"
+            )
+        if access.has_object(kind, name) and not name.startswith(f"{client}/"):
+            raise AccessRefused(
+                f"{client!r} may not declare {kind} {name!r}: the access rules name it, and the "
+                "broker has lost its data. An administrator may, or a client with a rule for it"
+            )
+
+    async def make_way(self, name: str) -> None:
+        """Delete a queue that has taken the name of a client or group which now registers.
+
+        Only a broker without its list does so: any other has refused that declaration.
+        """
+        awaited, info = self._recovery(), self._engine.queue(name)
+        if awaited is None or awaited.complete or info is None or info.spec.inbox:
+            return
+        awaited.inboxes[name] = group_owner(name) or name  # or it could be taken again at once
+        for queue in (DEAD_PREFIX + name, name):
+            with suppress(NotFound):
+                await self._engine.delete_queue(queue)
+        fields = {"queue": name, "owner": info.spec.owner}
+        _log.warning("a queue had taken an inbox's name, and was deleted", **fields)
+        self._audit.note("queue with an inbox's name deleted", **fields)
+
+    def awaits_records_of(self, client: str) -> bool:
+        """Whether the client should register its key record and those of its groups again."""
+        awaited = self._recovery()
+        if awaited is None:
+            return False
+        if not awaited.complete and not self._has_inbox(client):
+            return True
+        return client in awaited.inboxes.values()
+
+    def _has_inbox(self, name: str) -> bool:
+        """A group's queue is made before its record is stored, and has no members until then."""
+        info = self._engine.queue(name)
+        return info is not None and info.spec.inbox and ("/" not in name or self.has_group(name))
+
+    # --- waiting --------------------------------------------------------------------------------
+
+    def deferred(self, client: str, wanted: Header | frames.Request, error: Refused) -> Refused:
+        """Return `Unavailable` in the place of a refusal that an awaited name explains."""
+        awaited = self._recovery()
+        if awaited is None or not isinstance(error, NotFound | Unroutable | AccessRefused):
+            return error
+        for kind, name, inbox in _needs(wanted):
+            info = self._engine.queue(name) if kind == "queue" else None
+            if info is not None and info.spec.inbox:  # its record may still be on its way
+                waits = isinstance(wanted, frames.KeyGet) or not self._has_inbox(name)
+            elif inbox or not self._exists(kind, name):
+                waits = self._comes_back(awaited, client, kind, name)
+            else:
+                waits = False
+            if waits:
+                return Unavailable(
+                    f"the broker has lost its data, and waits for {kind} "
+                    f"{name[: limits.MAX_NAME]!r} to be registered or declared again"
+                )
+        return error
+
+    def _comes_back(self, awaited: NameList, client: str, kind: Kind, name: str) -> bool:
+        """Whether `client` should wait for a missing name. It declares its own ones itself."""
+        if kind == "queue" and name in awaited.inboxes:
+            return True
+        owner = (awaited.queues if kind == "queue" else awaited.exchanges).get(name)
+        if owner is not None:
+            return owner != client
+        if awaited.complete or self._recovery(UNKNOWN_NAME_WAIT) is None:
+            return False
+        return not (_is_short_lived(name) or receipt_queue_owner(name))
+
+    # --- the list -------------------------------------------------------------------------------
+
+    async def keep_list(self, paths: Sequence[Path]) -> None:
+        """Keep the list of all names at one of `paths`, and that of the awaited names in the data
+        directory, until cancelled."""
+        loop = asyncio.get_running_loop()
+        written: list[NameList | None] = [None, None]
+        starting, failed = True, False
+        while True:
+            self._changed.clear()
+            began = loop.time()
+            files = ((paths, self.all_names()), ([self._path], _copy(self._recovery())))
+            pause = (loop.time() - began) * _PAUSE_FACTOR
+            for index, (places, names) in enumerate(files):
+                try:
+                    if names is not None and starting:  # even if the broker stops at once
+                        write_names(places, names)
+                    elif names is not None and names != written[index]:
+                        await in_thread(write_names, places, names)
+                    written[index] = names
+                except OSError as error:
+                    # Where no directory can be written, the marker has been warned of already.
+                    if not failed and error.errno not in (errno.EROFS, errno.EACCES, errno.ENOENT):
+                        _log.warning("the list of names can't be written", reason=str(error))
+                        failed = True
+            starting = False
+            await asyncio.sleep(pause)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_COMPARE_INTERVAL):
+                    await self._changed.wait()
+
+    def all_names(self) -> NameList:
+        """Return the names that exist, and those that are awaited."""
+        if (awaited := self._recovery()) is not None:
+            self._forget_existing(awaited)  # another server may have made them
+        names = _copy(awaited) or NameList(complete=True)
+        names.since_ms = 0
+        for spec in (info.spec for info in self._engine.queues()):
+            if not _is_short_lived(spec.name):
+                (names.inboxes if spec.inbox else names.queues)[spec.name] = spec.owner
+        names.exchanges |= {each.name: each.owner for each in self._engine.exchanges()}
+        return names
+
+    def _forget_existing(self, awaited: NameList) -> None:
+        for name in list(filter(self._has_inbox, awaited.inboxes)):
+            del awaited.inboxes[name]
+        for name in [each for each in awaited.queues if self._exists("queue", each)]:
+            del awaited.queues[name]
+        for name in [each for each in awaited.exchanges if self._exists("exchange", each)]:
+            del awaited.exchanges[name]
+
+
+def _copy(names: NameList | None) -> NameList | None:
+    if names is None:
+        return None
+    lists = (dict(names.inboxes), dict(names.queues), dict(names.exchanges))
+    return NameList(names.complete, *lists, since_ms=names.since_ms)
+
+
+def _is_short_lived(queue: str) -> bool:
+    """Whether a queue is made when it is needed, under a name that no other client can declare."""
+    return bool(queue.startswith(DEAD_PREFIX) or reply_queue_owner(queue) or parse_queue(queue))
+
+
+def _needs(wanted: Header | frames.Request) -> Iterator[tuple[Kind, str, bool]]:
+    """Yield what a publish or a request needs: its kind, its name, and whether it is an inbox."""
+    match wanted:
+        case Header():
+            receivers = tuple(each.client for each in wanted.receivers)
+            yield from _route(wanted.exchange, wanted.routing_key, receivers)
+        case frames.Declare(route=frames.MessageRoute() as route):
+            yield from _route(route.exchange, route.routing_key, route.receivers)
+        case frames.Declare(queue={"dead_letter_exchange": str(exchange)} as members):
+            yield from _route(exchange, str(members.get("dead_letter_key") or ""), ())
+        case frames.KeyGet(awaited=True):
+            yield "queue", wanted.client, True
+        case frames.Consume() | frames.Fetch() | frames.Update():
+            yield "queue", wanted.queue, False
+        case frames.Bind() if wanted.exchange:
+            yield "exchange", wanted.exchange, False
+            yield "queue", wanted.queue, False
+
+
+def _route(exchange: str, key: str, receivers: tuple[str, ...]) -> Iterator[tuple[Kind, str, bool]]:
+    if exchange:
+        yield "exchange", exchange, False
+    elif key:
+        yield "queue", key, False
+    else:
+        yield from (("queue", name, True) for name in receivers)

@@ -1,0 +1,78 @@
+"""The list of a broker's names and their owners, which outlasts its data directory.
+
+A broker keeps the list beside the copy of its marker. When an operator accepts a loss of data, the
+list is copied into the data directory, as `RECOVERY`: from that file the broker knows that it
+recovers, and which names it awaits (`ciphermq.server.lost_names`).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from ciphermq._common import disk
+from ciphermq._common.decoding import UNDECODABLE
+from ciphermq._common.telemetry import get_logger
+from ciphermq.server.settings import ServerSettings
+from ciphermq.server.storage.marker import outer_paths
+
+RECOVERY: Final = "recovery.json"
+
+_log = get_logger("server")
+
+
+class NameList(msgspec.Struct, omit_defaults=True):
+    """Names, each with its owner."""
+
+    complete: bool = False
+    """False if the broker has had others, which were lost with an earlier list."""
+    inboxes: dict[str, str] = {}
+    """The queues that come with the record of a client or a group."""
+    queues: dict[str, str] = {}
+    exchanges: dict[str, str] = {}
+    since_ms: int = 0
+    """Only in `RECOVERY`: when the broker first started without its data; 0: it hasn't yet."""
+
+
+def list_paths(settings: ServerSettings, config: Path) -> list[Path]:
+    """Return where the list may be, the best place first: those of the marker's copy."""
+    return [path.with_suffix(".names") for path in outer_paths(settings, config)]
+
+
+def read_names(path: Path) -> NameList | None:
+    """Return the list in a file; None if there is no file. A damaged one counts as incomplete."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=NameList)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except (OSError, *UNDECODABLE) as error:
+        _log.warning("the list of names can't be read", path=str(path), reason=str(error))
+        return NameList()
+
+
+def write_names(paths: Sequence[Path], names: NameList) -> None:
+    """Write `names` durably to the first of `paths` that allows it, or raise `OSError`."""
+    text = msgspec.json.format(msgspec.json.encode(names)) + b"\n"
+    for path in paths:
+        try:
+            # It holds no secret, and the broker must be able to read what root has written.
+            disk.write_file(path, text, mode=disk.PUBLIC, replace=True)
+        except OSError:
+            if path == paths[-1]:
+                raise
+        else:
+            return
+
+
+def begin_recovery(directory: Path, lists: Sequence[Path]) -> NameList:
+    """Let the broker of a data directory await the names in the newest of `lists`; return them."""
+    existing = filter(os.path.exists, lists)  # unlike `Path.exists`, it never raises
+    newest = max(existing, key=lambda path: path.stat().st_mtime_ns, default=None)
+    names = (read_names(newest) if newest else None) or NameList()
+    disk.make_private_directory(directory)
+    write_names([directory / RECOVERY], names)
+    return names
