@@ -15,8 +15,7 @@ class ConfirmBatcher:
     """Confirms a connection's publishes, or its acks.
 
     A CONFIRM covers all numbers up to its own, so none is sent beyond a number that still waits.
-    Everything settled within one iteration of the event loop shares one frame. The frame for a
-    connection's last waiting publish has nothing to wait for, and is written at once.
+    Everything settled within one iteration of the event loop shares one frame.
     """
 
     def __init__(
@@ -30,7 +29,6 @@ class ConfirmBatcher:
         may linger until the next frame, since the client does not wait for it."""
         self._connection = connection
         self._kind = kind
-        self._awaited = kind is ConfirmKind.PUBLISH
         self._on_idle = on_idle
         self._held = held
         self._loop = asyncio.get_running_loop()
@@ -42,15 +40,18 @@ class ConfirmBatcher:
         self._sent = 0
         self._due = False
 
-    def settle(self, number: int, *, confirmed: bool = True) -> None:
-        """Settle `number`; `confirmed` is false if another frame (RETURN) has answered it."""
+    def settle(self, number: int, *, confirmed: bool = True, urgent: bool = False) -> None:
+        """Settle `number`; `confirmed` is false if another frame (RETURN) has answered it.
+
+        `urgent`: write the CONFIRM at once, unless other numbers wait that could share it.
+        """
         self._settled[number] = confirmed
         waiting, settled = self.waiting, self._settled
         while waiting and waiting[0] in settled:
             first = waiting.popleft()
             if settled.pop(first):
                 self._reached = first
-        if self._awaited and not waiting:
+        if urgent and not waiting:
             self._send(urgent=True)
         elif not self._due:
             self._due = True

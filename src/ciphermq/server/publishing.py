@@ -174,7 +174,7 @@ class PublishHandler:
         error = failure(outcome)
         if error is None:
             self._context.counters["publishes_confirmed"] += 1
-            self._confirms.settle(seq)
+            self._confirms.settle(seq, urgent=True)
             self._note_stored(header, sealed, duplicate=outcome.result().duplicate)
         elif isinstance(error, Refused) and not outcome.cancelled():
             self._return(seq, error, header)

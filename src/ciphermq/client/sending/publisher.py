@@ -226,12 +226,9 @@ class OrderedPublisher:
             if publish is None:
                 self._set_timer(window.next_time())
                 return
-            batch = publish.batch
-            transport.send(
-                PublishFrame(
-                    publish.seq, publish.restart, batch.sealed, batch.due_ms, batch.transient
-                )
-            )
+            seq, restart, batch = publish
+            frame = PublishFrame(seq, restart, batch.sealed, batch.due_ms, batch.transient)
+            transport.send(frame, urgent=len(self._waiting) == 1)
         # The next event is `writable` or another connection, so no timer is needed.
         self._set_timer(None)
 
