@@ -65,7 +65,7 @@ TOPICS: Final = {
     "everyday": Topic(
         everyday,
         "a minute",
-        ("rows", "seconds", "rounds", "peers", "newer", "rabbitmq"),
+        ("rows", "seconds", "rounds", "floor", "peers", "newer", "rabbitmq"),
         everyday.table,
     ),
     "relay": Topic(relay, "a minute"),

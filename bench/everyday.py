@@ -19,6 +19,8 @@ The rows, which `--rows` chooses from:
 Each row takes `--seconds` for each broker, in `--rounds` parts. The brokers alternate, so that
 other load on the machine affects all of them. A broker that is not installed is left out.
 `--newer` is as for the topic `peers`; Debian 12's NATS can't sync each message.
+
+`--floor` adds a column without any queue: the same sealing, TLS and sync, and nothing else.
 """
 
 from __future__ import annotations
@@ -30,10 +32,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from bench import everyday_celery, everyday_ends, machine
+from bench import everyday_celery, everyday_ends, everyday_floor, machine
 from bench.everyday_clients import Address, CipherMQAddress, NatsAddress, RabbitAddress
 from bench.everyday_ends import PAYLOAD, End
 from bench.peer_brokers import PEERS, Brokers
+from bench.proxy_setting import certificate
 from bench.queue import Process
 from ciphermq.errors import UsageError
 from ciphermq.testing.processes import TemporaryDeployment, free_port
@@ -50,13 +53,17 @@ class Row(NamedTuple):
     celery: bool = False
     paced: bool = False
     """Whether the rate is given, and not measured."""
+    overlapping: bool = False
+    """Whether messages overlap. They share batches and syncs then, so the floor is none."""
 
 
 ROWS: Final = {
     "loop": Row("await send in a loop", ("loops", 1), "send to confirm"),
-    "concurrent": Row("50 concurrent senders", ("loops", 50), "send to confirm"),
+    "concurrent": Row("50 concurrent senders", ("loops", 50), "send to confirm", overlapping=True),
     **{
-        f"at-{rate}": Row(f"at {rate:,}/s", ("paced", rate), "send to handler", paced=True)
+        f"at-{rate}": Row(
+            f"at {rate:,}/s", ("paced", rate), "send to handler", paced=True, overlapping=rate > 200
+        )
         for rate in (200, 1000, 10_000)
     },
     "request": Row("request and reply, stored", ("requests", True), "round trip"),
@@ -66,6 +73,8 @@ ROWS: Final = {
 }
 USUAL_PEERS: Final = ("ciphermq", "nats-synced", "rabbitmq-quorum")
 """The brokers whose confirm means that the message is synced."""
+FLOOR: Final = "floor"
+_TITLES: Final = {**PEERS, FLOOR: "sealing, TLS and a sync, without a queue"}
 _WARM_UP: Final = 0.1
 """Seconds of each row that don't count: they fetch keys, declare queues and fill caches."""
 _COLUMN: Final = 20
@@ -88,6 +97,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         default=1.8,
         help="of everyday: how long each broker is measured in each row (%(default)s)",
     )
+    parser.add_argument("--floor", action="store_true", help="of everyday: measure the floor too")
 
 
 def _rows(text: str) -> tuple[str, ...]:
@@ -146,6 +156,13 @@ def start_peer(name: str, directory: Path, brokers: Brokers, stack: ExitStack) -
         identities = ["alice", "bob", "tasks"]
         stage = stack.enter_context(TemporaryDeployment(directory, identities, port=free_port()))
         return Peer(CipherMQAddress(stage.deployment.home), stage.broker().pid, stack)
+    if name == FLOOR:
+        port = free_port()
+        home = TemporaryDeployment(directory, ["alice", "bob"], port=port).deployment.home
+        relay = Process(everyday_floor.relay, port, certificate(directory), directory / "log")
+        stack.callback(relay.kill)
+        relay.ready()
+        return Peer(everyday_floor.FloorAddress(port, home), relay.pid, stack)
     if name.startswith("rabbitmq-"):
         node, port = brokers.rabbit_node()
         kind = name.removeprefix("rabbitmq-")
@@ -161,7 +178,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         brokers = Brokers(directory, stack, options.newer, options.rabbitmq)
         peers: dict[str, Peer] = {}
         left_out = {}
-        for name in options.peers or USUAL_PEERS:
+        for name in (*(options.peers or USUAL_PEERS), *[FLOOR] * options.floor):
             try:
                 peers[name] = start_peer(name, directory / name, brokers, stack)
             except UsageError as error:
@@ -188,7 +205,9 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
 def measure_row(row: Row, peers: dict[str, Peer], seconds: float, rounds: int) -> dict[str, Any]:
     """Measure the peers round-robin, and return the summary of each one that has this row."""
     found: dict[str, list[Round]] = {
-        name: [] for name, peer in peers.items() if peer.round(row, _WARM_UP) is not None
+        name: []
+        for name, peer in peers.items()
+        if not (name == FLOOR and row.overlapping) and peer.round(row, _WARM_UP) is not None
     }
     for _ in range(rounds):
         for name, of_peer in found.items():
@@ -228,7 +247,7 @@ def table(result: dict[str, Any]) -> str:
             lines.append(line(title, cells))
     sync = result["disk"]["fdatasync_of_4096_bytes"]
     versions = "".join(f"{name} {version}; " for name, version in result["versions"].items())
-    lines += ["", *(f"{name}: {PEERS[name]}" for name in names)]
+    lines += ["", *(f"{name}: {_TITLES[name]}" for name in names)]
     lines += [f"Left out: {name}. {reason}" for name, reason in result["left_out"].items()]
     lines += [
         f"{versions}a sync of this disk takes {_percentiles(sync)} ms.",

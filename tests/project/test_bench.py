@@ -232,13 +232,13 @@ def test_everyday(names: list[str], rows: list[str], tmp_path: Path) -> None:
     work, file = tmp_path / "work", tmp_path / "metrics"
     work.mkdir()
     words = ("--peers", ",".join(names), "--rows", ",".join(rows), "--seconds", "0.1")
-    with running("everyday", 1, work, *words, "--json", str(file)) as process:
+    with running("everyday", 1, work, *words, "--floor", "--json", str(file)) as process:
         table, complaints = process.communicate(timeout=200)
     assert process.returncode == 0, complaints
     assert list(work.iterdir()) == []
     found = json.loads(file.read_text())
-    assert (found["peers"], list(found["results"])) == (names, rows)
-    assert list(found["results"]["loop"]) == names
+    assert list(found["results"]) == rows
+    assert list(found["results"]["loop"]) == found["peers"] == [*names, "floor"]
     for row, of_peers in found["results"].items():
         assert ROWS[row].title in table
         assert "ciphermq" in of_peers
