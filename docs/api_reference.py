@@ -45,8 +45,9 @@ MODULES = {
 """The public modules, each with the classes that it doesn't export but that its methods return."""
 
 NOT_CONSTRUCTED = {
-    "Batch", "Client", "FailedMessages", "Groups", "HashTable", "Message", "Peer", "ReceivedAmqp",
-    "Receiver", "Rejected", "Relay", "SealedMessage", "Sender", "TableReader", "V1Peers",
+    "Batch", "Client", "FailedMessages", "Groups", "HashTable", "Message", "MessageGap", "Peer",
+    "ReceivedAmqp", "Receiver", "Rejected", "Relay", "SealedMessage", "Sender", "TableReader",
+    "V1Peers",
 }  # fmt: skip
 """Classes whose objects a program only gets, so that their constructors are not public."""
 

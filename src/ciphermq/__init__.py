@@ -34,8 +34,10 @@ if TYPE_CHECKING:
     from ciphermq.client.client import Client
     from ciphermq.client.connecting import connect
     from ciphermq.client.identity.identity import Identity
+    from ciphermq.client.receiving.gaps import MessageGap
     from ciphermq.client.receiving.inbox import Inbox
     from ciphermq.client.receiving.messages import Batch, Message
+    from ciphermq.client.receiving.postgres_inbox import PostgresInbox
     from ciphermq.client.receiving.receiver import Receiver
     from ciphermq.client.sending.outbox import Outbox
     from ciphermq.client.sending.sender import Sender
@@ -51,8 +53,10 @@ __all__ = [
     "Identity",
     "Inbox",
     "Message",
+    "MessageGap",
     "Outbox",
     "OutgoingMessage",
+    "PostgresInbox",
     "Receiver",
     "Requeue",
     "Sender",
@@ -71,7 +75,9 @@ _HOMES: Final = {
             "Identity",
             "Inbox",
             "Message",
+            "MessageGap",
             "Outbox",
+            "PostgresInbox",
             "Receiver",
             "Sender",
             "connect",

@@ -953,3 +953,15 @@ def test_its_file_is_closed_to_others_before_anything_is_in_it(
         os.umask(before)
     assert len(modes) == 5  # the database twice, its log, its index, the lock
     assert set(modes) == {0o600}
+
+
+def test_two_deliveries_of_a_message_are_refused_in_one_transaction(path: Path) -> None:
+    """An application that collects messages gets one again after a lost connection."""
+    with Inbox(path) as inbox:
+        (first,), (again,) = admit(inbox, arrival()), admit(inbox, arrival())
+        for work in ((first[0], first[1], again[0]), (first, again[0])):
+            with pytest.raises(PartlyDone), inbox.transaction(*work):
+                pytest.fail("the block has the message twice")
+        with inbox.transaction(first[0], first[0], first):
+            pass
+        assert not inbox.apply(again[0], lambda _: None)

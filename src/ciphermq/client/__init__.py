@@ -9,8 +9,10 @@ if TYPE_CHECKING:
     from ciphermq.client.client import Client
     from ciphermq.client.connecting import connect
     from ciphermq.client.identity.identity import Identity
+    from ciphermq.client.receiving.gaps import MessageGap
     from ciphermq.client.receiving.inbox import Inbox
     from ciphermq.client.receiving.messages import Batch, Message
+    from ciphermq.client.receiving.postgres_inbox import PostgresInbox
     from ciphermq.client.receiving.receiver import Receiver
     from ciphermq.client.sending.outbox import Outbox
     from ciphermq.client.sending.sender import Sender
@@ -21,7 +23,9 @@ __all__ = [
     "Identity",
     "Inbox",
     "Message",
+    "MessageGap",
     "Outbox",
+    "PostgresInbox",
     "Receiver",
     "Sender",
     "connect",
@@ -33,7 +37,9 @@ _HOMES: Final = {
     "Identity": "identity.identity",
     "Inbox": "receiving.inbox",
     "Message": "receiving.messages",
+    "MessageGap": "receiving.gaps",
     "Outbox": "sending.outbox",
+    "PostgresInbox": "receiving.postgres_inbox",
     "Receiver": "receiving.receiver",
     "Sender": "sending.sender",
     "connect": "connecting",

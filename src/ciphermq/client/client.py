@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary, proxy
 
 from ciphermq._common import limits
@@ -34,6 +34,7 @@ from ciphermq.client.payloads.receiving import ArrivalQueue
 from ciphermq.client.payloads.sending import PayloadSender
 from ciphermq.client.receiving.acceptance import Acceptance, Routes, Senders
 from ciphermq.client.receiving.fetching import fetch, messages_of
+from ciphermq.client.receiving.gaps import GAP_TIMEOUT, GapOptions, MessageGap
 from ciphermq.client.receiving.inbox import Inbox, UnsealedBatch
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.receiver import Receiver
@@ -51,6 +52,9 @@ from ciphermq.client.v1_peers import V1_PEERS, V1Peers
 from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.errors import UsageError
 from ciphermq.protocol.message import Payload
+
+if TYPE_CHECKING:
+    from ciphermq.client.receiving.postgres_inbox import PostgresInbox
 
 T = TypeVar("T")
 
@@ -216,7 +220,7 @@ class Client(Administration):
         self,
         queue: str | None = None,
         *,
-        inbox: Inbox | None = None,
+        inbox: Inbox | PostgresInbox | None = None,
         prefetch: int = limits.DEFAULT_PREFETCH,
         limit: int | None = None,
         timeout: Seconds | None = None,
@@ -226,6 +230,9 @@ class Client(Administration):
         senders: Senders | None = None,
         routes: Routes | None = None,
         max_size: int | None = None,
+        whole_stream: bool | None = None,
+        on_gap: Callable[[MessageGap], object] | None = None,
+        gap_timeout: Seconds = GAP_TIMEOUT,
     ) -> Receiver:
         """Make a receiver of the messages in a queue.
 
@@ -234,8 +241,8 @@ class Client(Administration):
 
         Args:
             queue: The queue. The default is this client's inbox queue.
-            inbox: An `Inbox`, which filters out messages that are already done. Use the receiver in
-                the thread that made the Inbox.
+            inbox: An Inbox, which filters out messages that are already done. With an `Inbox` in
+                SQLite, use the receiver in the thread that made that.
             prefetch: How many unacked messages the receiver may hold. With few, competing receivers
                 share a queue more evenly.
             limit: How many messages to deliver in all. None: no limit.
@@ -252,13 +259,18 @@ class Client(Administration):
                 `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
                 route.
             max_size: The largest payload to accept, in bytes. None accepts any size.
+            whole_stream: Whether all of the queue's messages come to this receiver, or to those
+                that share its Inbox, so that a missing number is a gap. True believes no excuse of
+                the broker. False reports no gaps. None: unless the broker says otherwise.
+            on_gap: Called with each `MessageGap`, which is also logged, while the receiver is asked
+                for a message or closed. That call raises what it raises.
+            gap_timeout: How long to wait for a missing message while the queue is never empty.
 
         Returns:
             A `Receiver`, which starts to consume at its first use.
 
         Raises:
-            UsageError: `prefetch` or `limit` is below 1, or `senders`, `routes` or `max_size` is
-                invalid.
+            UsageError: `prefetch` or `limit` is below 1, or another argument is invalid.
         """
         self._context.connection.affinity.check()
         if prefetch < 1 or (limit is not None and limit < 1):
@@ -276,6 +288,7 @@ class Client(Administration):
             answer=self.requests.reply if queue == self.requests.queue else self._reply,
             max_payload=max_payload,
             directory=self._directory(directory),
+            gaps=GapOptions.of(whole_stream, on_gap, gap_timeout),
         )
         self._receivers = [each for each in self._receivers if not each.closed] + [receiver]
         return receiver

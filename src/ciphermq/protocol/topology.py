@@ -90,6 +90,9 @@ class QueueInfo(msgspec.Struct, frozen=True):
     acked: int = 0
     messages_delayed: int = 0
     """Messages that were sent with a delay and are not due yet. They don't count as ready."""
+    switches: int = 0
+    """Deliveries since the broker started that went to another consumer than the one before, or to
+    a fetch. A receiver sees from it whether it has had the queue to itself."""
 
 
 class DeadPart(msgspec.Struct, frozen=True, array_like=True):

@@ -87,6 +87,8 @@ class ConsumerHandler:
         self._early: defaultdict[int, list[Delivery | Cancelled]] = defaultdict(list)
         self._full = False
         self._starting = 0
+        self._switches: dict[int, int] = {}
+        """By consumer, until its CONSUME is answered: see `Ok.switches`."""
         self.consumers: dict[int, ListedConsumer] = {}
         self._ended = False
         self.stopping = False
@@ -200,6 +202,7 @@ class ConsumerHandler:
                 f"a consumer's name has {len(frame.name)} characters; {limits.MAX_NAME} at most"
             )
         credit = _checked_credit(frame.credit)
+        before = context.engine.queue(frame.queue) if context.engine.guarantees.counts else None
         self._starting += 1
         try:
             number = await context.engine.consume(
@@ -221,6 +224,9 @@ class ConsumerHandler:
             self._starting -= 1
             self._early.pop(number, None)
             self._require_consume(frame.queue)
+        if before is not None:
+            # A consumer that is there already may go on taking messages without a switch.
+            self._switches[number] = before.switches - bool(before.switches and before.consumers)
         return number
 
     def _require_consume(self, queue: str) -> None:
@@ -261,7 +267,7 @@ class ConsumerHandler:
 
     def answer(self, frame: Consume, number: int) -> Ok:
         """Return the answer to CONSUME, with the queue's settings that the client needs."""
-        info = self._context.engine.queue(frame.queue)
+        info, switches = self._context.engine.queue(frame.queue), self._switches.pop(number, None)
         if info is None:  # it was deleted
             return Ok(request=frame.request, result=number)
         return Ok(
@@ -269,6 +275,7 @@ class ConsumerHandler:
             result=number,
             ack_timeout_ms=info.spec.ack_timeout_ms,
             max_tries=info.spec.max_tries,
+            switches=switches,
         )
 
     def consumer_confirmed(self, number: int, frame: Consume) -> None:

@@ -75,10 +75,12 @@ there, and ``bytes()`` of a number is as many zeros."""
 class DeliverySink(Protocol):
     """Where the deliveries of one consumer go."""
 
-    def started(self, consumer: int, ack_timeout_ms: int | None, max_tries: int | None) -> None:
+    def started(
+        self, consumer: int, ack_timeout_ms: int | None, max_tries: int | None, switches: int | None
+    ) -> None:
         """The broker has given the consumer this number. Deliveries may follow at once.
 
-        `ack_timeout_ms`, `max_tries`: the queue's; None from a broker that doesn't send them.
+        `ack_timeout_ms`, `max_tries`, `switches`: see `Ok`; None from an older broker.
         """
 
     def deliver(self, frame: DeliverFrame) -> None: ...
@@ -445,7 +447,7 @@ class BrokerConnection:
         if sink is not None:
             # Now, not when the waiting task runs: the first deliveries may follow directly.
             self._sinks[frame.result] = sink
-            sink.started(frame.result, frame.ack_timeout_ms, frame.max_tries)
+            sink.started(frame.result, frame.ack_timeout_ms, frame.max_tries, frame.switches)
         answer = self._requests.pop(frame.request, None)
         if answer is not None and not answer.done():
             answer.set_result(frame.result)

@@ -104,7 +104,7 @@ class ArrivalQueue:
                 self._arrived.popleft()
                 self._fetched = None
                 continue
-            if _is_chunked(arrival):
+            if is_chunked(arrival):
                 if self._fetched is not None:
                     arrival, self._fetched = self._fetched, None
                 elif knows(arrival):
@@ -354,7 +354,7 @@ class FileDelivery:
         self._parts.close()
 
 
-def _is_chunked(arrival: UnsealedBatch) -> bool:
+def is_chunked(arrival: UnsealedBatch) -> bool:
     """Whether the batch is a manifest, or a chunk of a payload."""
     messages = arrival.messages
     if len(messages) != 1 or arrival.origin.sender is None:

@@ -13,19 +13,24 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, Protocol
 
 import msgspec
 
 from ciphermq._common import limits
+from ciphermq.client.receiving.seen import Sighting
 from ciphermq.errors import UsageError
+from ciphermq.protocol import spans
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.message import Payload
 from ciphermq.protocol.topology import DeadInfo
 
 _FLUSHED_TOGETHER: Final = 8
 """Finished batches for one commit of the Inbox: every commit costs one disk sync."""
+_RUNS_AS_ONE: Final = 16
+"""The most runs of one batch that count as one finished batch."""
 
 
 class DeliveryHolder(Protocol):
@@ -54,6 +59,9 @@ class DeliveryHolder(Protocol):
         """The receiver is stopping: requeue these messages without counting a delivery attempt."""
 
 
+BatchKey = tuple[str, str | None, bytes]
+"""A batch's queue, sender and id."""
+
 Answer = Callable[[str, str, Payload, Mapping[str, str] | None, str | None], Any]
 """Sends a reply: to that client, for its request of that number, with headers and content type. An
 asynchronous client returns an awaitable."""
@@ -64,6 +72,21 @@ class AckStore(Protocol):
 
     def finish(self, done: Sequence[tuple[BatchAcks, Bitmap]]) -> None:
         """Commit together that these messages are done."""
+
+
+class NumberListener(Protocol):
+    """Learns which messages of watched streams are settled: `GapWatch`. Any thread may call it."""
+
+    def acked(self, origin: DeliveryInfo, bits: Bitmap, *, stored: bool) -> None:
+        """These messages are acked. `stored`: an Inbox has their numbers."""
+
+    def returning(self, origin: DeliveryInfo, bits: Bitmap, send: Callable[[], None]) -> None:
+        """These messages have failed. Store their numbers, and then `send` the nack."""
+
+
+OnSettled = Callable[["DeliveryInfo", Bitmap, bool], None]
+"""Is told of messages whose sender wants a receipt: that the Inbox has committed them as done, or
+(True) that they were rejected. Any thread may call it."""
 
 
 class BatchAcks:
@@ -114,8 +137,18 @@ class BatchAcks:
             bits &= self.open
             if bits:
                 self.open ^= bits
-                self.delivery.nack(bits, requeue=requeue, reason=reason, detail=detail)
+                nack = self.delivery.nack
+                self._fail(bits, partial(nack, bits, requeue=requeue, reason=reason, detail=detail))
+                if not requeue:
+                    self._flusher.receipt(self.origin, bits, rejected=True)
                 self._flusher.note(self)
+
+    def _fail(self, bits: Bitmap, send: Callable[[], None]) -> None:
+        numbers = self._flusher.numbers
+        if numbers is None or self.origin.sighting is None:
+            send()
+        else:
+            numbers.returning(self.origin, bits, send)
 
     def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
         """The application wants these messages again after `delay` seconds; None: after the usual
@@ -134,7 +167,11 @@ class BatchAcks:
             bits &= self.open
             if bits:
                 self.open ^= bits
-                self.delivery.requeue_later(bits, delay=delay, tried=tried)
+                send = partial(self.delivery.requeue_later, bits, delay=delay, tried=tried)
+                if tried:
+                    self._fail(bits, send)
+                else:
+                    send()
                 self._flusher.note(self)
 
     def forget(self, bits: Bitmap) -> None:
@@ -180,15 +217,19 @@ class AckFlusher:
         """Held during every change: several threads may settle a receiver's messages."""
         self.memory = memory
         self.answer = answer
+        self.numbers: NumberListener | None = None
+        self.on_settled: OnSettled | None = None
+        self.commit_later: Callable[[], None] | None = None
+        """Takes the place of the Inbox's commit in `flush`, which must not wait then."""
         self._on_unflushed = on_unflushed or (lambda: None)
         self._on_done = on_done or (lambda _: None)
         # Without an Inbox there is no reason to wait: the broker's connection collects acks by
         # itself.
         self._enough = 1 if memory is None else _FLUSHED_TOGETHER
         self._held: dict[int, BatchAcks] = {}
-        self._by_batch: defaultdict[tuple[str | None, bytes], list[BatchAcks]] = defaultdict(list)
+        self._by_batch: defaultdict[BatchKey, list[BatchAcks]] = defaultdict(list)
         self._unflushed: dict[int, BatchAcks] = {}
-        self._finished = 0
+        self._finished = 0.0
 
     @property
     def unflushed(self) -> bool:
@@ -224,6 +265,18 @@ class AckFlusher:
         held = self._by_batch.get(_batch_of(origin), ())
         return any(each.origin.digest != origin.digest for each in held)
 
+    def duplicate(self, origin: DeliveryInfo, bits: Bitmap) -> None:
+        """These messages have arrived again, and the Inbox knows them as done."""
+        self.receipt(origin, bits, rejected=False)
+        if origin.sighting is not None and self.numbers is not None:
+            # An Outbox that was restored from a backup gives them other numbers.
+            self.numbers.acked(origin, bits, stored=False)
+
+    def receipt(self, origin: DeliveryInfo, bits: Bitmap, *, rejected: bool) -> None:
+        """Have a receipt sent, if one is owed. Without an Inbox, none would be true."""
+        if origin.receipts and bits and self.memory is not None and self.on_settled is not None:
+            self.on_settled(origin, bits, rejected)
+
     def _let_go(self, settling: BatchAcks) -> None:
         if self._held.pop(id(settling), None) is None or self.memory is None:
             return
@@ -235,7 +288,9 @@ class AckFlusher:
     def note(self, settling: BatchAcks) -> None:
         """Messages of `settling` have been settled."""
         if not settling.open:
-            self._finished += 1
+            origin = settling.origin
+            share = 1 if origin.carrier is None else origin.count / origin.carrier.count
+            self._finished += max(share, 1 / _RUNS_AS_ONE)
         if settling.acked:
             begins = not self._unflushed
             self._unflushed[id(settling)] = settling
@@ -252,17 +307,22 @@ class AckFlusher:
     def flush(self) -> None:
         """Commit all collected acks, and send them to the broker; none is sent if the commit
         fails."""
-        if self.memory is not None:
-            fresh = [
-                (settling, bits)
-                for settling in self._unflushed.values()
-                if (bits := settling.acked & ~settling.committed)
-            ]
-            if fresh:
-                self.memory.finish(fresh)
-                for settling, bits in fresh:
-                    settling.committed |= bits
+        if self.commit_later is not None:
+            self._finished = 0
+            self.commit_later()
+        elif self.memory is not None and (fresh := self.uncommitted()):
+            self.memory.finish(fresh)
+            for settling, bits in fresh:
+                settling.committed |= bits
         self.flush_committed()
+
+    def uncommitted(self) -> list[tuple[BatchAcks, Bitmap]]:
+        """The acked messages that the Inbox doesn't know as done."""
+        return [
+            (settling, bits)
+            for settling in self._unflushed.values()
+            if (bits := settling.acked & ~settling.committed)
+        ]
 
     def flush_committed(self) -> None:
         """Send the acks that need no commit of the Inbox, which has one thread: any thread may call
@@ -281,6 +341,11 @@ class AckFlusher:
             if not settling.acked:
                 del self._unflushed[key]
             settling.delivery.ack(bits)
+            origin = settling.origin
+            if origin.receipts:
+                self.receipt(origin, bits, rejected=False)
+            if origin.sighting is not None and self.numbers is not None:
+                self.numbers.acked(origin, bits, stored=self.memory is not None)
             if not (settling.open or settling.acked):
                 self._let_go(settling)
         if not self._unflushed:
@@ -297,9 +362,31 @@ class AckFlusher:
                 settling.release()
 
 
-def _batch_of(origin: DeliveryInfo) -> tuple[str | None, bytes]:
-    """The key of a batch. A receiver has one queue, so the key doesn't include it."""
-    return origin.sender, origin.batch_id
+def _batch_of(origin: DeliveryInfo) -> BatchKey:
+    return origin.queue, origin.sender, origin.batch_id
+
+
+def sightings_of(settled: Iterable[tuple[DeliveryInfo, Bitmap]]) -> list[Sighting]:
+    """What to store about these settled messages, as far as their streams are watched."""
+    return [
+        msgspec.structs.replace(
+            origin.sighting, settled=spans.of_bits(origin.first, bits if origin.first else 0)
+        )
+        for origin, bits in settled
+        if origin.sighting is not None and bits
+    ]
+
+
+class Carrier(msgspec.Struct, frozen=True):
+    """The batch that has carried a run of messages with other ids than its own."""
+
+    batch_id: bytes
+    count: int
+    digest: bytes
+    start: int
+    """The index of the run's first message there."""
+    again: bool
+    """See `Numbering.again`."""
 
 
 class DeliveryInfo(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -323,3 +410,13 @@ class DeliveryInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     dead: DeadInfo | None = None
     max_tries: int | None = None
     """The queue's limit; None: the broker didn't send it."""
+    receiver: str = ""
+    """The client or group as which it was opened; empty unless it is numbered."""
+    receipts: str = ""
+    """See `Numbering.receipts`."""
+    stream: bytes = b""
+    first: int = 0
+    """The number of its first message in `stream`; 0: it has none."""
+    carrier: Carrier | None = None
+    sighting: Sighting | None = None
+    """None: its stream is not watched for gaps."""

@@ -14,9 +14,12 @@ from itertools import islice
 from typing import Final
 
 from ciphermq._common import limits
-from ciphermq.client.receiving.acks import AckFlusher, Answer, BatchAcks
-from ciphermq.client.receiving.inbox import Inbox, UnsealedBatch
+from ciphermq.client.receiving.acks import AckFlusher, Answer, BatchAcks, OnSettled
+from ciphermq.client.receiving.gaps import GapWatch
+from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Batch, Message
+from ciphermq.client.receiving.remote import BackgroundCommits, RemoteInbox
+from ciphermq.client.receiving.runs import UnsealedBatch, split
 from ciphermq.errors import AlreadyDone, ReceiverFault
 from ciphermq.protocol import bitmap
 
@@ -24,6 +27,8 @@ _OPENED_TOGETHER: Final = 8
 """Batches for one commit of an Inbox that stores payloads. Without an Inbox, small ones: then
 their acks share a write."""
 _SMALL: Final = 64 * limits.KIB
+_LOOKED_UP_TOGETHER: Final = 64, 4 * limits.MIB
+"""Batches and their bytes for one round trip to an Inbox on another machine."""
 
 
 class ReceiveBuffer:
@@ -32,12 +37,15 @@ class ReceiveBuffer:
     def __init__(
         self,
         queue: str,
-        inbox: Inbox | None,
+        inbox: InboxBase | None,
         limit: int | None,
         on_unflushed: Callable[[], None] | None = None,
         answer: Answer | None = None,
         on_done: Callable[[int], None] | None = None,
         on_over: Callable[[], None] = lambda: None,
+        *,
+        gaps: GapWatch | None = None,
+        on_settled: OnSettled | None = None,
     ) -> None:
         """`limit`: how many messages to deliver in all; then `on_over` is called.
 
@@ -51,6 +59,8 @@ class ReceiveBuffer:
         if inbox is not None and inbox.store_payloads:
             on_done = None
         self._flusher = AckFlusher(inbox, on_unflushed, answer, on_done)
+        self._flusher.numbers = self._gaps = gaps
+        self._flusher.on_settled = on_settled
         self.lock = self._flusher.lock
         """To be held around every call where threads share a receiver."""
         self._opened: list[UnsealedBatch] = []
@@ -59,15 +69,29 @@ class ReceiveBuffer:
         self._remaining: Iterator[Message] = iter(())
         self._batch: Batch | None = None
         self._current: Message | Batch | None = None
+        self.background: BackgroundCommits | None = None
+
+    def commit_in_background(self, on_error: Callable[[Exception], None]) -> None:
+        """Never wait for an Inbox on another machine, except in `admit_async` and `close_async`."""
+        if isinstance(self._inbox, RemoteInbox):
+            self.background = BackgroundCommits(self._inbox, self._flusher, on_error)
+            self._flusher.commit_later = self.background.start
+            if self._gaps is not None:
+                self._gaps.background = self.background
 
     def knows(self, arrival: UnsealedBatch) -> bool:
         """Whether the Inbox will deliver nothing of this batch."""
         return self._inbox is not None and self._inbox.knows(arrival)
 
     @property
-    def remembers(self) -> bool:
-        """Whether there is an Inbox."""
-        return self._inbox is not None
+    def one_thread(self) -> bool:
+        """Whether there is an Inbox that belongs to one thread."""
+        return self._inbox is not None and not isinstance(self._inbox, RemoteInbox)
+
+    @property
+    def unadmitted(self) -> bool:
+        """Whether batches wait because the Inbox could not admit them."""
+        return bool(self._opened)
 
     # --- delivering -----------------------------------------------------------------------------
 
@@ -81,6 +105,8 @@ class ReceiveBuffer:
         """How many batches to open at a time, and the bytes at which to stop."""
         if self._inbox is None:
             return _OPENED_TOGETHER, _SMALL
+        if isinstance(self._inbox, RemoteInbox):
+            return _LOOKED_UP_TOGETHER
         # An Inbox without payloads can tell two deliveries of one batch apart only after the
         # application has got the first.
         return (_OPENED_TOGETHER if self._inbox.store_payloads else 1), limits.PREFETCH_BYTES
@@ -112,8 +138,10 @@ class ReceiveBuffer:
             self._on_over()
 
     def next_due(self) -> float | None:
-        """Seconds until a pending message is due without a new delivery; None: there is none."""
-        return None if self._inbox is None else self._inbox.next_due(self._queue)
+        """Seconds until a pending message or a check for gaps is due; None: neither is."""
+        stored = None if self._inbox is None else self._inbox.next_due(self._queue)
+        check = None if self._gaps is None else self._gaps.next_due()
+        return check if stored is None else stored if check is None else min(stored, check)
 
     def waiting(self, wake: Callable[[], None]) -> AbstractContextManager[None]:
         """During the block, `wake` is called when `next_due` may have changed: another worker or
@@ -125,8 +153,7 @@ class ReceiveBuffer:
 
         Batches that an Inbox can't admit now are retried at the next call.
         """
-        self._opened += arrivals
-        arrivals = self._opened
+        arrivals = self._add(arrivals)
         if self._inbox is None:
             self._ready += [
                 Batch(
@@ -137,15 +164,36 @@ class ReceiveBuffer:
                 for arrival in arrivals
             ]
         else:
-            # Finished messages among these may not be in the Inbox yet. A duplicate is not marked
-            # as redelivered if the broker has stored it twice, or is hostile.
-            if any(
-                each.origin.redelivered or self._flusher.has_unflushed(each.origin, each.live)
-                for each in arrivals
-            ):
+            if self._may_repeat_acked():
                 self._flusher.flush()
             self._ready += self._inbox.admit(arrivals, self._flusher)
         self._opened = []
+
+    async def admit_async(
+        self, background: BackgroundCommits, arrivals: Sequence[UnsealedBatch]
+    ) -> None:
+        """Do what `admit` does. If it is cancelled, the batches stay `unadmitted`."""
+        arrivals = self._add(arrivals)
+        if self._may_repeat_acked():
+            await background.wait()
+        self._ready += await background.inbox.admit_async(arrivals, self._flusher)
+        self._opened = []
+
+    def _add(self, arrivals: Sequence[UnsealedBatch]) -> list[UnsealedBatch]:
+        for arrival in arrivals:
+            if arrival.numbering is None:
+                self._opened.append(arrival)
+            else:
+                self._opened += split(self._gaps.sighted(arrival) if self._gaps else arrival)
+        return self._opened
+
+    def _may_repeat_acked(self) -> bool:
+        """Whether finished messages among the opened ones may not be in the Inbox yet. A duplicate
+        is not marked as redelivered if the broker has stored it twice, or is hostile."""
+        return any(
+            each.origin.redelivered or self._flusher.has_unflushed(each.origin, each.live)
+            for each in self._opened
+        )
 
     def _next_of_batch(self) -> Message | None:
         batch = self._batch
@@ -161,11 +209,13 @@ class ReceiveBuffer:
         return None
 
     def _next_ready(self) -> Batch | None:
-        if self._opened:
+        if self._opened and self.background is None:
             self.admit(())
         while self._ready:
             batch = self._ready.popleft()
             if not batch.settling.delivery.lost:
+                if batch.origin.sighting is not None and self._gaps is not None:
+                    self._gaps.delivering(batch.origin, batch.bits)
                 return batch
             batch.settling.drop(batch.settling.open)
         return None if self._inbox is None else self._inbox.take(self._queue, self._flusher)
@@ -200,12 +250,27 @@ class ReceiveBuffer:
     def close(self, error: BaseException | None) -> None:
         """The receiver ends, by `error` or in order: settle the current message, return the
         rest."""
+        self._settle_current(error)
+        self._flusher.release()
+
+    async def close_async(self, error: BaseException | None) -> None:
+        """Do what `close` does, and wait for the commits in the background."""
+        self._settle_current(error)
+        try:
+            if self.background is not None:
+                self._flusher.flush()
+                await self.background.wait()
+        finally:
+            if self.background is not None:
+                self._flusher.commit_later = lambda: None
+            self._flusher.release()
+
+    def _settle_current(self, error: BaseException | None) -> None:
         if isinstance(error, AlreadyDone):
             self.finish()
         elif error is None or not _unrelated_to_message(error):
             self.nack_current()
         self._current = None
-        self._flusher.release()
 
 
 def _unrelated_to_message(error: BaseException) -> bool:

@@ -24,6 +24,7 @@ from ciphermq.client.receiving.deliveries import (
     BrokerDelivery,
     ConsumerDeliveries,
 )
+from ciphermq.client.receiving.queue_counts import QueueCounts
 from ciphermq.errors import (
     CipherMQError,
     ConnectionLost,
@@ -64,6 +65,7 @@ class QueueSubscription:
         """Set when something has happened that a waiting receiver must look at."""
         self.failure: Exception | None = None
         """Why no more deliveries will come."""
+        self.counts = QueueCounts(queue)
         self._context = context
         self._credit = CreditWindow(prefetch)
         self._prefetch = prefetch
@@ -232,7 +234,9 @@ class QueueSubscription:
             former.retired = True
         self._credit = self._credit.successor()
         self._credit.change(self._prefetch)
-        consumer = ConsumerDeliveries(connection, self._credit, self._delivered, self._cancelled)
+        consumer = ConsumerDeliveries(
+            connection, self._credit, self._delivered, self._cancelled, self.counts.follow
+        )
         credit = self._credit.open()
         await connection.consume(
             self.queue,

@@ -44,6 +44,7 @@ class ConsumerDeliveries:
         credit: CreditWindow | None = None,
         on_delivery: Callable[[BrokerDelivery], None] | None = None,
         on_cancelled: Callable[[ConsumerDeliveries, Refused], None] | None = None,
+        on_started: Callable[[ConsumerDeliveries], None] | None = None,
     ) -> None:
         self.connection = connection
         self.number = 0
@@ -54,6 +55,10 @@ class ConsumerDeliveries:
         """Unsettled deliveries by tag, oldest first."""
         self.max_tries: int | None = None
         """The queue's limit of delivery attempts; None: not known."""
+        self.switches: int | None = None
+        """See `Ok.switches`."""
+        self.had_delivery = False
+        self._on_started = on_started
         self._ack_timeout_ms: int | None = None
         self._settled_tag = 0
         self._renewed = clock.source.monotonic()
@@ -71,13 +76,20 @@ class ConsumerDeliveries:
         self._on_cancelled = on_cancelled
 
     def started(
-        self, consumer: int, ack_timeout_ms: int | None, max_tries: int | None = None
+        self,
+        consumer: int,
+        ack_timeout_ms: int | None,
+        max_tries: int | None = None,
+        switches: int | None = None,
     ) -> None:
         """The consumer has this number at the broker, which redelivers what is neither acked nor
         renewed for `ack_timeout_ms`."""
         self.number = consumer
         self.max_tries = max_tries
         self._ack_timeout_ms = ack_timeout_ms
+        self.switches = switches
+        if self._on_started is not None:
+            self._on_started(self)
 
     @property
     def ack_timeout(self) -> float:
@@ -91,6 +103,7 @@ class ConsumerDeliveries:
         delivery = BrokerDelivery(self, frame)
         if not delivery.live:
             raise RemoteProtocolError("the broker delivered none of the messages of a batch")
+        self.had_delivery = True
         if self._credit is not None:
             self._credit.delivered(delivery.live.bit_count(), len(frame.sealed))
         if frame.redelivered:

@@ -12,8 +12,8 @@ from ciphermq.client.payloads.receiving import ArrivalQueue
 from ciphermq.client.receiving.acceptance import Acceptance
 from ciphermq.client.receiving.acks import AckFlusher, Answer, BatchAcks
 from ciphermq.client.receiving.deliveries import ConsumerDeliveries
-from ciphermq.client.receiving.inbox import UnsealedBatch
 from ciphermq.client.receiving.messages import Batch, Message
+from ciphermq.client.receiving.runs import UnsealedBatch, split
 from ciphermq.client.receiving.unseal import Unsealer
 
 
@@ -67,7 +67,8 @@ def messages_of(arrivals: Sequence[UnsealedBatch], answer: Answer) -> list[Messa
     flusher = AckFlusher(None, flush, answer)
     return [
         message
-        for arrival in arrivals
+        for whole in arrivals
+        for arrival in split(whole)
         for message in Batch(
             arrival.messages,
             arrival.origin,

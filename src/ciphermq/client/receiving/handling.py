@@ -3,7 +3,8 @@
 A handler raises `Requeue` when it can't work now, whatever the message, for example because a
 database is down. The message is then requeued without counting a delivery attempt, and all handlers
 pause, longer each time until one succeeds. This also happens when SQLite reports a full disk or a
-locked file: otherwise each message would use up its delivery attempts on that.
+locked file, and when an Inbox's PostgreSQL is unavailable: otherwise each message would use up its
+delivery attempts on that.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from typing import Final
 from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
+from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.remote import RemoteInbox
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.errors import AlreadyDone, ReceiverFault, Requeue, UsageError
 
@@ -62,8 +65,9 @@ def _database_failed(error: BaseException) -> bool:
 class Handling:
     """One `run` of a receiver. Its workers pause together."""
 
-    def __init__(self, source: Subscription) -> None:
-        """`source`: what the messages come from."""
+    def __init__(self, source: Subscription, inbox: InboxBase | None = None) -> None:
+        """`source`: what the messages come from, through the `inbox`."""
+        self._inbox = inbox
         self._source = source
         self._backoff = Backoff(REQUEUE_PAUSE_INITIAL, REQUEUE_PAUSE_MAX)
         self._until = 0.0
@@ -86,7 +90,7 @@ class Handling:
         more."""
         if isinstance(error, AlreadyDone):
             message.ack()
-        elif isinstance(error, Requeue) or _database_failed(error):
+        elif isinstance(error, Requeue) or _database_failed(error) or self._is_outage(error):
             message.release()
             self._pause(error)
         elif isinstance(error, ReceiverFault):
@@ -94,6 +98,9 @@ class Handling:
         else:
             _log.warning("a handler failed", message=message.id, exc_info=error)
             message.nack()
+
+    def _is_outage(self, error: BaseException) -> bool:
+        return isinstance(self._inbox, RemoteInbox) and self._inbox.is_outage(error)
 
     def _pause(self, error: BaseException) -> None:
         now = clock.source.monotonic()

@@ -32,47 +32,35 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import groupby
 from pathlib import Path
-from typing import Final, NamedTuple, Self
+from typing import Self, TypeVar
+
+from msgspec.structs import replace
 
 from ciphermq._common import disk, limits
 from ciphermq._common.clock import from_source
 from ciphermq._common.quantities import Seconds, to_seconds
-from ciphermq._common.telemetry import get_logger
-from ciphermq.client.receiving import inbox_store
-from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryHolder, DeliveryInfo
+from ciphermq.client.receiving import inbox_store, inbox_streams
+from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo, sightings_of
+from ciphermq.client.receiving.inbox_base import (
+    STORE_PRUNE,
+    InboxBase,
+    Known,
+    TransactionWork,
+    refuse,
+)
 from ciphermq.client.receiving.inbox_store import InboxTables
 from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.pending import PendingDelivery, PendingMessages, Rejected
+from ciphermq.client.receiving.runs import UnsealedBatch as UnsealedBatch  # noqa: PLC0414
+from ciphermq.client.receiving.seen import SeenStreams, Sighting
 from ciphermq.client.sqlite import SqliteStore
-from ciphermq.errors import (
-    AlreadyDone,
-    BatchError,
-    BatchTooOld,
-    DuplicateConflict,
-    InboxError,
-    PartlyDone,
-    UsageError,
-)
+from ciphermq.errors import AlreadyDone, BatchError, BatchTooOld, DuplicateConflict, InboxError
 from ciphermq.protocol.bitmap import Bitmap
-from ciphermq.protocol.body import Messages
 
-STORE_PRUNE: Final = 3600.0  # limit
-"""How often an Inbox deletes ids that are older than any message can be."""
+T = TypeVar("T")
 
 
-_log = get_logger("client")
-
-
-class UnsealedBatch(NamedTuple):
-    """A batch that was opened and not delivered yet."""
-
-    messages: Messages
-    origin: DeliveryInfo
-    live: Bitmap
-    delivery: DeliveryHolder
-
-
-class Inbox:
+class Inbox(InboxBase):
     """Remembers in SQLite which messages are done, so that each has its effect exactly once.
 
     Give it to `Client.receiver`, and write each effect inside `transaction`. Use it in the thread
@@ -175,52 +163,21 @@ class Inbox:
         Raises:
             AlreadyDone: All of `work` was done before, for example by a receiver that shares this
                 Inbox. The block doesn't run, and the messages are acked.
-            PartlyDone: A `Message` was done before, and other `work` was not. The block doesn't
-                run, since it would repeat that message's effect. What was done is acked.
+            PartlyDone: A `Message` was done before and other `work` was not, or two deliveries of
+                a `Message` are among `work`. The block doesn't run, since it would repeat that
+                message's effect. What was done is acked.
             InboxError: The Inbox can't be written.
             UsageError: A message came through another Inbox, a transaction is open already, or the
                 block has committed or rolled back.
         """
-        for each in work:
-            if each.settling.memory not in (None, self):
-                raise UsageError("a message was received with another Inbox than this one")
-        asked = [each.bits for each in work]
-        fresh: list[Bitmap] = []
-        taken: dict[tuple[str, str | None, bytes], Bitmap] = {}
-        with self._store.transaction() as connection:
-            done = [each.bits & self._rows.done(each.settling.origin) for each in work]
-            # A batch leaves out what is done. The block can't tell that of a single message.
-            partly = done != asked and any(
-                bits and isinstance(each, Message) for each, bits in zip(work, done, strict=True)
-            )
-            for each, bits in zip(work, done, strict=True) if not partly else ():
-                origin = each.settling.origin
-                batch = inbox_store.queue_of(origin), origin.sender, origin.batch_id
-                # Two deliveries may have brought the same message.
-                fresh.append(each.bits & ~bits & ~taken.get(batch, 0))
-                taken[batch] = taken.get(batch, 0) | fresh[-1]
-                if isinstance(each, Batch):
-                    each.narrow(fresh[-1])
-            if any(fresh):
-                yield connection
-                for each, bits in zip(work, fresh, strict=True):
-                    if bits:
-                        self._mark(each.settling.origin, bits)
-        if partly:
-            for each, bits in zip(work, done, strict=True):
-                each.settling.forget(bits)
-            raise PartlyDone(
-                "another receiver that shares this Inbox has completed some of these messages: "
-                "give each a transaction of its own"
-            )
-        for each, bits, before in zip(work, fresh, asked, strict=True):
-            each.settling.committed |= bits
-            each.settling.forget(before & ~bits)
-        if not any(fresh):
-            raise AlreadyDone(
-                f"{', '.join(map(str, work))}: another receiver that shares this Inbox has "
-                "completed it"
-            )
+        todo = TransactionWork(self, work)
+        with todo, self._store.transaction() as connection:
+            todo.leave_out([self._rows.done(origin) for origin, _ in todo.asked])
+            yield connection
+            for origin, bits in todo.fresh:
+                if bits:
+                    self._mark(origin, bits)
+            inbox_streams.add(self._store, sightings_of(todo.asked))
 
     def apply(self, work: Message | Batch, effect: Callable[[sqlite3.Connection], object]) -> bool:
         """Call `effect` inside a `transaction`, unless `work` is already done.
@@ -273,176 +230,119 @@ class Inbox:
     # --- the receiver's side ---------------------------------------------------------------
 
     def admit(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
-        """Filter opened batches: ack and count the duplicates, and return the rest.
-
-        A batch that reuses another's id, or that may have been forgotten, becomes a dead letter.
+        """See `InboxBase.admit`.
 
         Internal: for CipherMQ's own use.
-
-        Args:
-            arrivals: The opened batches.
-            teller: Collects the receiver's acks.
-
-        Returns:
-            The batches to deliver to the application.
-
-        Raises:
-            InboxError: The Inbox can't be used.
         """
         if not 0 <= self._clock() - self._pruned_at < STORE_PRUNE:
             self.prune()
-        admitted = []
+        batches = []
         # A payload that came in chunks stays with the broker until its message is done.
         for kept, some in groupby(
             arrivals, lambda each: self.store_payloads and not each.messages.in_pieces
         ):
-            group = list(some)
-            admitted += self._keep(group) if kept else self._filter(group, teller)
-        batches = []
-        for arrival, fresh, seq in admitted:
-            known = arrival.live & ~fresh
-            self.duplicates += known.bit_count()
-            delivery = arrival.delivery
-            if seq is not None:
-                delivery.ack(arrival.live)
-                delivery = PendingDelivery(self._kept, seq, arrival.origin)
-            elif known:
-                delivery.ack(known)
-            if fresh:
-                settling = BatchAcks(arrival.origin, fresh, delivery, teller)
-                batches.append(Batch(arrival.messages, arrival.origin, settling))
+            if kept:
+                batches += self._keep(list(some), teller)
+                continue
+            # All are looked up first: after an error, the caller brings them all again.
+            for arrival, known in [(each, self._known(each.origin)) for each in some]:
+                batches += self._filter(arrival, known, teller)
         return batches
 
     def knows(self, arrival: UnsealedBatch) -> bool:
-        """Check a batch before its large payload is fetched.
+        """See `InboxBase.knows`.
 
         Internal: for CipherMQ's own use.
-
-        Args:
-            arrival: The opened batch.
-
-        Returns:
-            Whether `admit` would deliver nothing of it.
         """
+        known = self._known(arrival.origin)
+        return isinstance(known, BatchError) or not arrival.live & ~known
+
+    def _known(self, origin: DeliveryInfo) -> Known:
         try:
-            return not arrival.live & ~self._rows.admitted(arrival.origin)
-        except (DuplicateConflict, BatchTooOld):
-            return True
+            return self._rows.admitted(origin)
+        except (DuplicateConflict, BatchTooOld) as error:
+            return error
 
-    def _filter(
-        self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher
-    ) -> list[tuple[UnsealedBatch, Bitmap, int | None]]:
-        admitted: list[tuple[UnsealedBatch, Bitmap, int | None]] = []
-        for arrival in arrivals:
-            try:
-                fresh = arrival.live & ~self._rows.admitted(arrival.origin)
-                # The tables know a batch only once a message of it is done.
-                if teller.holds_another(arrival.origin):
-                    raise DuplicateConflict(
-                        f"{arrival.origin.sender or 'somebody'} has given two batches one id"
-                    )
-            except (DuplicateConflict, BatchTooOld) as error:
-                _refuse(arrival, error)
-            else:
-                # Delivered twice at the same time, by a broker that redelivered too early or is
-                # hostile. When it comes again, it will be known.
-                twin = fresh & teller.unacked(arrival.origin)
-                if twin:
-                    arrival.delivery.nack(twin, requeue=True, reason="", detail="")
-                rest = arrival._replace(live=arrival.live & ~twin)
-                admitted.append((rest, fresh & ~twin, None))
-        return admitted
-
-    def _keep(
-        self, arrivals: Sequence[UnsealedBatch]
-    ) -> list[tuple[UnsealedBatch, Bitmap, int | None]]:
-        admitted: list[tuple[UnsealedBatch, Bitmap, int | None]] = []
+    def _keep(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
+        """Store the new messages in one transaction, and then ack all to the broker."""
+        stored = []
         with self._store.transaction():
             for arrival in arrivals:
-                try:
-                    fresh = arrival.live & ~self._rows.admitted(arrival.origin)
-                except (DuplicateConflict, BatchTooOld) as error:
-                    _refuse(arrival, error)
+                known = self._known(arrival.origin)
+                if isinstance(known, BatchError):
+                    refuse(arrival, known)
                     continue
-                seq = self._mark(arrival.origin, 0)
-                if seq is not None:  # otherwise all of it is done
-                    fresh = self._kept.add(seq, arrival.origin, arrival.messages, fresh)
-                admitted.append((arrival, fresh, seq))
-        return admitted
+                inbox_streams.add(self._store, sightings_of([(arrival.origin, arrival.live)]))
+                origin = replace(arrival.origin, sighting=None)
+                fresh = arrival.live & ~known
+                if (seq := self._mark(origin, 0)) is not None:  # otherwise all of it is done
+                    fresh = self._kept.add(seq, origin, arrival.messages, fresh)
+                stored.append((arrival, origin, arrival.live & known, fresh, seq))
+        batches = []
+        for arrival, origin, done, fresh, seq in stored:
+            self.duplicates += (arrival.live & ~fresh).bit_count()
+            arrival.delivery.ack(arrival.live)
+            if arrival.origin.sighting is not None and teller.numbers is not None:
+                teller.numbers.acked(arrival.origin, arrival.live, stored=True)
+            if origin.receipts and done:
+                rejected = self._kept.rejected_among(origin, done)
+                teller.receipt(origin, done & ~rejected, rejected=False)
+                teller.receipt(origin, rejected, rejected=True)
+            if fresh and seq is not None:
+                delivery = PendingDelivery(self._kept, seq, origin, teller)
+                settling = BatchAcks(origin, fresh, delivery, teller)
+                batches.append(Batch(arrival.messages, origin, settling))
+        return batches
 
-    def finish(self, done: Sequence[tuple[BatchAcks, Bitmap]]) -> None:
-        """Commit in one transaction that messages are done.
+    def finish(
+        self, done: Sequence[tuple[BatchAcks, Bitmap]], sightings: Sequence[Sighting] = ()
+    ) -> None:
+        """See `InboxBase.finish`.
 
         Internal: for CipherMQ's own use.
-
-        Args:
-            done: The ack state of each batch, with its done messages.
-
-        Raises:
-            InboxError: The Inbox can't be written.
         """
+        work = [(settling.origin, bits) for settling, bits in done]
         with self._store.transaction():
-            for settling, bits in done:
+            for origin, bits in work:
                 # Another receiver has done another batch of that id meanwhile. That fault of the
                 # sender must not undo the commit of the other messages.
                 with suppress(DuplicateConflict):
-                    self._mark(settling.origin, bits)
+                    self._mark(origin, bits)
+            inbox_streams.add(self._store, [*sightings_of(work), *sightings])
 
-    def next_due(self, queue: str) -> float | None:
-        """Look up when a stored batch is to be delivered again.
+    def review(
+        self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
+    ) -> T:
+        """See `InboxBase.review`.
 
         Internal: for CipherMQ's own use.
+        """
+        return inbox_streams.review(self._store, queue, sightings, change)
 
-        Args:
-            queue: The queue that it came from.
+    def next_due(self, queue: str) -> float | None:
+        """See `InboxBase.next_due`.
 
-        Returns:
-            The seconds until then, or None if no batch waits.
+        Internal: for CipherMQ's own use.
         """
         at = self._kept.next_due(queue) if self.store_payloads else None
         return None if at is None else max(0.0, at - self._passing())
 
     def waiting(self, queue: str, wake: Callable[[], None]) -> AbstractContextManager[None]:
-        """Watch for changes of `next_due`.
+        """See `InboxBase.waiting`.
 
         Internal: for CipherMQ's own use.
-
-        Args:
-            queue: The queue.
-            wake: Called when the result may have changed.
-
-        Returns:
-            A context manager. The watch lasts for its block.
         """
         return self._kept.waiting(queue, wake)
 
     def take(self, queue: str, teller: AckFlusher) -> Batch | None:
-        """Take the next stored batch that is due.
+        """See `InboxBase.take`.
 
         Internal: for CipherMQ's own use.
-
-        Args:
-            queue: The queue that it came from.
-            teller: Collects the receiver's acks.
-
-        Returns:
-            The batch, or None if none is due.
         """
         return self._kept.take(queue, teller) if self.store_payloads else None
 
     def _mark(self, origin: DeliveryInfo, bits: Bitmap) -> int | None:
         return self._rows.mark(origin, bits)
-
-
-def _refuse(arrival: UnsealedBatch, error: BatchError) -> None:
-    _log.warning(
-        "the inbox refuses a batch, which becomes a dead letter",
-        queue=arrival.origin.queue,
-        messages=arrival.live.bit_count(),
-        code=error.code,
-        reason=str(error),
-    )
-    arrival.delivery.nack(arrival.live, requeue=False, reason=error.code, detail="")
 
 
 def _lock(path: Path) -> int:

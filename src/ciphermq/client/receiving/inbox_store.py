@@ -8,6 +8,10 @@ with the time, so the rows of one sender are written in sequence. Every other ba
 A batch that an exchange routed to several queues is done once for each of them, even if they share
 an Inbox. A queue's dead letters count as that queue's.
 
+Messages from an Outbox are known by the ids of their runs. A released program that has used this
+file, or still shares it, knows them by the batch that carried them. So both are noted, and either
+makes a message done.
+
 With a limited memory, the Inbox stores the time before which batches may have been forgotten. It
 refuses unknown batches that are older, since they may have been done. It compares that time with
 the one in the batch's id, which the sender has signed. So neither a clock that jumps nor a broker
@@ -19,13 +23,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from ciphermq._common import limits
 from ciphermq.client.receiving import pending
 from ciphermq.client.receiving.acks import DeliveryInfo
+from ciphermq.client.receiving.inbox_base import (
+    SHORT_DIGEST,
+    check_remember,
+    made_ms,
+    queue_of,
+    reused_id,
+    too_old,
+)
 from ciphermq.client.sqlite import SqliteStore
-from ciphermq.crypto.pki import dates
-from ciphermq.errors import BatchTooOld, DuplicateConflict, UsageError
-from ciphermq.protocol import bitmap, ids
+from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 
 _FIRST: Final = f"""
@@ -88,10 +97,6 @@ _SECOND: Final = """
 
 SCHEMA: Final = (_FIRST, _SECOND)
 
-_SHORT_DIGEST: Final = 8
-"""Bytes stored of a done batch's digest, which only distinguishes a sender's mistake from a
-duplicate.
-"""
 _DIGEST: Final = 16
 _TOGETHER: Final = 10_000
 """Rows deleted in one transaction: other processes may be waiting to write."""
@@ -155,20 +160,15 @@ class InboxTables:
     ) -> None:
         """`remember`: see `Inbox`. `on_done` is called when messages in progress are done, with the
         row's number, the batch's message count, and the messages."""
-        if remember is not None and remember < limits.DAY:
-            raise UsageError(
-                f"an inbox must remember messages for at least a day ({limits.DAY} s), not "
-                f"{remember:g} s: otherwise it could forget one before that is done"
-            )
         self._store = store
         self._clock = clock
-        self._remember = remember
+        self._remember = check_remember(remember)
         self._on_done = on_done
 
     def done(self, origin: DeliveryInfo) -> Bitmap:
         """Which messages of this batch are done. Raises `DuplicateConflict` when its sender has
         used the id for another batch."""
-        return self._find(origin).done
+        return self._find(origin).done | self._done_in_carrier(origin)
 
     def admitted(self, origin: DeliveryInfo) -> Bitmap:
         """Like `done`, for a batch that has just arrived.
@@ -177,21 +177,25 @@ class InboxTables:
         """
         known = self._find(origin)
         # In this order: `prune` writes its time before it deletes batches.
-        if known is _UNKNOWN and origin.sender is not None:
-            made_ms, before_ms = _made_ms(origin.batch_id), self._forgotten_ms()
-            if made_ms < before_ms:
-                raise BatchTooOld(
-                    f"the batch was made on {dates.to_text(made_ms)}, and {self._store.place} "
-                    f"keeps nothing from that time (before {dates.to_text(before_ms)}), so it "
-                    "can't know whether the batch is new"
-                )
-        return known.done
+        if known is _UNKNOWN:
+            error = too_old(origin, self._forgotten_ms(), self._store.place)
+            if error is not None:
+                raise error
+        return known.done | self._done_in_carrier(origin)
+
+    def _done_in_carrier(self, origin: DeliveryInfo) -> Bitmap:
+        carrier = _carrier_of(origin)
+        if carrier is None or origin.carrier is None:
+            return 0
+        return self._find(carrier).done >> origin.carrier.start & bitmap.full(origin.count)
 
     def mark(self, origin: DeliveryInfo, bits: Bitmap) -> int | None:
         """Note that these messages are done too.
 
         Returns the number of the batch's row; None when all of it is done.
         """
+        if bits and (carrier := _carrier_of(origin)) is not None and origin.carrier is not None:
+            self.mark(carrier, bits << origin.carrier.start)
         known = self._find(origin)
         done, seq = known.done | bits, known.seq
         whole = done == bitmap.full(origin.count)
@@ -224,10 +228,7 @@ class InboxTables:
             return _UNKNOWN
         digest, done, seq = rows[0]
         if digest != origin.digest[: len(digest)]:
-            raise DuplicateConflict(
-                f"{origin.sender or 'somebody'} has used the id "
-                f"{ids.message_id(origin.batch_id, 0)} for another batch before"
-            )
+            raise reused_id(origin)
         return _DoneBatch(bitmap.decode(done, origin.count), seq)
 
     def _mark_whole(self, origin: DeliveryInfo) -> None:
@@ -236,7 +237,7 @@ class InboxTables:
             (
                 self._source(origin),
                 origin.batch_id,
-                origin.digest[:_SHORT_DIGEST],
+                origin.digest[:SHORT_DIGEST],
                 None if origin.sender else self._now_ms(),
             ),
         )
@@ -280,7 +281,7 @@ class InboxTables:
         remember_ms, now_ms = int(self._remember * 1000), self._now_ms()
         # By the clock, but not beyond the newest batch: a clock that runs ahead for a moment must
         # not make the Inbox forget everything.
-        newest = (_made_ms(row[0]) for row in self._store.ask(_NEWEST) if row[0] is not None)
+        newest = (made_ms(row[0]) for row in self._store.ask(_NEWEST) if row[0] is not None)
         before_ms = max(0, min(now_ms, max(newest, default=0)) - remember_ms)
         with self._store.transaction():
             # Stored before anything is deleted.
@@ -308,11 +309,11 @@ class InboxTables:
         return int(rows[0][0]) if rows else 0
 
 
-def queue_of(origin: DeliveryInfo) -> str:
-    """The queue for which its messages are done."""
-    return origin.queue.removeprefix(ids.DEAD_PREFIX)
-
-
-def _made_ms(batch_id: bytes) -> int:
-    """When the sender made the batch's id: a UUIDv7 begins with the time."""
-    return int.from_bytes(batch_id[:6], "big")
+def _carrier_of(origin: DeliveryInfo) -> DeliveryInfo | None:
+    """The batch by which a released program knows these messages, if that has another id."""
+    carrier = origin.carrier
+    if carrier is None or carrier.again:
+        return None
+    return DeliveryInfo(
+        origin.queue, origin.sender, carrier.batch_id, carrier.count, carrier.digest
+    )

@@ -110,6 +110,19 @@ class Message:
         return self.origin.sender
 
     @property
+    def stream(self) -> str | None:
+        """The id of the sender's stream in which it has its `number`; None if it has none."""
+        return self.origin.stream.hex() if self.origin.first else None
+
+    @property
+    def number(self) -> int | None:
+        """Its number in its `stream`, from 1; None if its sender has not numbered it.
+
+        Numbers may be left out, and an Outbox may give one twice. Deduplicate by `id`.
+        """
+        return self.origin.first + self.index if self.origin.first else None
+
+    @property
     def verified(self) -> bool:
         """Whether `sender` is proven by a signature."""
         return self.origin.sender is not None

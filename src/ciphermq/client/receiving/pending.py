@@ -200,7 +200,9 @@ class PendingMessages:
             if bits:
                 most = max(bitmap.by_level(_levels(tries, origin.count), bits))
                 origin = msgspec.structs.replace(origin, redelivered=True, redeliveries=most)
-                settling = BatchAcks(origin, bits, PendingDelivery(self, due.seq, origin), flusher)
+                settling = BatchAcks(
+                    origin, bits, PendingDelivery(self, due.seq, origin, flusher), flusher
+                )
                 return Batch(body.decode(plaintext), origin, settling)
         return None
 
@@ -227,10 +229,11 @@ class PendingMessages:
 
     def again(
         self, seq: int, origin: DeliveryInfo, bits: Bitmap, delay: float | None = None
-    ) -> None:
+    ) -> Bitmap:
         """Deliver these messages again after `delay` seconds, by default after a backoff; after too
-        many attempts reject them.
+        many attempts reject them. Returns the rejected ones.
         """
+        rejected = 0
         with self._store.transaction():
             levels = self._tries(seq, origin.count)
             bitmap.raise_levels(levels, bits)
@@ -242,10 +245,12 @@ class PendingMessages:
         for level, those in bitmap.by_level(levels, bits).items():
             if level >= most:
                 self.reject(seq, origin, those, "tries", f"requeued {level} times")
+                rejected |= those
                 continue
             backoff = min(limits.NACK_BACKOFF_INITIAL * 2.0 ** (level - 1), limits.NACK_BACKOFF_MAX)
             after = backoff if delay is None else delay
             self.deliver_at(self._passing() + after, seq, origin.queue, those)
+        return rejected
 
     def reject(
         self, seq: int, origin: DeliveryInfo, bits: Bitmap, reason: str, detail: str
@@ -279,6 +284,20 @@ class PendingMessages:
         ):
             yield Rejected(*row)
 
+    def rejected_among(self, origin: DeliveryInfo, bits: Bitmap) -> Bitmap:
+        """Those of these done messages that were rejected."""
+        rows = self._store.ask(
+            "SELECT message_id FROM ciphermq_inbox_rejected"
+            " WHERE message_id BETWEEN ? AND ? AND sender = ? AND queue = ?",
+            (
+                ids.message_id(origin.batch_id, 0),
+                ids.message_id(origin.batch_id, origin.count - 1),
+                origin.sender or "",
+                origin.queue,
+            ),
+        )
+        return bits & bitmap.of(ids.parse_message_id(row[0])[1] for row in rows)
+
     def _tries(self, seq: int, count: int) -> Levels:
         rows = self._store.ask("SELECT tries FROM ciphermq_inbox_pending WHERE seq = ?", (seq,))
         return _levels(rows[0][0], count) if rows else {}
@@ -292,12 +311,15 @@ class PendingDelivery:
     """Settles messages with the Inbox after the broker has deleted them
     (`messages.DeliveryHolder`)."""
 
-    __slots__ = ("_kept", "_origin", "_seq")
+    __slots__ = ("_flusher", "_kept", "_origin", "_seq")
 
     lost = False
     """The messages are stored here, so no connection can lose them."""
 
-    def __init__(self, kept: PendingMessages, seq: int, origin: DeliveryInfo) -> None:
+    def __init__(
+        self, kept: PendingMessages, seq: int, origin: DeliveryInfo, flusher: AckFlusher
+    ) -> None:
+        self._flusher = flusher
         self._kept = kept
         self._seq = seq
         self._origin = origin
@@ -308,14 +330,15 @@ class PendingDelivery:
     def nack(self, bits: Bitmap, *, requeue: bool, reason: str, detail: str) -> None:
         """Deliver these messages again later, or retain them for the operator."""
         if requeue:
-            self._kept.again(self._seq, self._origin, bits)
+            self.requeue_later(bits, delay=None, tried=True)
         else:
             self._kept.reject(self._seq, self._origin, bits, reason, detail)
 
     def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
         """Deliver these messages again later, with or without counting a delivery attempt."""
         if tried:
-            self._kept.again(self._seq, self._origin, bits, delay)
+            rejected = self._kept.again(self._seq, self._origin, bits, delay)
+            self._flusher.receipt(self._origin, rejected, rejected=True)
         else:
             at = self._kept.now() + delay if delay else 0.0
             self._kept.deliver_at(at, self._seq, self._origin.queue, bits)

@@ -17,13 +17,15 @@ from weakref import WeakMethod
 from ciphermq.client import tracing
 from ciphermq.client.affinity import Affinity
 from ciphermq.client.context import ClientContext
-from ciphermq.client.payloads.receiving import ArrivalQueue
+from ciphermq.client.payloads.receiving import ArrivalQueue, is_chunked
 from ciphermq.client.receiving.acceptance import Acceptance
 from ciphermq.client.receiving.acks import Answer
 from ciphermq.client.receiving.buffer import ReceiveBuffer
+from ciphermq.client.receiving.gaps import GapOptions, GapWatch
 from ciphermq.client.receiving.handling import Handling, check_handler
-from ciphermq.client.receiving.inbox import Inbox, UnsealedBatch
+from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Batch, Message
+from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.receiving.unseal import Unsealer
 from ciphermq.errors import CipherMQError, UsageError
@@ -60,13 +62,14 @@ class Receiver:
         *,
         name: str | None,
         prefetch: int,
-        inbox: Inbox | None,
+        inbox: InboxBase | None,
         limit: int | None,
         timeout: float | None,
         answer: Answer,
         max_payload: int,
         directory: Path,
         acceptance: Acceptance,
+        gaps: GapOptions,
     ) -> None:
         self.queue = queue
         self._context = context
@@ -77,6 +80,8 @@ class Receiver:
         self._arrivals = ArrivalQueue(
             unsealer, self._source, max_payload=max_payload, directory=directory
         )
+        self._inbox = inbox
+        self._gaps = GapWatch(self._source.counts, inbox, gaps, self._source.wake)
         self._buffer = ReceiveBuffer(
             queue,
             inbox,
@@ -85,9 +90,16 @@ class Receiver:
             answer,
             self._source.allow_for,
             self._source.withdraw,
+            gaps=self._gaps,
+            on_settled=self._source.on_settled,
         )
+        self._buffer.commit_in_background(self._source.fail)
+        self._known: list[UnsealedBatch] = []
+        """The last manifests that an Inbox on another machine knows as done."""
         self._skips_payload: Callable[[UnsealedBatch], bool] = self._buffer.knows
         """Whether a large payload is not needed, so that its manifest is delivered as it is."""
+        if self._buffer.background is not None:
+            self._skips_payload = self._known.__contains__
         self._timeout = timeout
         self._loop = asyncio.get_running_loop()
         self._affinity = Affinity()
@@ -181,7 +193,7 @@ class Receiver:
         the message is nacked. A handler that can't work now, whatever the message, raises
         `Requeue`: the message is released, and all handlers pause for about a second, and longer
         each time up to 30 s, until one succeeds. SQLite's errors for a full disk or a locked file
-        count as `Requeue`.
+        count as `Requeue`, and with a `PostgresInbox` so do PostgreSQL's errors for an outage.
 
         Args:
             handler: A function or a coroutine function that takes a `Message`. A plain function
@@ -204,7 +216,7 @@ class Receiver:
             raise UsageError(f"concurrency must be at least 1, not {concurrency}")
         check_handler(handler, awaited=True)
         async with self:
-            handling = Handling(self._source)
+            handling = Handling(self._source, self._inbox)
             workers = [
                 self._loop.create_task(self._work(handler, handling)) for _ in range(concurrency)
             ]
@@ -272,12 +284,16 @@ class Receiver:
         self._closed = True
         self.stop()
         try:
-            self._buffer.close(error)
+            await self._buffer.close_async(error)
         finally:
             self._arrivals.close()
             if self._timer is not None:
                 self._timer.cancel()
             await self._source.close()
+        # A task that still asks for a message may be checking.
+        checks = isinstance(error, Exception | None) and not self._asking.locked()
+        if checks and self._gaps.next_due() is not None:
+            await self._gaps.check_async()
 
     async def __aenter__(self) -> Self:
         self._start()
@@ -326,6 +342,11 @@ class Receiver:
         return self._source.refused
 
     @property
+    def missing(self) -> int:
+        """The number of messages that this receiver has reported in gaps."""
+        return self._gaps.missing
+
+    @property
     def fetching(self) -> bool:
         """Whether a message has arrived whose large payload is still being fetched."""
         return self._arrivals.fetching
@@ -351,12 +372,25 @@ class Receiver:
             while not self._over:
                 if (found := look()) is not None:
                     return found
-                if ready := self._arrivals.ready(self._skips_payload):
-                    self._buffer.admit(ready)
+                if self._gaps.next_due() == 0:
+                    self._buffer.flush_acks()
+                    await self._gaps.check_async()
+                elif (
+                    ready := self._arrivals.ready(self._skips_payload)
+                ) or self._buffer.unadmitted:
+                    if (background := self._buffer.background) is None:
+                        self._buffer.admit(ready)
+                    else:
+                        await self._buffer.admit_async(background, ready)
                 elif self._arrivals.waiting:
                     await self._arrivals.fetch()
                 elif arrivals := await self._source.take(*self._buffer.wanted):
                     self._arrivals.add(arrivals)
+                    if (background := self._buffer.background) is not None:
+                        self._known.clear()
+                        for arrival in filter(is_chunked, arrivals):
+                            if await background.inbox.knows_async(arrival):
+                                self._known.append(arrival)
                 else:
                     self._buffer.flush_acks()
                     left = None if deadline is None else max(0.0, deadline - self._loop.time())

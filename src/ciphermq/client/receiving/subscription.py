@@ -9,12 +9,13 @@ from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.context import ClientContext
 from ciphermq.client.receiving.acceptance import EVERYTHING, Acceptance
+from ciphermq.client.receiving.acks import OnSettled
 from ciphermq.client.receiving.consumer import QueueSubscription
 from ciphermq.client.receiving.deliveries import (
     BrokerDelivery,
     renewal_of,
 )
-from ciphermq.client.receiving.inbox import UnsealedBatch
+from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.siblings import Siblings, SiblingSubscription, SubscribedRoute
 from ciphermq.client.receiving.unseal import Unsealer
 from ciphermq.errors import (
@@ -50,6 +51,7 @@ class Subscription:
         self._feed = QueueSubscription(
             context, queue, name=name, prefetch=prefetch, on_ending=on_ending
         )
+        self.counts = self._feed.counts
         self._name = name
         self._on_ending = on_ending
         self._loop = asyncio.get_running_loop()
@@ -68,6 +70,11 @@ class Subscription:
     def refused(self) -> int:
         """See `Unsealer.refused`."""
         return self._unsealer.refused
+
+    @property
+    def on_settled(self) -> OnSettled | None:
+        """What sends this client's receipts."""
+        return getattr(self._context, "on_settled", None)
 
     @property
     def idle(self) -> bool:
@@ -97,6 +104,7 @@ class Subscription:
             prefetch=self._prefetch,
             on_ending=self._on_ending,
         )
+        self._feed.counts = self.counts
 
     def start(self) -> None:
         """Begin to consume. Idempotent."""

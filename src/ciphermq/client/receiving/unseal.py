@@ -28,7 +28,7 @@ from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.deliveries import BrokerDelivery
 from ciphermq.client.receiving.gate import SenderGate
 from ciphermq.client.receiving.group_keys import GROUP_RECORD_FRESH, GroupKeys, Postponed
-from ciphermq.client.receiving.inbox import UnsealedBatch
+from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.crypto.sealing.open import OpenedBatch, SessionKeys, VerifiedBatch, verify_batch
 from ciphermq.errors import (
     BatchError,
@@ -270,7 +270,7 @@ class Unsealer:
 
 
 def _arrival(opened: OpenedBatch, delivery: BrokerDelivery, queue: str) -> UnsealedBatch:
-    frame, header = delivery.frame, opened.header
+    frame, header, numbering = delivery.frame, opened.header, opened.messages.numbering
     origin = DeliveryInfo(
         queue=queue,
         sender=opened.signer.client_id,
@@ -286,7 +286,15 @@ def _arrival(opened: OpenedBatch, delivery: BrokerDelivery, queue: str) -> Unsea
         dead=_dead(frame.dead),
         max_tries=delivery.max_tries,
     )
-    return UnsealedBatch(opened.messages, origin, delivery.live, delivery)
+    if numbering is not None:
+        origin = msgspec.structs.replace(
+            origin,
+            receiver=opened.receiver,
+            receipts=numbering.receipts,
+            stream=numbering.stream,
+            first=numbering.runs[0].first,
+        )
+    return UnsealedBatch(opened.messages, origin, delivery.live, delivery, numbering)
 
 
 def _dead(encoded: bytes) -> DeadInfo | None:

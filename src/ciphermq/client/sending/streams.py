@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from cryptography import x509
-
 from ciphermq._common.clock import now_ms
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import names
@@ -21,8 +19,6 @@ SENDER_STREAMS: Final = 10_000  # limit
 """Routes whose streams a client continues. Beyond them, the one that was unused for longest begins
 a new stream."""
 
-_NUMBERING: Final = x509.ObjectIdentifier(f"{names.SIGNING_USAGE.dotted_string}.2")
-
 
 def numbers_messages(identity: Identity) -> bool:
     """Whether this identity numbers its messages. Released receivers show the header to their
@@ -30,7 +26,7 @@ def numbers_messages(identity: Identity) -> bool:
     if identity.settings.numbering is not None:
         return identity.settings.numbering
     return all(
-        any(extension.oid == _NUMBERING for extension in authority.extensions)
+        any(extension.oid == names.NUMBERING for extension in authority.extensions)
         for authority in identity.verifier.authorities
     )
 

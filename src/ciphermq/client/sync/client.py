@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from ciphermq._common import limits
 from ciphermq._common.quantities import Seconds
@@ -14,6 +14,7 @@ from ciphermq.client import connecting
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.receiving.acceptance import Routes, Senders
 from ciphermq.client.receiving.fetching import messages_of
+from ciphermq.client.receiving.gaps import GAP_TIMEOUT, GapOptions, MessageGap
 from ciphermq.client.receiving.inbox import Inbox
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.sending.bulk import Progress
@@ -27,6 +28,9 @@ from ciphermq.client.sync.v1_peers import V1Peers
 from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.errors import UsageError
 from ciphermq.protocol.message import Payload
+
+if TYPE_CHECKING:
+    from ciphermq.client.receiving.postgres_inbox import PostgresInbox
 
 
 class Client(BlockingAdministration):
@@ -109,7 +113,7 @@ class Client(BlockingAdministration):
         self,
         queue: str | None = None,
         *,
-        inbox: Inbox | None = None,
+        inbox: Inbox | PostgresInbox | None = None,
         prefetch: int = limits.DEFAULT_PREFETCH,
         limit: int | None = None,
         timeout: Seconds | None = None,
@@ -119,6 +123,9 @@ class Client(BlockingAdministration):
         senders: Senders | None = None,
         routes: Routes | None = None,
         max_size: int | None = None,
+        whole_stream: bool | None = None,
+        on_gap: Callable[[MessageGap], object] | None = None,
+        gap_timeout: Seconds = GAP_TIMEOUT,
     ) -> Receiver:
         """Make a receiver of the messages in a queue.
 
@@ -127,8 +134,8 @@ class Client(BlockingAdministration):
 
         Args:
             queue: The queue. The default is this client's inbox queue.
-            inbox: An `Inbox`, which filters out messages that are already done. Use the receiver in
-                the thread that made the Inbox.
+            inbox: An Inbox, which filters out messages that are already done. With an `Inbox` in
+                SQLite, use the receiver in the thread that made that.
             prefetch: How many unacked messages the receiver may hold. With few, competing receivers
                 share a queue more evenly.
             limit: How many messages to deliver in all. None: no limit.
@@ -145,13 +152,18 @@ class Client(BlockingAdministration):
                 `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
                 route.
             max_size: The largest payload to accept, in bytes. None accepts any size.
+            whole_stream: Whether all of the queue's messages come to this receiver, or to those
+                that share its Inbox, so that a missing number is a gap. True believes no excuse of
+                the broker. False reports no gaps. None: unless the broker says otherwise.
+            on_gap: Called with each `MessageGap`, which is also logged, while the receiver is asked
+                for a message or closed. That call raises what it raises.
+            gap_timeout: How long to wait for a missing message while the queue is never empty.
 
         Returns:
             A `Receiver`, which starts to consume at its first use.
 
         Raises:
-            UsageError: `prefetch` or `limit` is below 1, or `senders`, `routes` or `max_size` is
-                invalid.
+            UsageError: `prefetch` or `limit` is below 1, or another argument is invalid.
         """
         if prefetch < 1 or (limit is not None and limit < 1):
             raise UsageError("prefetch and limit must be at least 1")
@@ -175,6 +187,7 @@ class Client(BlockingAdministration):
             timeout=timeout,
             answer=self._answer,
             arrivals=self._client.arrivals(source, max_payload, directory),
+            gaps=GapOptions.of(whole_stream, on_gap, gap_timeout),
         )
         self._receivers = [each for each in self._receivers if not each.closed] + [receiver]
         return receiver

@@ -13,9 +13,11 @@ from ciphermq.client import tracing
 from ciphermq.client.payloads.receiving import ArrivalQueue
 from ciphermq.client.receiving.acks import Answer, DeliveryHolder
 from ciphermq.client.receiving.buffer import ReceiveBuffer
+from ciphermq.client.receiving.gaps import GapOptions, GapWatch
 from ciphermq.client.receiving.handling import Handling, check_handler
-from ciphermq.client.receiving.inbox import Inbox, UnsealedBatch
+from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Batch, Message
+from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.sync.loop import Loop
 from ciphermq.errors import UsageError
@@ -28,8 +30,8 @@ class Receiver:
     """Receives the messages of one queue, one by one, in batches or with a handler.
 
     `Client.receiver` and `Client.subscribe` make a receiver. Use it in a `with` block, and loop
-    over it with `for`. Threads may share it, unless it has an Inbox. Each thread has its own
-    current message, which is nacked if the thread ends inside its loop.
+    over it with `for`. Threads may share it, unless it has an `Inbox` in SQLite. Each thread has
+    its own current message, which is nacked if the thread ends inside its loop.
 
     Asking a loop for the next message acks the current one. Nothing else does, since an iterator
     can't see how the loop's body ended. When the block is left with the current message unsettled:
@@ -47,15 +49,18 @@ class Receiver:
         source: Subscription,
         queue: str,
         *,
-        inbox: Inbox | None,
+        inbox: InboxBase | None,
         limit: int | None,
         timeout: Seconds | None,
         answer: Answer,
         arrivals: ArrivalQueue,
+        gaps: GapOptions,
     ) -> None:
         self._loop = loop
         self._source = source
         self._arrivals = arrivals
+        self._inbox = inbox
+        self._gaps = GapWatch(source.counts, inbox, gaps, partial(loop.call, source.wake))
         self._buffer = ReceiveBuffer(
             queue,
             inbox,
@@ -64,6 +69,8 @@ class Receiver:
             answer,
             partial(loop.call, source.allow_for),
             partial(loop.call, source.withdraw),
+            gaps=self._gaps,
+            on_settled=source.on_settled,
         )
         self._timeout = to_seconds(timeout)
         self._flushed_at = clock.source.monotonic()
@@ -189,6 +196,10 @@ class Receiver:
                             [elsewhere(arrival, self._loop.call) for arrival in ready]
                         )
                         continue
+                if self._gaps.next_due() == 0:
+                    self._flush_acks()
+                    self._gaps.check(self._loop.run)
+                    continue
                 if self._arrivals.waiting:
                     self._flush_acks()
                     self._loop.run(self._arrivals.fetch())
@@ -254,7 +265,7 @@ class Receiver:
         the message is nacked. A handler that can't work now, whatever the message, raises
         `Requeue`: the message is released, and all handlers pause for about a second, and longer
         each time up to 30 s, until one succeeds. SQLite's errors for a full disk or a locked file
-        count as `Requeue`.
+        count as `Requeue`, and with a `PostgresInbox` so do PostgreSQL's errors for an outage.
 
         Args:
             handler: A plain function that takes a `Message`.
@@ -267,8 +278,8 @@ class Receiver:
                 other than `Requeue`. The messages stay in the queue.
             Refused: The broker refused or ended the consumer: `NotFound`, `AccessRefused`,
                 `Superseded`.
-            UsageError: `concurrency` is below 1, or above 1 with an Inbox; the handler is a
-                generator or coroutine function; or the receiver is closed.
+            UsageError: `concurrency` is below 1, or above 1 with an `Inbox` in SQLite; the handler
+                is a generator or coroutine function; or the receiver is closed.
 
         Cancellation:
             Ctrl-C interrupts a single handler and releases its message. Handlers in threads of
@@ -277,13 +288,13 @@ class Receiver:
         if concurrency < 1:
             raise UsageError(f"concurrency must be at least 1, not {concurrency}")
         check_handler(handler, awaited=False)
-        if concurrency > 1 and self._buffer.remembers:
+        if concurrency > 1 and self._buffer.one_thread:
             raise UsageError(
                 "an Inbox belongs to one thread, and handlers with a concurrency of "
                 f"{concurrency} run in several: use several processes, which may share its file"
             )
         with self:
-            handling = Handling(self._source)
+            handling = Handling(self._source, self._inbox)
             if concurrency == 1:
                 self._work(handler, handling)
             else:
@@ -362,6 +373,11 @@ class Receiver:
         return self._source.refused
 
     @property
+    def missing(self) -> int:
+        """The number of messages that this receiver has reported in gaps."""
+        return self._gaps.missing
+
+    @property
     def fetching(self) -> bool:
         """Whether a message has arrived whose large payload is still being fetched."""
         return self._arrivals.fetching
@@ -406,6 +422,13 @@ class Receiver:
         finally:
             self._loop.call(self._arrivals.close)
             self._loop.run(self._source.close())
+        # A thread that still asks for a message may be checking.
+        if isinstance(error, Exception | None) and self._asking.acquire(blocking=False):
+            try:
+                if self._gaps.next_due() is not None:
+                    self._gaps.check(self._loop.run)
+            finally:
+                self._asking.release()
 
     def __enter__(self) -> Self:
         self._loop.call(self._source.start)

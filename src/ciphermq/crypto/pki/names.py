@@ -44,6 +44,10 @@ NUMBER_IN_BATCHES: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}
 """An extension of a CRL, with the value NULL: clients put the CRL's number into each batch. As a
 part of the CRL, this setting reaches every client, and the broker can't change it."""
 
+NUMBERING: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.2")
+"""An extension of a CA's certificate, with the value NULL: its clients number their messages by
+default. Released clients ignore it, and would refuse a new key in ``identity.toml``."""
+
 URI_SCHEME: Final = "ciphermq:"
 
 _CN: Final = NameOID.COMMON_NAME

@@ -39,6 +39,8 @@ class OpenedBatch(msgspec.Struct, frozen=True):
 
     It distinguishes a redelivery from another batch to which a faulty sender gave the same id.
     """
+    receiver: str = ""
+    """The client or group as which it was opened."""
 
 
 class SessionKeys:
@@ -157,7 +159,9 @@ class VerifiedBatch:
             raise BodyRefused(
                 f"the body holds {len(messages)} messages, the header says {envelope.header.count}"
             )
-        return OpenedBatch(envelope.header, messages, verified.signer, verified.digest)
+        return OpenedBatch(
+            envelope.header, messages, verified.signer, verified.digest, self._receiver
+        )
 
 
 def verify_batch(

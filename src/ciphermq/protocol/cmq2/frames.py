@@ -176,6 +176,9 @@ class Ok(Packed, frozen=True):
     max_tries: int | None = None
     """Answers CONSUME: the queue's limit of delivery attempts, for a client that stores messages
     before it handles them."""
+    switches: int | None = None
+    """Answers CONSUME, on an engine with exact counts: the queue's `switches` before this consumer,
+    less one if it had others then. One more is this consumer's own."""
 
 
 class Error(Packed, frozen=True):
@@ -389,6 +392,8 @@ class List(Packed, frozen=True):
     what: str
     prefix: str = ""
     offset: int = 0
+    exact: bool = False
+    """Only the queue whose name is `prefix`. Older brokers ignore it."""
 
 
 class Status(Packed, frozen=True):

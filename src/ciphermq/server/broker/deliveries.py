@@ -164,6 +164,9 @@ class Deliveries:
         messages = bits.bit_count()
         queue.unacked += messages
         queue.delivered += messages
+        if consumer is None or consumer.number != queue.last_consumer:
+            queue.switches += 1
+            queue.last_consumer = 0 if consumer is None else consumer.number
         if deadline_ms:
             self.timeouts.add(deadline_ms, held)
         return held

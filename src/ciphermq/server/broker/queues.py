@@ -57,6 +57,10 @@ class Queue:
         self.received = self.delivered = self.acked = 0
         """Messages received, delivered and acknowledged since the start. They never decrease, so a
         message is received when it is durable."""
+        self.switches = 0
+        """See `QueueInfo.switches`."""
+        self.last_consumer = 0
+        """The number of the consumer that has had the last delivery; 0: none."""
         self.consumers: ConsumerRotation[Consumer] = ConsumerRotation()
         self.held: dict[int, Unacked] = {}
         """The unacked deliveries, by tag."""
@@ -86,6 +90,7 @@ class Queue:
             given=self.delivered,
             acked=self.acked,
             messages_delayed=self.delayed,
+            switches=self.switches,
         )
 
     def _oldest_ms(self) -> int:

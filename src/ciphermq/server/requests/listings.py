@@ -96,10 +96,15 @@ async def list_rows(context: ServerContext, client: str, frame: List) -> list[Ro
     source = _LISTS.get(frame.what)
     if source is None:
         raise BadRequest(f"can't list {frame.what!r}; there are: {', '.join(_LISTS)}")
-    payloads = await context.engine.payloads(frame.prefix) if frame.what == "queues" else []
+    if frame.what == "queues" and frame.exact:
+        # Receivers ask this often, so it must not take longer with more queues.
+        items = _listed(context, filter(None, [context.engine.queue(frame.prefix)]))
+    else:
+        payloads = await context.engine.payloads(frame.prefix) if frame.what == "queues" else []
+        items = chain(source(context), _listed(context, payloads))
     found = [
         listed
-        for listed in chain(source(context), _listed(context, payloads))
+        for listed in items
         if listed.name.startswith(frame.prefix)
         and context.access.decide(client, Action.SEE, listed.resource)
     ]

@@ -1,0 +1,381 @@
+"""Reports messages that the broker has confirmed to their sender, and that have not arrived.
+
+`seen` knows which numbers are missing. Most of those are on their way: requeued, or with another
+worker. So a missing number becomes a gap in three steps, in this order:
+
+1. It is missing.
+2. The broker says that the queue is empty. Receivers store a number before they settle its
+   message, so an honest broker has nothing left that could fill the gap.
+3. It is still missing.
+
+A hostile broker need never call the queue empty, so a timeout stands in for step 2.
+
+By default a receiver believes two excuses of the broker: that others have taken messages from the
+queue, and that the queue lets messages expire. With `whole_stream=True` it believes none.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Coroutine, Generator, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final, NamedTuple, TypeVar
+
+import msgspec
+
+from ciphermq._common import chance, clock, limits
+from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.receiving.acks import DeliveryInfo, sightings_of
+from ciphermq.client.receiving.inbox_base import InboxBase
+from ciphermq.client.receiving.queue_counts import QueueCounts, QueueLook
+from ciphermq.client.receiving.remote import BackgroundCommits, RemoteInbox
+from ciphermq.client.receiving.runs import UnsealedBatch
+from ciphermq.client.receiving.seen import Missing, SeenStreams, Sighting, still_missing
+from ciphermq.errors import InboxError, UsageError
+from ciphermq.protocol import bitmap, ids, numbering, spans
+from ciphermq.protocol.bitmap import Bitmap
+
+GAP_TIMEOUT: Final = 3600.0  # limit
+"""How long a receiver waits for a missing message while its queue is never empty. Another worker
+may have the message among those that it has prefetched."""
+
+GAP_CHECK: Final = 1.0  # limit
+"""How often a receiver of numbered messages looks for missing ones. While some stay missing, it
+slows down to a fifth."""
+
+GAP_INEXACT_COUNTS: Final = 15.0  # limit
+"""How long a cluster's queue must look empty before a gap is reported: its counts are up to 5 s
+old, and a crashed server's messages return 5 s later."""
+
+_SLOWEST: Final = 5 * GAP_CHECK
+_LOOK_AGAIN: Final = 60.0
+_LOGGED_RANGES: Final = 8
+
+T = TypeVar("T")
+
+Steps = Generator[Coroutine[Any, Any, Any], Any, T]
+"""Yields coroutines for the client's event loop, and is sent their results. All else runs in the
+application's thread, to which an Inbox in SQLite belongs."""
+
+_log = get_logger("client")
+
+
+class MessageGap(msgspec.Struct, frozen=True):
+    """Messages of one stream that the broker has confirmed, and that have not arrived.
+
+    Attributes:
+        queue: The queue in which they were expected.
+        sender: The client id of their sender.
+        stream: Their stream, as in `Message.stream`.
+        numbers: The ranges of their numbers, as in `Message.number`.
+        count: How many they are.
+    """
+
+    queue: str
+    sender: str
+    stream: str
+    numbers: tuple[range, ...]
+    count: int
+
+
+class GapOptions(NamedTuple):
+    """The arguments of `Client.receiver` about gaps."""
+
+    whole_stream: bool | None = None
+    on_gap: Callable[[MessageGap], object] | None = None
+    timeout: float = GAP_TIMEOUT
+
+    @classmethod
+    def of(
+        cls,
+        whole_stream: bool | None,
+        on_gap: Callable[[MessageGap], object] | None,
+        timeout: Seconds,
+    ) -> GapOptions:
+        """Raises `UsageError` for an argument that would silently hide gaps."""
+        if whole_stream is not None and not isinstance(whole_stream, bool):
+            raise UsageError(f"whole_stream is True, False or None, not {whole_stream!r}")
+        if on_gap is not None and (not callable(on_gap) or _runs_later(on_gap)):
+            raise UsageError("on_gap must be a plain function that takes a MessageGap")
+        if on_gap is not None and whole_stream is False:
+            raise UsageError("on_gap would never be called with whole_stream=False")
+        seconds = to_seconds(timeout)
+        if not (isinstance(seconds, int | float) and seconds > 0):
+            raise UsageError(f"gap_timeout is a number of seconds above 0, not {timeout!r}")
+        return cls(whole_stream, on_gap, seconds)
+
+
+def _runs_later(function: Callable[..., object]) -> bool:
+    return inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function)
+
+
+class GapWatch:
+    """Watches the streams of one receiver's queue (an `acks.NumberListener`)."""
+
+    def __init__(
+        self,
+        counts: QueueCounts,
+        inbox: InboxBase | None,
+        options: GapOptions,
+        wake: Callable[[], None],
+    ) -> None:
+        """`wake` is called, in any thread, when `next_due` has changed."""
+        self.missing = 0
+        """Messages that were reported."""
+        self.background: BackgroundCommits | None = None
+        """Writes to the Inbox, if this thread must not wait for that."""
+        self._counts = counts
+        self._queue = counts.queue
+        self._inbox = inbox
+        self._options = options
+        self._strict = options.whole_stream is True
+        self._off = options.whole_stream is False or self._queue.startswith(ids.DEAD_PREFIX)
+        self._wake = wake
+        self._reader = 0
+        self._streams = SeenStreams()
+        """Used without an Inbox."""
+        self._unsaved: list[Sighting] = []
+        self._due: float | None = None
+        self._pause = GAP_CHECK
+        self._suspects: Missing = {}
+        """What has been missing for all of `_waited`."""
+        self._waited = 0.0
+        self._empty_since: float | None = None
+        self._checked_at = 0.0
+        self._look_at = clock.source.monotonic() + _LOOK_AGAIN
+        if inbox is not None and not self._off:
+            # An earlier receiver may have left missing numbers.
+            self._due = clock.source.monotonic() + GAP_CHECK
+
+    # --- numbers ------------------------------------------------------------------------------
+
+    def sighted(self, arrival: UnsealedBatch) -> UnsealedBatch:
+        """A batch that is not split yet, with its `Sighting` if its stream is watched."""
+        given, origin = arrival.numbering, arrival.origin
+        if given is None or origin.sender is None or not self._watches(origin):
+            return arrival
+        own = spans.of((run.first, run.first + run.count) for run in given.runs if run.first)
+        self._reader = self._reader or 1 + chance.ids.getrandbits(62)
+        counts = self._counts
+        # The sender's clock may be ahead. The broker's may be false, but has only this much say.
+        sealed_ms = min(origin.created_ms, origin.published_ms - counts.skew_ms)
+        sealed_ms = max(sealed_ms, origin.created_ms - limits.CLOCK_SKEW * 1000)
+        age_ms = max(0, origin.created_ms - numbering.began_ms(given.stream))
+        first = own[0][0] if own and not given.again else 0
+        sighting = Sighting(
+            self._queue,
+            origin.sender,
+            given.stream,
+            given.confirmed if given.again else spans.union(given.confirmed, own),
+            first,
+            sealed_ms,
+            0 if origin.exchange else sealed_ms - age_ms,  # the binding may be younger
+            self._in_order(arrival, first),
+            counts.untouched,
+            self._reader,
+            counts.since_ms,
+            clock.now_ms(),
+        )
+        if given.again:
+            skipped = (spans.of_bits(run.first, run.skip) for run in given.runs if run.first)
+            settled = spans.of(span for some in skipped for span in some)
+            self._note([msgspec.structs.replace(sighting, settled=settled)])
+        return arrival._replace(origin=msgspec.structs.replace(origin, sighting=sighting))
+
+    def _watches(self, origin: DeliveryInfo) -> bool:
+        if self._off or not (self._strict or self._inbox is not None or self._counts.sees_others):
+            return False
+        if origin.exchange:
+            return self._strict  # while a queue is not bound, it misses messages by design
+        return (origin.routing_key or origin.receiver) == self._queue
+
+    def _in_order(self, arrival: UnsealedBatch, first: int) -> bool:
+        origin = arrival.origin
+        if not origin.redelivered:
+            return True
+        # A broker that has restarted calls everything redelivered. Consumers before that may have
+        # acked out of order: once before a new Inbox, but before each receiver that has none.
+        whole = not origin.redeliveries and arrival.live == bitmap.full(origin.count)
+        return whole and (first == 1 or self._inbox is not None)
+
+    def delivering(self, origin: DeliveryInfo, bits: Bitmap) -> None:
+        """The application gets these messages. On their last attempt that counts as arrival: if it
+        crashes or times out, the broker makes them dead letters."""
+        last = origin.max_tries is not None and origin.redeliveries + 1 >= origin.max_tries
+        if last and not self._strict and origin.sighting is not None:
+            self.returning(origin, bits, lambda: None)
+
+    def acked(self, origin: DeliveryInfo, bits: Bitmap, *, stored: bool) -> None:
+        """See `acks.NumberListener`."""
+        self._note([] if stored else sightings_of([(origin, bits)]))
+
+    def returning(self, origin: DeliveryInfo, bits: Bitmap, send: Callable[[], None]) -> None:
+        """See `acks.NumberListener`."""
+        sightings = sightings_of([(origin, bits)])
+        self._note(sightings)
+        if self.background is not None:
+            self.background.store(sightings, send)
+            return
+        if self._inbox is not None:
+            # Inside a transaction, or with a failing Inbox, the next check stores them.
+            with suppress(InboxError, UsageError):
+                self._inbox.finish((), sightings)
+        send()
+
+    def _note(self, sightings: list[Sighting]) -> None:
+        self._unsaved += sightings
+        if self._due is None:
+            self._due = clock.source.monotonic() + GAP_CHECK
+            self._wake()
+
+    # --- checking -----------------------------------------------------------------------------
+
+    def next_due(self) -> float | None:
+        """Seconds until `check` should be called; None: there is nothing to check."""
+        return None if self._due is None else max(0.0, self._due - clock.source.monotonic())
+
+    def check(self, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
+        """Report the gaps that are certain now. `run` runs a coroutine in the client's event loop.
+
+        Raises what `on_gap` raises.
+        """
+        with self._checking() as steps, suppress(StopIteration):
+            step = next(steps)
+            while True:
+                step = steps.send(run(step))
+
+    async def check_async(self) -> None:
+        """Do what `check` does, in the client's event loop."""
+        with self._checking() as steps, suppress(StopIteration):
+            step = next(steps)
+            while True:
+                step = steps.send(await step)
+
+    @contextmanager
+    def _checking(self) -> Iterator[Steps[None]]:
+        self._due = None
+        lost: Missing = {}
+        again = True
+
+        def steps() -> Steps[None]:
+            nonlocal again
+            again = yield from self._find(lost)
+
+        try:
+            # A failing Inbox stops the receiver elsewhere, and an open transaction ends soon.
+            with suppress(InboxError, UsageError):
+                yield steps()
+        finally:
+            if again:
+                self._due = clock.source.monotonic() + self._pause
+                self._pause = min(_SLOWEST, self._pause * 1.5)
+            self._report(lost)
+
+    def _find(self, lost: Missing) -> Steps[bool]:
+        """Add the gaps to `lost`, and return whether other numbers are missing."""
+        missing = yield from self._review(SeenStreams.missing)
+        self._suspects = still_missing(self._suspects, missing)
+        if not self._suspects:
+            self._suspects, self._waited, self._empty_since = missing, 0.0, None
+            self._checked_at = clock.source.monotonic()
+        if not missing:
+            self._pause = GAP_CHECK
+            if self._reader and not self._strict and clock.source.monotonic() >= self._look_at:
+                # Otherwise a consumer of last week would excuse the next gap.
+                self._look_at = clock.source.monotonic() + _LOOK_AGAIN
+                if self._counts.sees_others:
+                    yield self._counts.look()
+            if self._counts.contested:
+                yield from self._review(self._restarts)
+                self._counts.contested = False
+            return False
+        look: QueueLook | None = yield self._counts.look()
+        if look is not None and (suspects := self._overdue(look, missing)):
+            yield from self._review(lambda streams: self._close(streams, suspects, look, lost))
+            self._counts.contested = False
+        return True
+
+    def _overdue(self, look: QueueLook, missing: Missing) -> Missing:
+        """The missing numbers that can't be expected any more."""
+        now = clock.source.monotonic()
+        # Time without a connection doesn't count, nor does time in which the application blocks.
+        self._waited += min(now - self._checked_at, 2 * _SLOWEST)
+        self._checked_at = now
+        if look.empty and self._counts.exact:
+            return missing
+        if not look.empty:
+            self._empty_since = None
+        elif self._empty_since is None:
+            self._empty_since = now
+        elif now - self._empty_since >= GAP_INEXACT_COUNTS:
+            return self._suspects
+        return self._suspects if self._waited >= self._options.timeout else {}
+
+    def _close(
+        self, streams: SeenStreams, suspects: Missing, look: QueueLook, lost: Missing
+    ) -> None:
+        if self._counts.contested and self._restarts(streams):
+            return
+        found = streams.close(suspects)
+        if self._strict or not look.expires:
+            lost |= found
+        elif found:
+            count = sum(map(spans.count, found.values()))
+            _log.info("missing messages may have expired", queue=self._queue, messages=count)
+
+    def _restarts(self, streams: SeenStreams) -> bool:
+        """Others have had deliveries. Start again, unless they share the Inbox."""
+        shared = isinstance(self._inbox, RemoteInbox)
+        if self._strict or shared or streams.shared(self._reader, self._counts.since_ms):
+            return False
+        if streams.since_ms:
+            streams.restart(clock.now_ms())
+        return True
+
+    def _review(self, change: Callable[[SeenStreams], T]) -> Steps[T]:
+        sightings = self._unsaved.copy()
+        result: T
+        if self._inbox is None:
+            self._streams.fold(sightings)
+            result = change(self._streams)
+        elif isinstance(self._inbox, RemoteInbox):
+            result = yield self._inbox.review_async(self._queue, sightings, change)
+        else:
+            result = self._inbox.review(self._queue, sightings, change)
+        del self._unsaved[: len(sightings)]
+        return result
+
+    def _report(self, lost: Missing) -> None:
+        gaps = [
+            MessageGap(
+                self._queue,
+                sender,
+                stream.hex(),
+                tuple(range(*span) for span in numbers),
+                spans.count(numbers),
+            )
+            for (sender, stream), numbers in lost.items()
+        ]
+        # All are logged before a callback can raise.
+        for gap in gaps:
+            self.missing += gap.count
+            _log.warning(
+                "gap: messages that the broker had confirmed have not arrived",
+                queue=gap.queue,
+                sender=gap.sender,
+                stream=gap.stream,
+                messages=gap.count,
+                numbers=_as_text(gap.numbers),
+            )
+        if self._options.on_gap is not None:
+            for gap in gaps:
+                self._options.on_gap(gap)
+
+
+def _as_text(numbers: tuple[range, ...]) -> str:
+    shown = [
+        str(each[0]) if len(each) == 1 else f"{each[0]}-{each[-1]}"
+        for each in numbers[:_LOGGED_RANGES]
+    ]
+    return ",".join(shown) + (",..." if len(numbers) > _LOGGED_RANGES else "")

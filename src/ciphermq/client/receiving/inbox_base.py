@@ -1,0 +1,316 @@
+"""What an Inbox decides in any database: what is a duplicate, and what a transaction completes."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Final, TypeVar
+
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, BatchKey, DeliveryInfo
+from ciphermq.client.receiving.messages import Batch, Message
+from ciphermq.client.receiving.runs import UnsealedBatch
+from ciphermq.client.receiving.seen import SeenStreams, Sighting
+from ciphermq.crypto.pki import dates
+from ciphermq.errors import (
+    AlreadyDone,
+    BatchError,
+    BatchTooOld,
+    DuplicateConflict,
+    PartlyDone,
+    UsageError,
+)
+from ciphermq.protocol import ids
+from ciphermq.protocol.bitmap import Bitmap
+
+STORE_PRUNE: Final = 3600.0  # limit
+"""How often an Inbox deletes ids that are older than any message can be."""
+
+SHORT_DIGEST: Final = 8
+"""Bytes stored of a done batch's digest, which only distinguishes a sender's mistake from a
+duplicate.
+"""
+
+T = TypeVar("T")
+
+Known = Bitmap | BatchError
+"""Which messages of a batch are done, or why the Inbox refuses the batch."""
+
+_log = get_logger("client")
+
+
+class InboxBase(ABC):
+    """The side of an Inbox that its receivers use."""
+
+    store_payloads = False
+    duplicates = 0
+
+    @abstractmethod
+    def admit(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
+        """Filter opened batches: ack and count the duplicates, and return the rest.
+
+        A batch that reuses another's id, or that may have been forgotten, becomes a dead letter.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            arrivals: The opened batches.
+            teller: Collects the receiver's acks.
+
+        Returns:
+            The batches to deliver to the application.
+
+        Raises:
+            InboxError: The Inbox can't be used.
+        """
+
+    @abstractmethod
+    def knows(self, arrival: UnsealedBatch) -> bool:
+        """Check a batch before its large payload is fetched.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            arrival: The opened batch.
+
+        Returns:
+            Whether `admit` would deliver nothing of it.
+        """
+
+    @abstractmethod
+    def finish(
+        self, done: Sequence[tuple[BatchAcks, Bitmap]], sightings: Sequence[Sighting] = ()
+    ) -> None:
+        """Commit in one transaction that messages are done.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            done: The ack state of each batch, with its done messages.
+            sightings: Numbers of messages that were settled otherwise.
+
+        Raises:
+            InboxError: The Inbox can't be written.
+        """
+
+    @abstractmethod
+    def review(
+        self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
+    ) -> T:
+        """Bring a queue's streams up to date, and read or change them.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            queue: The queue.
+            sightings: Numbers of settled messages that are not stored yet.
+            change: Called with the streams, perhaps more than once.
+
+        Returns:
+            What `change` has returned.
+
+        Raises:
+            InboxError: The Inbox can't be used.
+        """
+
+    def next_due(self, queue: str) -> float | None:
+        """Look up when a stored batch is to be delivered again.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            queue: The queue that it came from.
+
+        Returns:
+            The seconds until then, or None if no batch waits.
+        """
+        return None
+
+    def waiting(self, queue: str, wake: Callable[[], None]) -> AbstractContextManager[None]:
+        """Watch for changes of `next_due`.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            queue: The queue.
+            wake: Called when the result may have changed.
+
+        Returns:
+            A context manager. The watch lasts for its block.
+        """
+        return nullcontext()
+
+    def take(self, queue: str, teller: AckFlusher) -> Batch | None:
+        """Take the next stored batch that is due.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            queue: The queue that it came from.
+            teller: Collects the receiver's acks.
+
+        Returns:
+            The batch, or None if none is due.
+        """
+        return None
+
+    def _filter(
+        self, arrival: UnsealedBatch, known: Known, teller: AckFlusher, busy: Bitmap = 0
+    ) -> list[Batch]:
+        """The new messages of a batch, if any. `busy`: those that were unacked in another delivery
+        when the Inbox was asked, and may have been done since."""
+        origin, delivery = arrival.origin, arrival.delivery
+        # The tables know a batch only once a message of it is done.
+        if not isinstance(known, BatchError) and teller.holds_another(origin):
+            known = reused_id(origin)
+        if isinstance(known, BatchError):
+            refuse(arrival, known)
+            return []
+        if done := arrival.live & known:
+            self.duplicates += done.bit_count()
+            delivery.ack(done)
+            teller.duplicate(origin, done)
+        fresh = arrival.live & ~known
+        # Delivered twice at the same time, by a broker that redelivered too early or is hostile.
+        # When it comes again, it will be known.
+        if twin := fresh & (teller.unacked(origin) | busy):
+            delivery.nack(twin, requeue=True, reason="", detail="")
+        if not (fresh := fresh & ~twin):
+            return []
+        return [Batch(arrival.messages, origin, BatchAcks(origin, fresh, delivery, teller))]
+
+
+class TransactionWork:
+    """The messages and batches of one `transaction`. Its `with` block goes around that of the
+    database, and settles them by the outcome."""
+
+    def __init__(self, inbox: InboxBase, work: Sequence[Message | Batch]) -> None:
+        """Raises `UsageError` for work that came through another Inbox."""
+        for each in work:
+            if not isinstance(each, Message | Batch):
+                raise UsageError(f"a transaction completes messages and batches, not {each!r}")
+            if each.settling.memory not in (None, inbox):
+                raise UsageError("a message was received with another Inbox than this one")
+        self._work = work
+        self.asked = [(each.settling.origin, each.bits) for each in work]
+        self.fresh: list[tuple[DeliveryInfo, Bitmap]] = []
+        """The messages that the transaction completes."""
+        self._repeated: list[tuple[Message | Batch, Bitmap]] = []
+        """What was done before, if that keeps the block from running."""
+
+    def leave_out(self, done: Sequence[Bitmap]) -> None:
+        """Narrow each batch to what is not `done`, which has an item for each of `asked`.
+
+        Raises `AlreadyDone` or `PartlyDone` if the block must not run.
+        """
+        known = [(each, each.bits & bits) for each, bits in zip(self._work, done, strict=True)]
+        if all(bits == each.bits for each, bits in known):
+            self._repeated = known
+            raise AlreadyDone(
+                f"{', '.join(map(str, self._work))}: another receiver that shares this Inbox has "
+                "completed it"
+            )
+        # A batch leaves out what is done. The block can't tell that of a single message.
+        if any(bits and isinstance(each, Message) for each, bits in known) or self._has_twins():
+            self._repeated = known
+            raise PartlyDone(
+                "some of these messages were completed before, or are here twice: give each a "
+                "transaction of its own"
+            )
+        taken: dict[BatchKey, Bitmap] = {}
+        for each, bits in known:
+            batch = key_of(each.settling.origin)
+            # Two deliveries may have brought the same message.
+            fresh = each.bits & ~bits & ~taken.get(batch, 0)
+            taken[batch] = taken.get(batch, 0) | fresh
+            self.fresh.append((each.settling.origin, fresh))
+            if isinstance(each, Batch):
+                each.narrow(fresh)
+
+    def _has_twins(self) -> bool:
+        """Whether a `Message` is also here from another delivery, as after a lost connection."""
+        deliveries: defaultdict[BatchKey, dict[BatchAcks, Bitmap]] = defaultdict(dict)
+        for each in self._work:
+            held = deliveries[key_of(each.settling.origin)]
+            held[each.settling] = held.get(each.settling, 0) | each.bits
+        return any(
+            bits & each.bits
+            for each in self._work
+            if isinstance(each, Message)
+            for settling, bits in deliveries[key_of(each.settling.origin)].items()
+            if settling is not each.settling
+        )
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        """Ack what was left out. The rest is acked by the application, and needs no commit then."""
+        for each, bits in self._repeated:
+            each.settling.forget(bits)
+        if kind is not None:
+            return
+        for each, (_origin, fresh) in zip(self._work, self.fresh, strict=True):
+            each.settling.committed |= fresh
+        for each, (_origin, asked), (_origin, fresh) in zip(
+            self._work, self.asked, self.fresh, strict=True
+        ):
+            each.settling.forget(asked & ~fresh)
+
+
+def queue_of(origin: DeliveryInfo) -> str:
+    """The queue for which its messages are done."""
+    return origin.queue.removeprefix(ids.DEAD_PREFIX)
+
+
+def key_of(origin: DeliveryInfo) -> BatchKey:
+    """What an Inbox knows a batch by."""
+    return queue_of(origin), origin.sender, origin.batch_id
+
+
+def made_ms(batch_id: bytes) -> int:
+    """When the sender made the batch's id: a UUIDv7 begins with the time."""
+    return int.from_bytes(batch_id[:6], "big")
+
+
+def check_remember(remember: float | None) -> float | None:
+    """Return `remember`, or raise `UsageError` if it is too short."""
+    if remember is not None and remember < limits.DAY:
+        raise UsageError(
+            f"an inbox must remember messages for at least a day ({limits.DAY} s), not "
+            f"{remember:g} s: otherwise it could forget one before that is done"
+        )
+    return remember
+
+
+def reused_id(origin: DeliveryInfo) -> DuplicateConflict:
+    """The error for a batch whose id is known with another digest."""
+    return DuplicateConflict(
+        f"{origin.sender or 'somebody'} has used the id {ids.message_id(origin.batch_id, 0)} for "
+        "another batch before"
+    )
+
+
+def too_old(origin: DeliveryInfo, before_ms: int, place: str) -> BatchTooOld | None:
+    """The error for an unknown batch, if the Inbox at `place` may have forgotten it."""
+    if origin.sender is None or (made := made_ms(origin.batch_id)) >= before_ms:
+        return None
+    return BatchTooOld(
+        f"the batch was made on {dates.to_text(made)}, and {place} keeps nothing from that time "
+        f"(before {dates.to_text(before_ms)}), so it can't know whether the batch is new"
+    )
+
+
+def refuse(arrival: UnsealedBatch, error: BatchError) -> None:
+    """Make a batch a dead letter."""
+    _log.warning(
+        "the inbox refuses a batch, which becomes a dead letter",
+        queue=arrival.origin.queue,
+        messages=arrival.live.bit_count(),
+        code=error.code,
+        reason=str(error),
+    )
+    arrival.delivery.nack(arrival.live, requeue=False, reason=error.code, detail="")

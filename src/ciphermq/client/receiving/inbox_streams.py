@@ -1,0 +1,76 @@
+"""The tables in which an Inbox in SQLite keeps the numbers that its receivers have settled.
+
+They are made when the first numbered message is, and are no new version of the Inbox's tables: a
+released program can still open the file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final, TypeVar
+
+from ciphermq.client.receiving import seen
+from ciphermq.client.receiving.seen import SeenStreams, Sighting
+from ciphermq.client.sqlite import SqliteStore
+
+_TABLES: Final = (
+    """
+    CREATE TABLE IF NOT EXISTS ciphermq_inbox_sighting (
+        seq INTEGER PRIMARY KEY,
+        queue TEXT NOT NULL,
+        sighting BLOB NOT NULL
+    )
+    """,
+    """
+    CREATE TABLE IF NOT EXISTS ciphermq_inbox_streams (
+        queue TEXT NOT NULL UNIQUE,
+        streams BLOB NOT NULL
+    )
+    """,
+)
+
+T = TypeVar("T")
+
+
+def add(store: SqliteStore, sightings: Sequence[Sighting]) -> None:
+    """Store sightings, inside the caller's transaction."""
+    if sightings:
+        _create(store)
+    for each in sightings:
+        store.run(
+            "INSERT INTO ciphermq_inbox_sighting (queue, sighting) VALUES (?, ?)",
+            (each.queue, seen.encode(each)),
+        )
+
+
+def review(
+    store: SqliteStore,
+    queue: str,
+    sightings: Sequence[Sighting],
+    change: Callable[[SeenStreams], T],
+) -> T:
+    """See `InboxBase.review`."""
+    made = "SELECT 1 FROM sqlite_master WHERE name = 'ciphermq_inbox_streams'"
+    if not sightings and not store.ask(made):
+        return change(SeenStreams())
+    with store.transaction():
+        _create(store)
+        found = store.ask("SELECT streams FROM ciphermq_inbox_streams WHERE queue = ?", (queue,))
+        stored = found[0][0] if found else None
+        rows = store.ask(
+            "SELECT sighting FROM ciphermq_inbox_sighting WHERE queue = ? ORDER BY seq", (queue,)
+        )
+        streams = seen.restored(stored, [row[0] for row in rows], sightings)
+        result = change(streams)
+        store.run("DELETE FROM ciphermq_inbox_sighting WHERE queue = ?", (queue,))
+        if streams.since_ms and (encoded := seen.encode(streams)) != stored:
+            store.run(
+                "INSERT OR REPLACE INTO ciphermq_inbox_streams VALUES (?, ?)", (queue, encoded)
+            )
+    return result
+
+
+def _create(store: SqliteStore) -> None:
+    # Each time: the transaction that made them may have been rolled back.
+    for statement in _TABLES:
+        store.run(statement)

@@ -1,0 +1,409 @@
+"""The Inbox in PostgreSQL, which workers on any number of machines share.
+
+The application's transaction notes that a message is done, on the application's connection. A
+connection of the Inbox's own does the rest: it filters duplicates before the application sees them,
+commits plain acks, and looks for gaps. Each of these can be repeated, so they outlast a failover.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+from typing import Any, Final, Generic, Self, TypeVar
+
+from ciphermq._common import clock as clocks
+from ciphermq._common import limits
+from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.connection.backoff import Backoff
+from ciphermq.client.database import failures
+from ciphermq.client.database.connection import OwnConnection
+from ciphermq.client.database.drivers import ApplicationSide
+from ciphermq.client.database.operations import Operation
+from ciphermq.client.receiving import postgres_tables as tables
+from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo, sightings_of
+from ciphermq.client.receiving.inbox_base import (
+    STORE_PRUNE,
+    Known,
+    TransactionWork,
+    check_remember,
+)
+from ciphermq.client.receiving.messages import Batch, Message
+from ciphermq.client.receiving.remote import RemoteInbox
+from ciphermq.client.receiving.runs import UnsealedBatch
+from ciphermq.client.receiving.seen import SeenStreams, Sighting
+from ciphermq.errors import BatchError, InboxError, UsageError
+from ciphermq.protocol.bitmap import Bitmap
+
+_OUTAGES: Final = ("08", "25006", "53100", "53300", "57P0")
+"""The SQLSTATEs of a lost connection, a standby, a full disk, too many connections and a shutdown.
+A timeout or a deadlock may be the message's fault, so it counts as a delivery attempt."""
+_DISCONNECTED: Final = ("OperationalError", "ConnectionTimeout")
+
+T = TypeVar("T")
+C = TypeVar("C")
+
+_log = get_logger("client")
+
+
+class PostgresInbox(RemoteInbox):
+    """Remembers in PostgreSQL which messages are done, so that each has its effect exactly once.
+
+    Give it to `Client.receiver`, and write each effect inside `transaction`. Any number of threads,
+    processes and machines may share its tables. It connects when it is first used, so it may be
+    made before a fork. Leaving its `with` block closes it.
+
+    Args:
+        database: Where its own connection goes: a URL, libpq's `key=value` text, a SQLAlchemy
+            engine, or Django's connection. It must lead to the same tables as the connections that
+            `transaction` gets.
+        timeout: How long to wait for a statement of its own, and for a database that is down.
+        remember: How long done messages are remembered, at least a day. Older batches become dead
+            letters, done or not. None: forever, in about 200 bytes a message.
+        clock: Returns the time in seconds since 1970.
+
+    Attributes:
+        duplicates: The number of duplicate messages that it has filtered out in this process.
+
+    Raises:
+        UsageError: `database` is none of these, or `remember` is less than a day.
+    """
+
+    def __init__(
+        self,
+        database: object,
+        *,
+        timeout: Seconds = limits.STORE_TIMEOUT,
+        remember: Seconds | None = None,
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        self.duplicates = 0
+        self._timeout = to_seconds(timeout)
+        self._remember = check_remember(to_seconds(remember))
+        self._clock = clocks.from_source(clock)
+        self._own = OwnConnection(database, tables.TABLES, timeout=self._timeout)
+        self._application = ApplicationSide(tables.TABLES)
+        self._pruned_at: float | None = None
+        self._writing = threading.local()
+
+    def create_tables(self) -> None:
+        """Create or upgrade the tables, unless that was done. Several processes may call it.
+
+        Raises:
+            InboxError: The database is down, or the role may not create tables.
+        """
+        self._own.create_tables()
+
+    @staticmethod
+    def schema_sql(since: int = 0) -> str:
+        """Return the statements of `create_tables`, for the application's own migrations.
+
+        Args:
+            since: The version of the tables that the database has; 0: it has none.
+
+        Returns:
+            One script.
+
+        Raises:
+            UsageError: There is no such version.
+        """
+        return tables.TABLES.sql(since)
+
+    def close(self) -> None:
+        """Close its own connection. The application's connections stay open."""
+        self._own.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    # --- the application's side -----------------------------------------------------------
+
+    def transaction(self, connection: C, *work: Message | Batch) -> InboxTransaction[C]:
+        """Commit the writes of a block together with the record that `work` is done.
+
+        Enter it with `with`, or with `async with` for an asynchronous connection. The block must
+        neither commit nor roll back. If it raises, its writes are rolled back. Inside the block, a
+        batch has only the messages that are not done yet. A worker that has the same message waits
+        until this transaction has ended.
+
+        Args:
+            connection: A connection of psycopg, asyncpg or Django, or a session or connection of
+                SQLAlchemy, without an open transaction.
+            *work: The messages and batches whose effect the block writes.
+
+        Returns:
+            A context manager, which yields `connection` inside a transaction.
+
+        Raises:
+            AlreadyDone: All of `work` was done before. The block doesn't run, and the messages are
+                acked.
+            PartlyDone: A `Message` was done before and other `work` was not, or two deliveries of
+                a `Message` are among `work`. The block doesn't run, since it would repeat that
+                message's effect. What was done is acked.
+            InboxError: The database is down, or a table or a right is missing. If the connection
+                was lost during the commit, the next delivery shows whether that has happened.
+            UsageError: A message came through another Inbox, a transaction is open already, the
+                block has committed or rolled back, or it has caught the error of a statement.
+        """
+        todo = TransactionWork(self, work)
+        return InboxTransaction(
+            partial(self._transaction, connection, todo),
+            partial(self._transaction_async, connection, todo),
+        )
+
+    @contextmanager
+    def _transaction(self, connection: C, work: TransactionWork) -> Iterator[C]:
+        with work, self._application.transaction(connection):
+            work.leave_out(self._application.run(connection, self._claim(work.asked)))
+            self._writing.open = True
+            try:
+                yield connection
+            finally:
+                self._writing.open = False
+
+    @asynccontextmanager
+    async def _transaction_async(self, connection: C, work: TransactionWork) -> AsyncIterator[C]:
+        with work:
+            async with self._application.transaction_async(connection):
+                claim = self._claim(work.asked)
+                work.leave_out(await self._application.run_async(connection, claim))
+                yield connection
+
+    def claim(self, connection: object, origin: DeliveryInfo, index: int) -> bool:
+        """Note in the open transaction that one message is done, where there is no receiver.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            connection: The application's blocking connection.
+            origin: The message's batch.
+            index: Its position there.
+
+        Returns:
+            Whether it is new.
+
+        Raises:
+            BatchTooOld: The Inbox may have forgotten the message. Roll the transaction back.
+            DuplicateConflict: Its sender has used its id before.
+            InboxError: The Inbox can't be written.
+        """
+        return self._application.run(connection, self._claim([(origin, 1 << index)])) == [0]
+
+    def _claim(self, work: tables.Work) -> Operation[list[Bitmap]]:
+        return tables.claim(work, sightings_of(work), self._now_ms())
+
+    def prune(self) -> int:
+        """Forget the messages that are older than `remember`. Receivers also do this, in steps.
+
+        Returns:
+            The number of forgotten messages.
+
+        Raises:
+            InboxError: The Inbox can't be written.
+        """
+        if self._remember is None:
+            return 0
+        times = self._run(self._forget_before)
+        forgotten = count = self._run(partial(tables.forget, *times))
+        while count == tables.PRUNED_TOGETHER:
+            forgotten += (count := self._run(partial(tables.forget, *times)))
+        return forgotten
+
+    def _forget_before(self) -> Operation[tuple[int, int]]:
+        now_ms, remember_ms = self._now_ms(), int((self._remember or 0) * 1000)
+        return (yield from tables.forget_before(now_ms, remember_ms)), now_ms - remember_ms
+
+    def _prune_step(self) -> Operation[None]:
+        """Delete a limited number of old messages if that is due: a receiver waits meanwhile."""
+        now = self._clock()
+        if self._remember is None or 0 <= now - (self._pruned_at or 0) < STORE_PRUNE:
+            return
+        times = yield from self._forget_before()
+        if (yield from tables.forget(*times)) < tables.PRUNED_TOGETHER:
+            self._pruned_at = now
+
+    def _now_ms(self) -> int:
+        return int(self._clock() * 1000)
+
+    # --- the receiver's side ---------------------------------------------------------------
+
+    def is_outage(self, error: BaseException) -> bool:
+        """See `RemoteInbox.is_outage`.
+
+        Internal: for CipherMQ's own use.
+        """
+        if isinstance(error, InboxError):
+            return error.temporary
+        if state := failures.sqlstate(error):
+            return str(state).startswith(_OUTAGES)
+        # psycopg's error for a connection that it has lost, or can't make.
+        kind = type(failures.original(error))
+        return kind.__module__.startswith("psycopg") and kind.__name__ in _DISCONNECTED
+
+    def admit(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
+        """See `InboxBase.admit`.
+
+        Internal: for CipherMQ's own use.
+        """
+        busy = [teller.unacked(each.origin) for each in arrivals]
+        return self._filter_all(arrivals, self._run(partial(self._find, arrivals)), teller, busy)
+
+    async def admit_async(
+        self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher
+    ) -> list[Batch]:
+        """See `InboxBase.admit`.
+
+        Internal: for CipherMQ's own use.
+        """
+        busy = [teller.unacked(each.origin) for each in arrivals]
+        known = await self._run_async(partial(self._find, arrivals))
+        return self._filter_all(arrivals, known, teller, busy)
+
+    def _find(self, arrivals: Sequence[UnsealedBatch]) -> Operation[list[Known]]:
+        yield from self._prune_step()
+        return (yield from tables.find([(each.origin, each.live) for each in arrivals]))
+
+    def _filter_all(
+        self,
+        arrivals: Sequence[UnsealedBatch],
+        known: Sequence[Known],
+        teller: AckFlusher,
+        busy: Sequence[Bitmap],
+    ) -> list[Batch]:
+        return [
+            batch
+            for arrival, done, unacked in zip(arrivals, known, busy, strict=True)
+            for batch in self._filter(arrival, done, teller, unacked)
+        ]
+
+    def knows(self, arrival: UnsealedBatch) -> bool:
+        """See `InboxBase.knows`.
+
+        Internal: for CipherMQ's own use.
+        """
+        return _nothing_new(arrival, *self._run(partial(self._find, [arrival])))
+
+    async def knows_async(self, arrival: UnsealedBatch) -> bool:
+        """See `InboxBase.knows`.
+
+        Internal: for CipherMQ's own use.
+        """
+        return _nothing_new(arrival, *await self._run_async(partial(self._find, [arrival])))
+
+    def finish(
+        self, done: Sequence[tuple[BatchAcks, Bitmap]], sightings: Sequence[Sighting] = ()
+    ) -> None:
+        """See `InboxBase.finish`.
+
+        Internal: for CipherMQ's own use.
+        """
+        if done and getattr(self._writing, "open", False):
+            # It could wait for a row of this thread's own transaction.
+            raise UsageError("messages are acked after the Inbox's transaction, not inside it")
+        self._run(self._marking(done, sightings))
+
+    async def finish_async(
+        self, done: Sequence[tuple[BatchAcks, Bitmap]], sightings: Sequence[Sighting] = ()
+    ) -> None:
+        """See `InboxBase.finish`.
+
+        Internal: for CipherMQ's own use.
+        """
+        await self._run_async(self._marking(done, sightings))
+
+    def _marking(
+        self, done: Sequence[tuple[BatchAcks, Bitmap]], sightings: Sequence[Sighting]
+    ) -> Callable[[], Operation[object]]:
+        work = [(settling.origin, bits) for settling, bits in done]
+        return partial(tables.mark, work, [*sightings_of(work), *sightings], self._now_ms())
+
+    def review(
+        self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
+    ) -> T:
+        """See `InboxBase.review`.
+
+        Internal: for CipherMQ's own use.
+        """
+        return self._own.run(tables.review(queue, sightings, change))
+
+    async def review_async(
+        self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
+    ) -> T:
+        """See `InboxBase.review`.
+
+        Internal: for CipherMQ's own use.
+        """
+        # Not repeated here: the next check for gaps follows soon.
+        return await self._own.run_async(tables.review(queue, sightings, change))
+
+    # --- its own connection ------------------------------------------------------------------
+
+    def _run(self, make: Callable[[], Operation[T]]) -> T:
+        outage = _DatabaseOutage(self._timeout)
+        while True:
+            try:
+                return self._own.run(make())
+            except InboxError as error:
+                clocks.source.sleep(outage.pause(error))
+
+    async def _run_async(self, make: Callable[[], Operation[T]]) -> T:
+        outage = _DatabaseOutage(self._timeout)
+        while True:
+            try:
+                return await self._own.run_async(make())
+            except InboxError as error:
+                await asyncio.sleep(outage.pause(error))
+
+
+class _DatabaseOutage:
+    """The attempts of one operation."""
+
+    def __init__(self, timeout: float) -> None:
+        self._deadline = clocks.source.monotonic() + timeout
+        self._backoff: Backoff | None = None
+
+    def pause(self, error: InboxError) -> float:
+        """Seconds until the next attempt. Raises `error` if there is none."""
+        left = self._deadline - clocks.source.monotonic()
+        if not error.temporary or left <= 0:
+            raise error
+        if self._backoff is None:
+            self._backoff = Backoff()
+            _log.warning("the inbox waits for its database", reason=str(error))
+        return min(left, self._backoff.next())
+
+
+class InboxTransaction(Generic[C]):
+    """The context manager of `PostgresInbox.transaction`, for `with` or for `async with`."""
+
+    def __init__(self, blocking: Callable[[], Any], asynchronous: Callable[[], Any]) -> None:
+        self._blocking = blocking
+        self._asynchronous = asynchronous
+        self._block: Any = None
+
+    def __enter__(self) -> C:
+        self._block = self._blocking()
+        connection: C = self._block.__enter__()
+        return connection
+
+    def __exit__(self, *error: object) -> None:
+        self._block.__exit__(*error)
+
+    async def __aenter__(self) -> C:
+        self._block = self._asynchronous()
+        connection: C = await self._block.__aenter__()
+        return connection
+
+    async def __aexit__(self, *error: object) -> None:
+        await self._block.__aexit__(*error)
+
+
+def _nothing_new(arrival: UnsealedBatch, known: Known) -> bool:
+    return isinstance(known, BatchError) or not arrival.live & ~known

@@ -1,0 +1,215 @@
+"""The tables of an Inbox in PostgreSQL, and the operations on them.
+
+A done message is a row, whose primary key makes its effect happen once at any isolation level: a
+second transaction that inserts it waits for the first, and then finds it. One row for a batch, as
+in SQLite, would make all handlers of that batch wait for each other.
+
+The rows of a transaction are inserted in one order, so two transactions can't deadlock on them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final, TypeVar
+
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.database.schema import TableSet
+from ciphermq.client.receiving import seen
+from ciphermq.client.receiving.acks import DeliveryInfo
+from ciphermq.client.receiving.inbox_base import (
+    SHORT_DIGEST,
+    Known,
+    made_ms,
+    queue_of,
+    reused_id,
+    too_old,
+)
+from ciphermq.client.receiving.seen import SeenStreams, Sighting
+from ciphermq.errors import BatchError, InboxError
+from ciphermq.protocol import bitmap, spans
+from ciphermq.protocol.bitmap import Bitmap
+
+_FIRST: Final = """
+    CREATE TABLE ciphermq_inbox_done (
+        batch_id bytea NOT NULL,
+        sender text COLLATE "C" NOT NULL,
+        queue text COLLATE "C" NOT NULL,
+        place smallint NOT NULL,
+        digest bytea NOT NULL,
+        seen_ms bigint,
+        PRIMARY KEY (batch_id, sender, queue, place)
+    );
+    CREATE INDEX ciphermq_inbox_done_unsigned ON ciphermq_inbox_done (seen_ms)
+        WHERE seen_ms IS NOT NULL;
+    CREATE TABLE ciphermq_inbox_forgotten (
+        only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+        before_ms bigint NOT NULL
+    );
+    CREATE TABLE ciphermq_inbox_sighting (
+        seq bigint GENERATED ALWAYS AS IDENTITY,
+        queue text COLLATE "C" NOT NULL,
+        sighting bytea NOT NULL,
+        PRIMARY KEY (queue, seq)
+    );
+    CREATE TABLE ciphermq_inbox_streams (
+        queue text COLLATE "C" PRIMARY KEY,
+        streams bytea NOT NULL
+    );
+"""
+"""Messages of CipherMQ 1.x have an empty sender and no signed time, so they have `seen_ms`."""
+
+TABLES: Final = TableSet("inbox", (_FIRST,), failure=InboxError)
+
+PRUNED_TOGETHER: Final = 10_000
+"""Rows deleted in one transaction."""
+
+T = TypeVar("T")
+
+Work = Sequence[tuple[DeliveryInfo, Bitmap]]
+
+_PLACE: Final = "the inbox"
+_MARK: Final = """
+    WITH marked AS (
+        INSERT INTO ciphermq_inbox_done
+        SELECT w.batch_id, w.sender, w.queue, place, w.digest,
+            CASE WHEN w.sender = '' THEN $7::bigint END
+        FROM unnest($1::bytea[], $2::text[], $3::text[], $4::bytea[], $5::int[], $6::int[])
+            AS w (batch_id, sender, queue, digest, low, high),
+            generate_series(w.low, w.high - 1) AS place
+        ORDER BY w.batch_id, w.sender COLLATE "C", w.queue COLLATE "C", place
+        ON CONFLICT DO NOTHING
+        RETURNING batch_id, sender, queue, place
+    ), sighted AS (
+        INSERT INTO ciphermq_inbox_sighting (queue, sighting)
+        SELECT * FROM unnest($8::text[], $9::bytea[])
+    )
+    SELECT batch_id, sender, queue, array_agg(place::int),
+        (SELECT max(before_ms) FROM ciphermq_inbox_forgotten)
+    FROM marked GROUP BY batch_id, sender, queue
+"""
+_FIND: Final = """
+    SELECT d.digest, d.places, (SELECT max(before_ms) FROM ciphermq_inbox_forgotten)
+    FROM unnest($1::bytea[], $2::text[], $3::text[]) WITH ORDINALITY
+        AS w (batch_id, sender, queue, n)
+    LEFT JOIN LATERAL (
+        SELECT digest, array_agg(place::int) AS places FROM ciphermq_inbox_done
+        WHERE batch_id = w.batch_id AND sender = w.sender AND queue = w.queue
+        GROUP BY digest ORDER BY count(*) DESC LIMIT 1
+    ) d ON true
+    ORDER BY w.n
+"""
+"""One statement, with one snapshot: `forget_before` commits its time before rows are deleted."""
+_FORGET: Final = """
+    WITH gone AS (
+        DELETE FROM ciphermq_inbox_done WHERE ctid = ANY (ARRAY(
+            SELECT ctid FROM ciphermq_inbox_done
+            WHERE (batch_id < $1::bytea AND seen_ms IS NULL) OR seen_ms < $2::bigint
+            LIMIT $3::int FOR UPDATE SKIP LOCKED))
+        RETURNING 1
+    ) SELECT count(*) FROM gone
+"""
+
+
+def find(work: Work) -> Operation[list[Known]]:
+    """What is known of each batch, of which these messages have arrived."""
+    rows = yield Sql(_FIND, *_key_columns([origin for origin, _ in work]))
+    found: list[Known] = []
+    for (origin, live), (digest, places, before_ms) in zip(work, rows, strict=True):
+        done = bitmap.of(places or ())
+        if digest is not None and digest != origin.digest[:SHORT_DIGEST]:
+            found.append(reused_id(origin))
+        else:
+            # Some rows of an old batch may be deleted, and others not yet.
+            error = too_old(origin, before_ms or 0, _PLACE) if live & ~done else None
+            found.append(error or done)
+    return found
+
+
+def mark(work: Work, sightings: Sequence[Sighting], now_ms: int) -> Operation[list[Known]]:
+    """Note that these messages are done, and return those of each batch that were done before."""
+    parts = [(origin, span) for origin, bits in work for span in spans.of_bits(0, bits)]
+    rows = yield Sql(
+        _MARK,
+        *_key_columns([origin for origin, _ in parts]),
+        [origin.digest[:SHORT_DIGEST] for origin, _ in parts],
+        [span[0] for _, span in parts],
+        [span[1] for _, span in parts],
+        now_ms,
+        [each.queue for each in sightings],
+        [seen.encode(each) for each in sightings],
+    )
+    marked = {row[:3]: (bitmap.of(row[3]), row[4] or 0) for row in rows}
+    found: list[Known] = []
+    for origin, bits in work:
+        new, before_ms = marked.get(_key(origin), (0, 0))
+        found.append(too_old(origin, before_ms, _PLACE) or bits & ~new)
+    return found
+
+
+def claim(work: Work, sightings: Sequence[Sighting], now_ms: int) -> Operation[list[Bitmap]]:
+    """Like `mark`. Raises `BatchTooOld` or `DuplicateConflict`: then the caller must roll back."""
+    done = yield from mark(work, sightings, now_ms)
+    doubtful = [(origin, 0) for (origin, _), bits in zip(work, done, strict=True) if bits]
+    digests = (yield from find(doubtful)) if doubtful else []
+    for each in (*done, *digests):
+        if isinstance(each, BatchError):
+            raise each
+    return [each for each in done if isinstance(each, int)]
+
+
+def review(
+    queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
+) -> Operation[T]:
+    """See `InboxBase.review`. The queue's row is locked, which no application's transaction is."""
+    ((stored,),) = yield Sql(
+        "INSERT INTO ciphermq_inbox_streams AS s VALUES ($1::text, '') ON CONFLICT (queue)"
+        " DO UPDATE SET queue = s.queue RETURNING streams",
+        queue,
+    )
+    rows = yield Sql(
+        "WITH folded AS (DELETE FROM ciphermq_inbox_sighting WHERE queue = $1::text"
+        " RETURNING seq, sighting) SELECT sighting FROM folded ORDER BY seq",
+        queue,
+    )
+    streams = seen.restored(stored, [row[0] for row in rows], sightings)
+    result = change(streams)
+    if (encoded := seen.encode(streams)) != stored:
+        yield Sql(
+            "UPDATE ciphermq_inbox_streams SET streams = $2::bytea WHERE queue = $1::text",
+            queue,
+            encoded,
+        )
+    return result
+
+
+def forget_before(now_ms: int, remember_ms: int) -> Operation[int]:
+    """Store and return the time before which batches may be deleted."""
+    newest = yield Sql(
+        "SELECT batch_id FROM ciphermq_inbox_done WHERE seen_ms IS NULL"
+        " ORDER BY batch_id DESC LIMIT 1"
+    )
+    # By the clock, but not beyond the newest batch: a clock that runs ahead for a moment must not
+    # make the Inbox forget everything.
+    before_ms = max(0, min(now_ms, made_ms(newest[0][0]) if newest else 0) - remember_ms)
+    yield Sql(
+        "INSERT INTO ciphermq_inbox_forgotten AS f (before_ms) VALUES ($1::bigint)"
+        " ON CONFLICT (only_row) DO UPDATE SET before_ms = $1::bigint"
+        " WHERE f.before_ms < $1::bigint",
+        before_ms,
+    )
+    return before_ms
+
+
+def forget(before_ms: int, seen_before_ms: int) -> Operation[int]:
+    """Delete up to `PRUNED_TOGETHER` old messages, and return how many."""
+    rows = yield Sql(_FORGET, before_ms.to_bytes(6, "big"), seen_before_ms, PRUNED_TOGETHER)
+    return int(rows[0][0])
+
+
+def _key(origin: DeliveryInfo) -> tuple[bytes, str, str]:
+    return origin.batch_id, origin.sender or "", queue_of(origin)
+
+
+def _key_columns(origins: Sequence[DeliveryInfo]) -> list[list[object]]:
+    keys = list(map(_key, origins))
+    return [[key[column] for key in keys] for column in range(3)]

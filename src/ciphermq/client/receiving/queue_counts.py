@@ -1,0 +1,102 @@
+"""What the broker says about a receiver's queue: whether it is empty, and whether others read it.
+
+Nothing here can be verified. A broker counts how often a queue's deliveries have switched to
+another consumer. A receiver that is alone causes one switch on each connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final, NamedTuple
+
+from ciphermq._common.clock import now_ms
+from ciphermq.client.connection.broker_connection import BrokerConnection
+from ciphermq.client.receiving.deliveries import ConsumerDeliveries
+from ciphermq.errors import CipherMQError
+from ciphermq.protocol.cmq2 import frames
+
+_TIMEOUT: Final = 10.0
+"""Seconds for the broker's answer, during which the receiver delivers nothing."""
+
+
+class QueueLook(NamedTuple):
+    """A queue at one moment."""
+
+    empty: bool = False
+    """No message is ready, requeued or unacked."""
+    expires: bool = False
+    """The queue has a time to live."""
+
+
+class QueueCounts:
+    """Follows one receiver's consumers, from one connection to the next."""
+
+    def __init__(self, queue: str) -> None:
+        self.queue = queue
+        self.since_ms = 0
+        """When the first consumer started."""
+        self.untouched = False
+        """Whether the queue had delivered nothing before that, as far as the broker knows."""
+        self.contested = False
+        """Whether others may have had deliveries. The reader of this flag resets it."""
+        self.skew_ms = 0
+        """How far the broker's clock is ahead."""
+        self.sees_others = False
+        """Whether the broker counts switches, so that no other consumer goes unnoticed."""
+        self.exact = False
+        """Whether the broker's counts of waiting messages are exact."""
+        self._most = 0
+        """The most switches that are explained."""
+        self._had_others = False
+        self._consumer: ConsumerDeliveries | None = None
+
+    def follow(self, consumer: ConsumerDeliveries) -> None:
+        """The receiver has a new consumer, which has started."""
+        first, self._consumer = self._consumer is None, consumer
+        switches, former = consumer.switches, self._most
+        self.skew_ms = consumer.connection.skew_ms
+        self.sees_others = switches is not None
+        self.exact = consumer.connection.hello.guarantees.get("counts", False)
+        self._most = (switches or 0) + 1
+        if first:
+            self.since_ms, self.untouched = now_ms(), not switches
+        elif self._had_others or (switches or 0) > former:
+            # A broker that has restarted counts from 0, and has forgotten the others.
+            self.contested = True
+
+    async def look(self) -> QueueLook | None:
+        """Ask the broker; None without a connection. A refusal says that nothing is known."""
+        consumer = self._consumer
+        if consumer is None or not consumer.connection.alive:
+            return None
+        row = await _queue_row(consumer.connection, self.queue)
+        if not consumer.connection.alive or consumer is not self._consumer:
+            return None
+        empty = row.get("messages_ready") == 0 == row.get("messages_unacked")
+        if self.sees_others:
+            switches = _number(row, "switches")
+            # This consumer's first delivery may still be on its way.
+            others = switches > self._most - (empty and not consumer.had_delivery)
+            self._most = max(switches, self._most)
+        else:
+            others = _number(row, "consumers") > 1
+        self.contested |= others
+        self._had_others |= others
+        # A cluster's server doesn't know what is unacked at the other servers.
+        return QueueLook(empty and (self.exact or not others), _number(row, "ttl_ms") > 0)
+
+
+async def _queue_row(connection: BrokerConnection, queue: str) -> dict[str, Any]:
+    try:
+        async with asyncio.timeout(_TIMEOUT):
+            rows = await connection.request(frames.List, what="queues", prefix=queue, exact=True)
+    except (CipherMQError, TimeoutError):
+        return {}
+    # An older broker lists all names that begin with this one, in order.
+    row = rows[0] if isinstance(rows, list) and rows else None
+    return row if isinstance(row, dict) and row.get("name") == queue else {}
+
+
+def _number(row: dict[str, Any], name: str) -> int:
+    value = row.get(name)
+    return value if isinstance(value, int) else 0

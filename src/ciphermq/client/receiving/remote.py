@@ -1,0 +1,114 @@
+"""An Inbox on another machine, for which an asynchronous receiver must not block its event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import abstractmethod
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from ciphermq.client.receiving.acks import AckFlusher, BatchAcks
+from ciphermq.client.receiving.inbox_base import InboxBase
+from ciphermq.client.receiving.messages import Batch
+from ciphermq.client.receiving.runs import UnsealedBatch
+from ciphermq.client.receiving.seen import SeenStreams, Sighting
+from ciphermq.errors import CipherMQError
+from ciphermq.protocol.bitmap import Bitmap
+
+T = TypeVar("T")
+
+
+class RemoteInbox(InboxBase):
+    """An Inbox that any thread may use, and whose methods have asynchronous twins."""
+
+    @abstractmethod
+    def is_outage(self, error: BaseException) -> bool:
+        """Whether a handler's error says that the database is unavailable, whatever the message.
+
+        Internal: for CipherMQ's own use.
+        """
+
+    @abstractmethod
+    async def admit_async(
+        self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher
+    ) -> list[Batch]:
+        """Do what `admit` does.
+
+        Internal: for CipherMQ's own use.
+        """
+
+    @abstractmethod
+    async def knows_async(self, arrival: UnsealedBatch) -> bool:
+        """Do what `knows` does.
+
+        Internal: for CipherMQ's own use.
+        """
+
+    @abstractmethod
+    async def finish_async(
+        self, done: Sequence[tuple[BatchAcks, Bitmap]], sightings: Sequence[Sighting] = ()
+    ) -> None:
+        """Do what `finish` does.
+
+        Internal: for CipherMQ's own use.
+        """
+
+    @abstractmethod
+    async def review_async(
+        self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
+    ) -> T:
+        """Do what `review` does.
+
+        Internal: for CipherMQ's own use.
+        """
+
+
+class BackgroundCommits:
+    """Commits a receiver's acks in a task, since `Message.ack` can't be awaited."""
+
+    def __init__(
+        self, inbox: RemoteInbox, flusher: AckFlusher, on_error: Callable[[Exception], None]
+    ) -> None:
+        """`on_error` gets the error of a commit. Its acks stay with the `flusher`."""
+        self.inbox = inbox
+        self._flusher = flusher
+        self._on_error = on_error
+        self._stores: list[tuple[list[Sighting], Callable[[], None]]] = []
+        self._task: asyncio.Task[CipherMQError | None] | None = None
+
+    def start(self) -> None:
+        """Begin to commit the acks, and send each to the broker once it is committed."""
+        idle = self._task is None or self._task.done()
+        if idle and (self._stores or self._flusher.uncommitted()):
+            self._task = asyncio.get_running_loop().create_task(self._run(), name="ciphermq inbox")
+
+    def store(self, sightings: list[Sighting], then: Callable[[], None]) -> None:
+        """Store `sightings`, and call `then` afterwards, even if that fails."""
+        self._stores.append((sightings, then))
+        self.start()
+
+    async def wait(self) -> None:
+        """Commit all acks so far. Raises `InboxError`."""
+        self.start()
+        if self._task is None or self._task.done():
+            return
+        if (error := await asyncio.shield(self._task)) is not None:
+            raise error
+
+    async def _run(self) -> CipherMQError | None:
+        while (done := self._flusher.uncommitted()) or self._stores:
+            stores = self._stores.copy()
+            try:
+                await self.inbox.finish_async(done, [each for some, _ in stores for each in some])
+            except CipherMQError as error:
+                self._on_error(error)
+                stores = self._stores.copy()
+                return error
+            finally:
+                del self._stores[: len(stores)]
+                for _, then in stores:
+                    then()
+            for settling, bits in done:
+                settling.committed |= bits
+            self._flusher.flush_committed()
+        return None

@@ -1,0 +1,81 @@
+"""An opened batch, and its split into the runs of messages that an Outbox has put together.
+
+Each run then looks like a batch of its own, with the id that its messages got when they were
+stored. So an Inbox knows a message again, whichever batch carries it.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from ciphermq.client.receiving.acks import Carrier, DeliveryHolder, DeliveryInfo
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.body import Messages
+from ciphermq.protocol.numbering import Numbering
+
+
+class UnsealedBatch(NamedTuple):
+    """A batch that was opened and not delivered yet."""
+
+    messages: Messages
+    origin: DeliveryInfo
+    live: Bitmap
+    delivery: DeliveryHolder
+    numbering: Numbering | None = None
+    """None also once the batch has been split."""
+
+
+def split(arrival: UnsealedBatch) -> list[UnsealedBatch]:
+    """The runs that have messages to deliver. Acks those that only hold a place."""
+    numbering, whole = arrival.numbering, arrival.origin
+    if numbering is None or not (numbering.runs[0].batch_id or numbering.again):
+        return [arrival]
+    found, start, skipped = [], 0, 0
+    for run in numbering.runs:
+        skipped |= run.skip << start
+        if live := arrival.live >> start & bitmap.full(run.count) & ~run.skip:
+            origin = replace(
+                whole,
+                batch_id=run.batch_id or whole.batch_id,
+                count=run.count,
+                # No hash of the messages: whoever reads the Inbox could test guesses against it.
+                digest=run.count.to_bytes(8, "big") if run.batch_id else whole.digest,
+                first=run.first,
+                carrier=Carrier(whole.batch_id, whole.count, whole.digest, start, numbering.again),
+            )
+            messages = arrival.messages.part(start, start + run.count)
+            delivery = _RunDelivery(arrival.delivery, start)
+            found.append(UnsealedBatch(messages, origin, live, delivery))
+        start += run.count
+    if skipped:
+        arrival.delivery.ack(skipped & arrival.live)
+    return found
+
+
+class _RunDelivery:
+    """Settles a run's messages in the batch that carries them (an `acks.DeliveryHolder`)."""
+
+    __slots__ = ("_delivery", "_start")
+
+    def __init__(self, delivery: DeliveryHolder, start: int) -> None:
+        self._delivery = delivery
+        self._start = start
+
+    @property
+    def lost(self) -> bool:
+        return self._delivery.lost
+
+    def ack(self, bits: Bitmap) -> None:
+        self._delivery.ack(bits << self._start)
+
+    def nack(self, bits: Bitmap, *, requeue: bool, reason: str, detail: str) -> None:
+        self._delivery.nack(bits << self._start, requeue=requeue, reason=reason, detail=detail)
+
+    def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
+        self._delivery.requeue_later(bits << self._start, delay=delay, tried=tried)
+
+    def release(self, bits: Bitmap) -> None:
+        self._delivery.release(bits << self._start)

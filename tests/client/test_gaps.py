@@ -1,0 +1,525 @@
+"""Gaps are reported, and nothing else is."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from ciphermq import Client, Inbox, MessageGap, PostgresInbox, Receiver, sync
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq.client.identity.files import IdentitySettings
+from ciphermq.client.receiving import gaps as gap_watch
+from ciphermq.client.receiving.deliveries import ConsumerDeliveries
+from ciphermq.errors import Unroutable, UsageError
+from ciphermq.protocol import ids
+from ciphermq.protocol.body import MAX_HEADERS
+from ciphermq.protocol.numbering import Numbering, Run, new_stream
+from support.broker import TIMEOUT, Broker
+from support.clients import Join
+from support.deployment import Deployment
+from support.numbered import publish
+
+Found = list[list[int]]
+
+
+class Reports(list[list[int]]):
+    """The numbers of each reported gap."""
+
+    def __call__(self, gap: MessageGap) -> None:
+        self.append([number for numbers in gap.numbers for number in numbers])
+        assert (gap.sender, gap.count) == ("alice", len(self[-1]))
+
+
+@pytest.fixture
+def gaps(monkeypatch: pytest.MonkeyPatch) -> Reports:
+    monkeypatch.setattr(gap_watch, "GAP_CHECK", 0.01)
+    monkeypatch.setattr(gap_watch, "_SLOWEST", 0.05)
+    return Reports()
+
+
+@pytest.fixture(params=["alone", "sqlite", "payloads", "postgres"])
+def inbox(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Any]:
+    if request.param == "alone":
+        yield None
+    elif request.param == "postgres":
+        with PostgresInbox(request.getfixturevalue("database").url) as remote:
+            remote.create_tables()
+            yield remote
+    else:
+        with Inbox(tmp_path / "inbox", store_payloads=request.param == "payloads") as local:
+            yield local
+
+
+@contextmanager
+def swallowed(client: Client, *which: int) -> Iterator[None]:
+    """As if the broker confirmed these of the block's batches, from 0, without storing them."""
+    send, sent = client._publisher.send, []
+
+    def lossy(stream: Any, sealed: bytes, on_done: Any, **options: Any) -> Any:
+        sent.append(sealed)
+        if len(sent) - 1 not in which:
+            return send(stream, sealed, on_done, **options)
+        return asyncio.get_running_loop().call_soon(on_done, None) and None
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(client._publisher, "send", lossy)
+        yield
+
+
+async def send(client: Client, *texts: str, **route: Any) -> None:
+    """A batch for each text, by a new sender. The broker loses those that begin with `-`."""
+    with swallowed(client, *(at for at, text in enumerate(texts) if text.startswith("-"))):
+        for text in texts:
+            await client.sender("bob", **route).send(text)
+
+
+async def take(receiver: Receiver, count: int) -> list[str]:
+    texts = []
+    async with asyncio.timeout(TIMEOUT):
+        for _ in range(count):
+            message = await receiver.next()
+            assert message is not None
+            message.ack()
+            texts.append(message.text)
+    return texts
+
+
+async def receive(
+    client: Client, count: int, queue: str | None = None, **options: Any
+) -> list[str]:
+    async with client.receiver(queue, limit=count, **options) as receiver:
+        return await take(receiver, count)
+
+
+async def idle(receiver: Receiver, until: Any) -> None:
+    """Let the receiver wait for messages, of which none may come, until a condition is true."""
+    waiting = asyncio.create_task(receiver.next())
+    async with asyncio.timeout(TIMEOUT):
+        while not until():
+            await asyncio.wait([waiting], timeout=0.01)
+            assert not waiting.done(), waiting.result()
+    waiting.cancel()
+    await asyncio.wait([waiting])
+
+
+def count_looks(receiver: Receiver) -> list[object]:
+    counts, looks = receiver.source.counts, []
+    look = counts.look
+
+    async def counted() -> Any:
+        looks.append(await look())
+        return looks[-1]
+
+    counts.look = counted  # type: ignore[method-assign]
+    return looks
+
+
+# --- what is reported ---------------------------------------------------------------------------
+
+
+async def test_a_broker_that_is_restored_from_a_snapshot_is_noticed(
+    broker: Broker,
+    deployment: Deployment,
+    alice: Client,
+    bob: Client,
+    join: Join,
+    inbox: Any,
+    gaps: Reports,
+    caplog: pytest.LogCaptureFixture,
+    tmp_path: Path,
+) -> None:
+    data = deployment.home / "server" / "data"
+    await send(alice, "1")
+    await broker.stop()
+    shutil.copytree(data, tmp_path / "snapshot")
+    await broker.start()
+    await send(alice, "2")
+    await broker.stop()
+    shutil.rmtree(data)
+    shutil.copytree(tmp_path / "snapshot", data)
+    await broker.start()
+    await send(alice, "3")
+    with caplog.at_level(logging.WARNING):
+        async with (await join("bob")).receiver(inbox=inbox, limit=2, on_gap=gaps) as receiver:
+            got = [(message.text, message.number, message.headers) async for message in receiver]
+    assert got == [("1", 1, {}), ("3", 3, {})]
+    assert (gaps, receiver.missing) == ([[2]], 1)
+    assert len([each for each in caplog.records if each.getMessage().startswith("gap")]) == 1
+
+
+@pytest.mark.both_engines
+async def test_a_waiting_receiver_reports_a_gap_once_and_goes_on(
+    alice: Client, bob: Client, gaps: Reports, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(gap_watch, "GAP_INEXACT_COUNTS", 0.05)
+    await send(alice, "1", "-2", "-3", "4")
+    with Inbox(tmp_path / "inbox") as inbox:
+        async with bob.receiver(inbox=inbox, on_gap=gaps) as receiver:
+            assert await take(receiver, 2) == ["1", "4"]
+            await idle(receiver, lambda: gaps)
+            await send(alice, "5")
+            assert await take(receiver, 1) == ["5"]
+    assert gaps == [[2, 3]]
+
+
+async def test_a_thinned_batch_is_reported(
+    alice: Client, bob: Client, inbox: Any, gaps: Reports, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deliver = ConsumerDeliveries.deliver
+    monkeypatch.setattr(
+        ConsumerDeliveries, "deliver", lambda it, frame: deliver(it, replace(frame, bitmap=b"\x09"))
+    )
+    await alice.sender("bob").send_many("abcde")
+    async with bob.receiver(inbox=inbox, on_gap=gaps) as receiver:
+        assert await take(receiver, 2) == ["a", "d"]
+    assert gaps == [[2, 3, 5]]
+
+
+async def test_the_last_batch_of_many_vouches_for_the_others(
+    alice: Client, bob: Client, gaps: Reports
+) -> None:
+    sender = alice.sender("bob", batch_bytes=25)
+    await sender.send_many("abc")
+    await receive(bob, 3)
+    async with bob.receiver(on_gap=gaps) as receiver:
+        await idle(receiver, lambda: receiver.source.consuming)
+        await asyncio.sleep(0.05)  # so that the next batch is clearly younger than the receiver
+        await sender.send_many("de")
+        await take(receiver, 2)
+        with swallowed(alice, 1):
+            await sender.send_many("fgh")
+        assert await take(receiver, 2) == ["f", "h"]
+    assert gaps == [[7]]
+
+
+async def test_an_inbox_remembers_its_streams_and_knows_where_a_new_one_begins(
+    alice: Client, bob: Client, join: Join, gaps: Reports, tmp_path: Path
+) -> None:
+    await send(alice, "1")
+    with Inbox(tmp_path / "inbox") as inbox:
+        await receive(bob, 1, inbox=inbox)
+    await asyncio.sleep(0.05)  # so that the second stream is clearly younger than the Inbox
+    await send(alice, "-2", "3")
+    await send(await join("alice"), "-1", "2")
+    with Inbox(tmp_path / "inbox") as inbox:
+        await receive(bob, 2, inbox=inbox, on_gap=gaps)
+    assert sorted(gaps) == [[1], [2]]
+
+
+@pytest.mark.parametrize("inbox", ["sqlite", "postgres"], indirect=True)
+async def test_workers_with_one_inbox_wait_for_each_other_and_report_once(
+    broker: Broker, alice: Client, bob: Client, join: Join, inbox: Any, gaps: Reports
+) -> None:
+    options = {"inbox": inbox, "prefetch": 1, "on_gap": gaps}
+    await send(alice, "1")
+    async with bob.receiver(**options) as slow, (await join("bob")).receiver(**options) as quick:
+        await broker.reaches("bob", 0, 1)
+        first = await asyncio.wait(
+            tasks := [asyncio.create_task(each.next()) for each in (slow, quick)],
+            return_when=asyncio.FIRST_COMPLETED,
+        )
+        if tasks[1] in first[0]:
+            slow, quick, tasks = quick, slow, tasks[::-1]
+        tasks[1].cancel()
+        await asyncio.wait(tasks)
+        message = tasks[0].result()
+        assert message is not None
+        message.ack()
+        await idle(slow, lambda: broker.queue("bob") == (0, 0))
+        await send(alice, "2", "3", "-4", "5")
+        await take(quick, 2)  # the slow one has one message, and has not opened it
+        looks = count_looks(quick)
+        await idle(quick, lambda: len(looks) > 2)
+        assert gaps == []
+        await take(slow, 1)
+    assert gaps == [[4]]
+
+
+async def test_a_broker_that_never_calls_the_queue_empty_only_delays_the_report(
+    alice: Client, bob: Client, gaps: Reports
+) -> None:
+    await send(alice, "1", "-2", "3", "4")
+    async with bob.receiver(on_gap=gaps, gap_timeout=0.1, whole_stream=True) as receiver:
+        await take(receiver, 2)
+        assert await receiver.next()  # stays unacked
+        await idle(receiver, lambda: gaps)
+    assert gaps == [[2]]
+
+
+@pytest.mark.parametrize("inbox", ["sqlite", "postgres"], indirect=True)
+async def test_messages_that_were_opened_and_not_handled_can_still_go_missing(
+    alice: Client, bob: Client, inbox: Any, gaps: Reports
+) -> None:
+    await alice.sender("bob").send_many("abc")
+    async with bob.receiver(inbox=inbox, on_gap=gaps) as receiver:
+        await take(receiver, 1)
+    assert gaps == []
+    await bob.purge("bob")
+    await send(alice, "d")
+    await receive(bob, 1, inbox=inbox, on_gap=gaps)
+    assert gaps == [[2, 3]]
+
+
+async def test_a_purge_is_a_loss(alice: Client, bob: Client, gaps: Reports, tmp_path: Path) -> None:
+    with Inbox(tmp_path / "inbox") as inbox:
+        await send(alice, "1")
+        await receive(bob, 1, inbox=inbox)
+        await send(alice, "2")
+        await bob.purge("bob")
+        await send(alice, "3")
+        await receive(bob, 1, inbox=inbox, on_gap=gaps)
+    assert gaps == [[2]]
+
+
+async def test_a_callback_that_raises_stops_a_blocking_receiver(
+    broker: Broker, deployment: Deployment, alice: Client, bob: Client, gaps: Reports
+) -> None:
+    def stop(gap: MessageGap) -> None:
+        raise LookupError(gap.numbers)
+
+    def work() -> None:
+        with sync.connect(broker.url, identity=deployment.load("bob")) as client:
+            client.receiver(on_gap=stop, timeout=TIMEOUT).run(lambda _: None)
+
+    await send(alice, "1", "-2", "3")
+    with pytest.raises(LookupError) as raised:
+        await asyncio.to_thread(work)
+    assert raised.value.args == ((range(2, 3),),)
+
+
+# --- what is not --------------------------------------------------------------------------------
+
+
+async def test_expiring_delayed_refused_and_cancelled_messages_leave_no_gap(
+    broker: Broker, alice: Client, bob: Client, gaps: Reports, tmp_path: Path
+) -> None:
+    await bob.declare_queue("jobs")
+    sender = alice.sender("bob", queue="jobs")
+    await bob.delete_queue("jobs")
+    with pytest.raises(Unroutable):
+        await sender.send("refused")
+    await bob.declare_queue("jobs")
+    await sender.send("first")
+    with swallowed(alice, 0, 1):
+        await sender.send("expired", ttl=3600)
+        await sender.send("delayed", delay=3600)
+    await broker.stop()
+    cancelled = await sender.post("cancelled")
+    while not sender._stream.unconfirmed:
+        await asyncio.sleep(0)
+    overtaking = await sender.post("sealed before the cancellation")
+    while sender._stream.unconfirmed < 2:
+        await asyncio.sleep(0)
+    cancelled.cancel()
+    await broker.start()
+    await overtaking
+    await sender.send("last")
+    with Inbox(tmp_path / "inbox") as inbox:
+        options = {"inbox": inbox, "on_gap": gaps, "whole_stream": True, "limit": 3}
+        async with bob.receiver("jobs", **options) as receiver:
+            assert [message.number async for message in receiver] == [2, 4, 5]
+    assert gaps == []
+
+
+async def test_dead_letters_and_requeues_leave_no_gap(
+    broker: Broker, alice: Client, bob: Client, inbox: Any, gaps: Reports
+) -> None:
+    await bob.declare_queue("jobs", max_tries=1)
+    await send(alice, "1", "reject", "nack", "release", "5", queue="jobs")
+    async with bob.receiver("jobs", inbox=inbox, on_gap=gaps, whole_stream=True) as receiver:
+        await take(receiver, 1)
+        for _ in range(3):
+            message = await receiver.next()
+            assert message is not None
+            getattr(message, message.text)()
+        assert sorted(await take(receiver, 2)) == ["5", "release"]
+    await broker.reaches("jobs", 0, 0)
+    assert gaps == []
+
+
+async def test_a_message_that_times_out_on_its_last_attempt_is_a_dead_letter_and_no_gap(
+    broker: Broker, alice: Client, bob: Client, gaps: Reports
+) -> None:
+    await bob.declare_queue("jobs", max_tries=1, ack_timeout_ms=200)
+    async with bob.receiver("jobs", on_gap=gaps) as receiver:
+        await send(alice, "1", queue="jobs")
+        assert await receiver.next()
+        await broker.until(lambda it: it.engine.queue("dead.jobs") is not None)
+        await bob.update_queue("jobs", ack_timeout_ms=600_000)
+        await send(alice, "2", "-3", "4", queue="jobs")
+        await take(receiver, 2)
+    assert gaps == [[3]]
+
+
+@pytest.mark.parametrize(("whole_stream", "expected"), [(None, []), (True, [[2]]), (False, [])])
+@pytest.mark.parametrize("excuse", ["ttl", "exchange"])
+async def test_a_queues_expiry_and_an_exchange_excuse_a_gap_by_default(
+    alice: Client,
+    bob: Client,
+    join: Join,
+    gaps: Reports,
+    excuse: str,
+    whole_stream: bool | None,
+    expected: Found,
+) -> None:
+    await bob.declare_queue("jobs", ttl_ms=3_600_000 if excuse == "ttl" else 0)
+    await alice.declare_exchange("events", "topic")
+    await (await join("admin")).bind("events", "jobs", "eu.*")
+    route = {"queue": "jobs"} if excuse == "ttl" else {"exchange": "events", "routing_key": "eu.a"}
+    await send(alice, "1", "-2", **route)
+    await send(alice, "-for another queue", exchange="events", routing_key="us.a")
+    await send(alice, "3", **route)
+    on_gap = None if whole_stream is False else gaps
+    async with bob.receiver("jobs", on_gap=on_gap, whole_stream=whole_stream) as receiver:
+        await take(receiver, 2)
+    assert (gaps, receiver.missing) == (expected, len(expected))
+
+
+@pytest.mark.parametrize("own_inbox", [False, True])
+@pytest.mark.parametrize("other", ["consumer", "fetch", "before"])
+async def test_competing_consumers_without_a_shared_inbox_report_nothing(
+    broker: Broker,
+    alice: Client,
+    bob: Client,
+    gaps: Reports,
+    tmp_path: Path,
+    other: str,
+    own_inbox: bool,
+) -> None:
+    async with AsyncExitStack() as stack:
+        inbox = stack.enter_context(Inbox(tmp_path / "inbox")) if own_inbox else None
+        receiver = bob.receiver(inbox=inbox, prefetch=1, on_gap=gaps)
+        await send(alice, "1", "2", "3")
+        if other == "before":  # out of order, as concurrent handlers do it
+            first, second = await bob.fetch(messages=2)
+            second.ack()
+            first.release()
+            await broker.reaches("bob", 2, 0)
+        await stack.enter_async_context(receiver)
+        await broker.reaches("bob", 1 if other == "before" else 2, 1)
+        if other == "consumer":
+            assert await receive(bob, 1) == ["2"]
+        elif other == "fetch":
+            (await bob.fetch())[0].ack()
+        assert await take(receiver, 2) == ["1", "3"]
+    assert gaps == []
+
+
+async def test_a_redriven_message_is_no_start_for_a_new_receiver(
+    alice: Client, bob: Client, gaps: Reports, broker: Broker
+) -> None:
+    await send(alice, "1", "2")
+    first, second = await bob.fetch(messages=2)
+    first.reject()
+    second.ack()
+    await broker.reaches("bob", 0, 0)
+    while not await bob.redrive("dead.bob"):  # once the dead letter is on the disk
+        await asyncio.sleep(0.01)
+    await send(alice, "3")
+    assert await receive(bob, 2, on_gap=gaps) == ["1", "3"]
+    assert gaps == []
+
+
+async def test_processes_of_one_identity_have_streams_of_their_own(
+    alice: Client, bob: Client, join: Join, gaps: Reports
+) -> None:
+    """So has one that is restored from a backup: nothing of a stream is in the identity."""
+    for client in (alice, await join("alice"), alice):
+        await send(client, "x")
+    async with bob.receiver(limit=3, on_gap=gaps, whole_stream=True) as receiver:
+        got = [(message.stream, message.number) async for message in receiver]
+    assert [number for _, number in got] == [1, 1, 2]
+    assert got[0][0] == got[2][0] != got[1][0]
+    assert gaps == []
+
+
+async def test_messages_at_the_limits_go_through_and_large_ones_are_numbered(
+    alice: Client, bob: Client, gaps: Reports
+) -> None:
+    sender, headers = alice.sender("bob"), {str(number): "" for number in range(MAX_HEADERS)}
+    await sender.send("a")
+    await sender.send("b", headers=headers)
+    await sender.send(bytes(limits.MAX_PLAINTEXT - 19))
+    await sender.send(bytes(2 * limits.MIB))
+    async with bob.receiver(limit=4, on_gap=gaps, whole_stream=True) as receiver:
+        got = [(each.number, len(each.headers)) async for each in receiver]
+    assert (got, gaps) == ([(1, 0), (None, MAX_HEADERS), (None, 0), (4, 0)], [])
+
+
+# --- the setting, and bad arguments ---------------------------------------------------------------
+
+
+async def test_an_identity_can_switch_numbering_off(
+    deployment: Deployment, bob: Client, join: Join
+) -> None:
+    path = deployment.identity("alice")
+    assert b"numbering" not in IdentitySettings.read(path).to_toml(), "released clients refuse it"
+    replace(IdentitySettings.read(path), numbering=False).write(path)
+    await send(await join("alice"), "1")
+    (message,) = await bob.fetch()
+    assert (message.stream, message.number, message.headers) == (None, None, {})
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"on_gap": asyncio.sleep},
+        {"on_gap": "log"},
+        {"on_gap": print, "whole_stream": False},
+        {"whole_stream": "no"},
+        {"gap_timeout": 0},
+        {"gap_timeout": float("nan")},
+    ],
+)
+async def test_an_argument_that_would_hide_gaps_is_refused(bob: Client, options: Any) -> None:
+    with pytest.raises(UsageError):
+        bob.receiver(**options)
+
+
+# --- messages that are sent again -----------------------------------------------------------------
+
+
+@pytest.mark.parametrize("inbox", ["sqlite", "payloads", "postgres"], indirect=True)
+async def test_an_inbox_knows_a_message_whatever_batch_carries_it(
+    broker: Broker, alice: Client, bob: Client, inbox: Any, gaps: Reports
+) -> None:
+    stream, one, two, three = (new_stream(now_ms()) for _ in range(4))
+    receipts: list[tuple[bytes, int, bool]] = []
+
+    def on_settled(origin: Any, bits: int, rejected: bool) -> None:
+        assert (origin.receiver, origin.receipts) == ("bob", "ab" * 12)
+        receipts.append((origin.batch_id, bits, rejected))
+
+    bob._context.on_settled = on_settled  # type: ignore[attr-defined]
+    first = Numbering(stream, (Run(one, 1, 1), Run(two, 2, 2)), receipts="ab" * 12)
+    await publish(alice, [b"1", b"2", b"3"], first)
+    async with bob.receiver(inbox=inbox, on_gap=gaps) as receiver:
+        got = [await receiver.next() for _ in range(3)]
+        assert [(each.id, each.number, each.text) for each in got if each] == [
+            (ids.message_id(one, 0), 1, "1"),
+            (ids.message_id(two, 0), 2, "2"),
+            (ids.message_id(two, 1), 3, "3"),
+        ]
+        assert receipts == []
+        for message, settle in zip(got, ("reject", "ack", "ack"), strict=True):
+            getattr(message, settle)()
+    assert sorted(receipts) == sorted([(one, 0b1, True), (two, 0b11, False)])
+    receipts.clear()
+    # As after a backup: other numbers too. The first message of `three` was cancelled.
+    runs = (Run(two, 2, 4), Run(three, 2, 6, skip=0b01))
+    await publish(
+        alice, [b"2", b"3", b"", b"7"], replace(first, runs=runs, confirmed=((1, 8),), again=True)
+    )
+    async with bob.receiver(inbox=inbox, on_gap=gaps) as receiver:
+        assert await take(receiver, 1) == ["7"]
+    await broker.reaches("bob", 0, 0)
+    assert (receipts, inbox.duplicates, gaps) == ([(two, 0b11, False), (three, 0b10, False)], 2, [])
