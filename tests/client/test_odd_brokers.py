@@ -147,6 +147,28 @@ async def test_a_broker_whose_rows_are_no_maps(deployment: Deployment) -> None:
             await alice.ask(frames.Status)
 
 
+async def test_frames_behind_a_malformed_answer_are_ignored(deployment: Deployment) -> None:
+    """The second answer found its request without a kind, so nobody checked its result."""
+    raised = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: raised.append(context))
+
+    def answer(link: FrameConnection, frame: Frame) -> None:
+        if isinstance(frame, frames.KeyGet):
+            link.send(frames.Error(request=frame.request, code="not-found"))
+        elif isinstance(frame, frames.KeyPut):
+            link.send(frames.Ok(request=frame.request))
+        elif isinstance(frame, frames.Consume):
+            link.send(frames.Ok(request=frame.request, result=[]))
+            link.send(frames.Ok(request=frame.request, result=[]))
+
+    async with odd_broker(deployment, answer) as (odd, alice), alice.receiver() as messages:
+        waiting = asyncio.ensure_future(messages.next())
+        await odd.linked(2)
+        waiting.cancel()
+        await asyncio.wait([waiting])
+    assert not raised
+
+
 async def test_a_brokers_error_code_selects_the_class(deployment: Deployment) -> None:
     def answer(link: FrameConnection, frame: Frame) -> None:
         if isinstance(frame, frames.Purge):

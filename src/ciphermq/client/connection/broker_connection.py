@@ -370,6 +370,8 @@ class BrokerConnection:
 
     def on_frame(self, frame: Frame) -> None:
         """Handle a frame from the broker."""
+        if isinstance(self._error, RemoteProtocolError):
+            return  # it came behind the fault, and what it would be checked against is gone
         self.useful = self.useful or not isinstance(frame, Hello | Error | Close)
         match frame:
             case DeliverFrame():
