@@ -29,7 +29,7 @@ class InboxReceiver(Application):
     def __init__(self, world: World, name: str, identity: str | None = None) -> None:
         super().__init__(world, name, identity)
         self.style = self.choices.choice(("handler", "loop", "batches", "next", "next_batch"))
-        """Or "fetch", which has no Inbox."""
+        """Or "collect"; or "fetch", which has no Inbox."""
         self.concurrency = 1
         """How many handlers run at a time, in the style "handler"."""
         self.uses_transactions = True
@@ -106,10 +106,27 @@ class InboxReceiver(Application):
                 while (message := await self._with_timeouts(receiver.next)) is not None:
                     await self._handle(inbox, message)
                     message.ack()
+            elif self.style == "collect":
+                while messages := await self._collect(receiver):
+                    await self._handle(inbox, *messages)
+                    for message in messages:
+                        message.ack()
             else:
                 while (batch := await self._with_timeouts(receiver.next_batch)) is not None:
                     await self._handle(inbox, *batch, batch=batch)
                     batch.ack()
+
+    async def _collect(self, receiver: ciphermq.Receiver) -> list[ciphermq.Message]:
+        """Wait for a message, and for a short time for some more."""
+        if (first := await receiver.next()) is None:
+            return []
+        messages, most = [first], self.choices.choice((2, 20))
+        self._last_active = self.world.scheduler.now
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self.choices.choice((0.01, 0.2, 1))):
+                while len(messages) < most and (message := await receiver.next()) is not None:
+                    messages.append(message)
+        return messages
 
     async def _with_timeouts(self, call: Callable[[], Awaitable[_Work]]) -> _Work:
         """Cancel some calls, which loses no message."""
