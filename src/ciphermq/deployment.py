@@ -161,9 +161,7 @@ def renew_server(
 
 def server_hosts(certificate: x509.Certificate) -> list[str]:
     """The host names and addresses in a server's certificate."""
-    found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    addresses = [str(address) for address in found.get_values_for_type(x509.IPAddress)]
-    return found.get_values_for_type(x509.DNSName) + addresses
+    return names.server_hosts(certificate)
 
 
 def _make_server(

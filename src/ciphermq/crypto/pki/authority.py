@@ -8,6 +8,8 @@ kept offline.
     ca.pass         that password, encrypted with scrypt of the passphrase; absent: no encryption
     crl.pem         the newest CRL; each has a higher number than the one before
     policy.json     its owner's choices for everything that it issues
+    renewal.json    whose certificates renew themselves
+    renewal.log     what became of their requests
     issued/         every certificate it has issued, by a rising number and the serial number
     issued.index    whose they are; may be deleted
 
@@ -19,7 +21,7 @@ Each command locks the directory, so two of them can't issue one name to two key
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Annotated, Final
@@ -36,7 +38,8 @@ from ciphermq.crypto.keystore.armour import without_mark
 from ciphermq.crypto.keystore.passphrase import STRONG, Cost
 from ciphermq.crypto.pki import dates, keyfile, names, pem, profiles
 from ciphermq.crypto.pki.crl import RevocationList
-from ciphermq.crypto.pki.issued import ISSUED, Issued, IssuedCertificates
+from ciphermq.crypto.pki.enrolment import Enrolment
+from ciphermq.crypto.pki.issued import ISSUED, Issued, IssuedCertificates, issued_as
 from ciphermq.crypto.pki.profiles import CRL_LIFETIME
 from ciphermq.crypto.pki.verify import ChainVerifier, key_sha256
 from ciphermq.errors import AuthorityError, CertificateError, RevocationListStale
@@ -149,6 +152,25 @@ class CaDirectory:
         with self._locked():
             policy.write(self.path)
 
+    @property
+    def enrolment(self) -> Enrolment:
+        """Whose certificates renew themselves."""
+        return Enrolment.read(self.path)
+
+    def enrol(self, change: Callable[[Enrolment], Enrolment]) -> Enrolment:
+        """Change the enrolment, and return the new one. Clients learn of it from the next CRL."""
+        with self._locked():
+            new = change(self.enrolment)
+            new.write(self.path)
+        return new
+
+    def is_enrolled(self, certificate: x509.Certificate) -> bool:
+        """Whether the holder of a certificate is enrolled."""
+        own, enrolment = issued_as(certificate), self.enrolment
+        if own.is_client:
+            return own.name in enrolment.clients
+        return enrolment.has_server(names.server_hosts(certificate))
+
     def revocations(self) -> list[x509.RevokedCertificate]:
         """The entries of the newest CRL, with date and reason. Raises the errors of
         `revocation_list`."""
@@ -158,8 +180,8 @@ class CaDirectory:
         """Every certificate ever issued, oldest first."""
         return self._issued.all()
 
-    def issued_to(self, name: str) -> list[Issued]:
-        """Every certificate ever issued to client `name`, oldest first."""
+    def issued_to(self, name: str | None) -> list[Issued]:
+        """Every certificate ever issued to client `name`, or with None to servers, oldest first."""
         return self._issued.of(name)
 
     def newest(self, name: str, *, only_connects: bool = False) -> Issued | None:
@@ -265,11 +287,12 @@ class Authority(CaDirectory):
         public_key: _PublicKey,
         *,
         now_ms: int,
-        lifetime: int = limits.CERTIFICATE_LIFETIME,
+        lifetime: int | None = None,
         replace: bool = False,
         only_connects: bool = False,
     ) -> x509.Certificate:
-        """Issue a client's certificate; `lifetime` is in seconds.
+        """Issue a client's certificate; `lifetime` is in seconds, by default a year or that of
+        enrolled clients.
 
         `only_connects`: issue a second certificate for the same name, which is only for TLS and
         can't sign. It is for clients whose signing key is where TLS can't use it. The last key of a
@@ -290,6 +313,9 @@ class Authority(CaDirectory):
                     "from its owner, repeat the command with --replace"
                 )
             self._check_key_not_revoked(name, public_key)
+            if lifetime is None:
+                enrolment = self.enrolment
+                lifetime = enrolment.lifetime(enrolled=name in enrolment.clients)
             usage = names.OLD_SIGNING_USAGE if self.policy.old_usage else names.SIGNING_USAGE
             issued = profiles.client_certificate(
                 self._issuer,
@@ -299,7 +325,7 @@ class Authority(CaDirectory):
                 lifetime,
                 signing_usage=None if only_connects else usage,
             )
-            return self._keep(issued, now_ms)
+            return self.keep(issued, now_ms)
 
     def issue_server(
         self,
@@ -307,14 +333,26 @@ class Authority(CaDirectory):
         public_key: _PublicKey,
         *,
         now_ms: int,
-        lifetime: int = limits.CERTIFICATE_LIFETIME,
+        lifetime: int | None = None,
     ) -> x509.Certificate:
         """Issue a server's certificate for these host names and addresses."""
+        spelt = tuple(map(profiles.spell_host, hosts))
         with self._locked():
-            issued = profiles.server_certificate(
-                self._issuer, tuple(hosts), public_key, now_ms, lifetime
-            )
-            return self._keep(issued, now_ms)
+            if lifetime is None:
+                enrolment = self.enrolment
+                lifetime = enrolment.lifetime(enrolled=enrolment.has_server(spelt))
+            issued = profiles.server_certificate(self._issuer, spelt, public_key, now_ms, lifetime)
+            return self.keep(issued, now_ms)
+
+    def successor(self, certificate: x509.Certificate, now_ms: int) -> x509.Certificate:
+        """Sign the next certificate of an enrolled holder. The caller must `keep` it."""
+        lifetime = self.enrolment.lifetime(enrolled=True)
+        return profiles.successor(self._issuer, certificate, now_ms, lifetime)
+
+    def agent_certificate(self, public_key: _PublicKey, now_ms: int) -> x509.Certificate:
+        """Sign the certificate for one run of ``ciphermq ca renew``. It is not kept: it lasts for
+        an hour, and its key ends with the run."""
+        return profiles.agent_certificate(self._issuer, public_key, now_ms)
 
     def sign_request(
         self,
@@ -386,6 +424,7 @@ class Authority(CaDirectory):
         entries = {entry.serial_number: entry for entry in self.revocations()}
         for serial in revoke:
             entries.setdefault(serial, profiles.revoked_entry(serial, now_ms, reason))
+        enrolment = self.enrolment
         crl = profiles.revocation_list(
             self._issuer,
             last.number + 1,
@@ -394,6 +433,7 @@ class Authority(CaDirectory):
             self._crl_expiry(now_ms, covers_ms),
             last_ms=last.this_update_ms,
             number_in_batches=number_in_batches,
+            grace_days=enrolment.grace_days if enrolment.active else None,
         )
         new = RevocationList(crl.public_bytes(_DER), [self.certificate])
         path = self.path / REVOCATION_LIST
@@ -421,7 +461,8 @@ class Authority(CaDirectory):
                 "a new key"
             )
 
-    def _keep(self, certificate: x509.Certificate, now_ms: int) -> x509.Certificate:
+    def keep(self, certificate: x509.Certificate, now_ms: int) -> x509.Certificate:
+        """Store a new certificate in ``issued/``. The caller holds the lock of `newest_crl`."""
         # The CRL is renewed first: if the command is stopped in between, that CRL is only valid for
         # longer than necessary.
         end_ms = needed_ms = dates.to_ms(certificate.not_valid_after_utc)

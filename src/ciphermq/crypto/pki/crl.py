@@ -21,6 +21,7 @@ from ciphermq.errors import ClockWrong, RevocationListStale
 _KNOWN_CRITICAL = frozenset({x509.CRLNumber.oid, x509.AuthorityKeyIdentifier.oid})
 
 _RENEWAL = "run `ciphermq ca crl` where the CA is; a broker elsewhere needs the new crl.pem"
+TIMER_STOPPED = "run `ciphermq ca renew` where the CA is, and see why its timer has not"
 
 
 class RevocationList:
@@ -42,6 +43,8 @@ class RevocationList:
                 each.oid == names.NUMBER_IN_BATCHES for each in crl.extensions
             )
             """Whether the CA asks clients to put this CRL's number into each batch."""
+            self.grace_days = _grace_days(crl)
+            """The grace period of expired certificates; None: the CA renews none on request."""
             self.points = _points(crl)
             """The distribution points that this CRL is restricted to: it only covers certificates
             that name one of them. Empty: no restriction."""
@@ -63,8 +66,9 @@ class RevocationList:
         """Raise `RevocationListStale` if the CRL has expired, `ClockWrong` if its date is in the
         future."""
         if now_ms > self.next_update_ms:
+            then = _RENEWAL if self.grace_days is None else TIMER_STOPPED
             raise RevocationListStale(
-                f"CRL {self.number} expired on {dates.to_text(self.next_update_ms)}: " + _RENEWAL
+                f"CRL {self.number} expired on {dates.to_text(self.next_update_ms)}: {then}"
             )
         if now_ms < self.this_update_ms - limits.CLOCK_SKEW * 1000:
             raise ClockWrong(
@@ -78,7 +82,7 @@ class RevocationList:
         notice_ms = dates.crl_notice_ms(self.this_update_ms, self.next_update_ms)
         what = f"CRL {self.number}"
         said = dates.ending(what, self.next_update_ms, notice_ms, now_ms)
-        return said and f"{said}: {then}"
+        return said and f"{said}: {then if self.grace_days is None else TIMER_STOPPED}"
 
 
 def _signer(
@@ -91,6 +95,16 @@ def _signer(
     raise RevocationListStale(
         f"the CRL is not signed by our CA but by {crl.issuer.rfc4514_string()!r}: get the right one"
     )
+
+
+def _grace_days(crl: x509.CertificateRevocationList) -> int | None:
+    for extension in crl.extensions:
+        if extension.oid == names.SELF_RENEWAL:
+            value = extension.value.public_bytes()
+            if value[:2] not in {b"\x02\x01", b"\x02\x02"} or len(value) != 2 + value[1]:
+                raise RevocationListStale("the CRL's grace period is malformed")
+            return int.from_bytes(value[2:])
+    return None
 
 
 def _points(crl: x509.CertificateRevocationList) -> frozenset[str]:

@@ -33,6 +33,11 @@ def from_ms(ms: int) -> datetime:
     return datetime.fromtimestamp(ms // 1000, UTC)
 
 
+def validity_ms(certificate: x509.Certificate) -> tuple[int, int]:
+    """When `certificate` becomes valid, and when it expires."""
+    return to_ms(certificate.not_valid_before_utc), to_ms(certificate.not_valid_after_utc)
+
+
 def to_text(ms: int) -> str:
     """Format `ms` for people: ``2030-01-31 09:05 UTC``."""
     return f"{from_ms(ms):%Y-%m-%d %H:%M} UTC"
@@ -44,12 +49,13 @@ def certificate_warning(certificate: x509.Certificate, what: str, now_ms: int) -
 
     Programs renew certificates of a few hours or days when a third of their lifetime is left. So
     these are only warned about in their last quarter, when the renewal has failed."""
-    begin_ms, end_ms = (
-        to_ms(certificate.not_valid_before_utc),
-        to_ms(certificate.not_valid_after_utc),
-    )
-    notice_ms = min(CERTIFICATE_WARNING * 1000, (end_ms - begin_ms) // 4)
-    return ending(what, end_ms, notice_ms, now_ms)
+    begin_ms, end_ms = validity_ms(certificate)
+    return ending(what, end_ms, certificate_notice_ms(begin_ms, end_ms), now_ms)
+
+
+def certificate_notice_ms(begin_ms: int, end_ms: int) -> int:
+    """How long before its expiry a certificate with these dates is warned about."""
+    return min(CERTIFICATE_WARNING * 1000, (end_ms - begin_ms) // 4)
 
 
 def ca_warning(certificate: x509.Certificate, now_ms: int) -> str | None:

@@ -77,7 +77,7 @@ class IssuedCertificates:
         self._directory = authority / ISSUED
         self._index = authority / _INDEX
         self._entries: dict[str, _IndexLine] = {}
-        self._of_client: dict[str, list[str]] = {}
+        self._of_client: dict[str | None, list[str]] = {}
         self._last = 0
         self._without_line: list[_IndexLine] = []
         self._seen: tuple[int, int] | None = None
@@ -89,8 +89,8 @@ class IssuedCertificates:
         """
         return [self._read(name) for name in _certificates(self._directory)]
 
-    def of(self, client: str) -> list[Issued]:
-        """Every certificate of this client, oldest first."""
+    def of(self, client: str | None) -> list[Issued]:
+        """Every certificate of this client, or with None of all servers, oldest first."""
         self._refresh()
         return [self._read(name) for name in self._of_client.get(client, ())]
 
@@ -135,8 +135,7 @@ class IssuedCertificates:
 
     def _know(self, entry: _IndexLine, *, has_line: bool = False) -> None:
         self._entries[entry.file] = entry
-        if entry.client is not None:
-            self._of_client.setdefault(entry.client, []).append(entry.file)
+        self._of_client.setdefault(entry.client, []).append(entry.file)
         if not has_line:
             self._without_line.append(entry)
         number = entry.file.partition("-")[0]

@@ -48,6 +48,13 @@ NUMBERING: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.2")
 """An extension of a CA's certificate, with the value NULL: its clients number their messages by
 default. Released clients ignore it, and would refuse a new key in ``identity.toml``."""
 
+SELF_RENEWAL: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.3")
+"""An extension of a CRL: the CA renews certificates on request. Its value, an INTEGER, is the grace
+period in days."""
+
+RENEWAL_AGENT_USAGE: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.4")
+"""The extended key usage with which the CA's own command collects requests at a broker."""
+
 URI_SCHEME: Final = "ciphermq:"
 
 _CN: Final = NameOID.COMMON_NAME
@@ -198,6 +205,31 @@ def only_connects(certificate: x509.Certificate) -> bool:
     """Whether this is a client's second certificate: its extended key usage allows TLS and not
     signing. A certificate of CipherMQ 1.x has no extended key usage, so it is not one."""
     return _allows_signing(certificate) is False
+
+
+def is_renewal_agent(certificate: x509.Certificate) -> bool:
+    """Whether this is the certificate of a run of ``ciphermq ca renew``."""
+    return RENEWAL_AGENT_USAGE in (_extended_usages(certificate) or ())
+
+
+def same_usages(one: x509.Certificate, other: x509.Certificate) -> bool:
+    """Whether two certificates allow the same. The old signing usage counts as the new one."""
+
+    def allowed(certificate: x509.Certificate) -> set[x509.ObjectIdentifier]:
+        usages = _extended_usages(certificate) or ()
+        return {SIGNING_USAGE if each in _SIGNING_USAGES else each for each in usages}
+
+    return allowed(one) == allowed(other)
+
+
+def server_hosts(certificate: x509.Certificate) -> list[str]:
+    """The host names and addresses among a certificate's alternative names."""
+    try:
+        found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return []
+    addresses = [str(address) for address in found.get_values_for_type(x509.IPAddress)]
+    return found.get_values_for_type(x509.DNSName) + addresses
 
 
 def _allows_signing(certificate: x509.Certificate) -> bool | None:

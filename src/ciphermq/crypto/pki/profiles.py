@@ -31,6 +31,11 @@ long as its certificates."""
 SERVER_COMMON_NAME: Final = "CipherMQ server"
 """Contains a space, so that it can't be a client id."""
 
+RENEWAL_AGENT: Final = "ciphermq-renewal"
+"""The client id under which ``ciphermq ca renew`` connects."""
+
+_AGENT_LIFETIME: Final = 3600
+_CA_NAME: Final = "CipherMQ authority "
 _SKEW: Final = timedelta(seconds=limits.CLOCK_SKEW)
 _HASH: Final = hashes.SHA384()
 _HOST_NAME: Final = re.compile(r"(\*\.)?([A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?\.?)+")
@@ -45,7 +50,7 @@ class Issuer(NamedTuple):
 
 def ca_certificate(key: ec.EllipticCurvePrivateKey, now_ms: int) -> x509.Certificate:
     """Make a CA's self-signed certificate, with a random name so that no two are confused."""
-    subject = _name(f"CipherMQ authority {secrets.token_hex(4)}")
+    subject = _name(_CA_NAME + secrets.token_hex(4))
     now = dates.from_ms(now_ms)
     builder = (
         _builder(subject, subject, key.public_key(), now - _SKEW)
@@ -58,6 +63,11 @@ def ca_certificate(key: ec.EllipticCurvePrivateKey, now_ms: int) -> x509.Certifi
         )
     )
     return builder.sign(key, _HASH)
+
+
+def is_own_ca(certificate: x509.Certificate) -> bool:
+    """Whether `ca_certificate` has made this one."""
+    return certificate.subject.rfc4514_string().startswith(f"CN={_CA_NAME}")
 
 
 def client_certificate(
@@ -101,6 +111,27 @@ def server_certificate(
     )
 
 
+def agent_certificate(
+    issuer: Issuer, public_key: ec.EllipticCurvePublicKey, now_ms: int
+) -> x509.Certificate:
+    """Make the certificate for one run of ``ciphermq ca renew``. It can't sign."""
+    usages = [ExtendedKeyUsageOID.CLIENT_AUTH, names.RENEWAL_AGENT_USAGE]
+    return _end_entity(issuer, RENEWAL_AGENT, public_key, [], usages, now_ms, _AGENT_LIFETIME)
+
+
+def successor(
+    issuer: Issuer, certificate: x509.Certificate, now_ms: int, lifetime: int
+) -> x509.Certificate:
+    """Make a certificate with the names, key and usages of one that this module has made."""
+    extension = certificate.extensions.get_extension_for_class
+    (name,) = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    key = certificate.public_key()
+    assert isinstance(key, ec.EllipticCurvePublicKey)  # noqa: S101 - no other key is certified
+    alternatives = list(extension(x509.SubjectAlternativeName).value)
+    usages = list(extension(x509.ExtendedKeyUsage).value)
+    return _end_entity(issuer, str(name.value), key, alternatives, usages, now_ms, lifetime)
+
+
 def revocation_list(
     issuer: Issuer,
     number: int,
@@ -110,9 +141,11 @@ def revocation_list(
     *,
     last_ms: int = 0,
     number_in_batches: bool = False,
+    grace_days: int | None = None,
 ) -> x509.CertificateRevocationList:
     """Make a complete CRL, valid until `end_ms`, by default for `CRL_LIFETIME`. `last_ms` is
-    the time of the CRL before it. `number_in_batches`: see `names.NUMBER_IN_BATCHES`."""
+    the time of the CRL before it. `number_in_batches`: see `names.NUMBER_IN_BATCHES`.
+    `grace_days`: see `names.SELF_RENEWAL`."""
     end_ms = now_ms + CRL_LIFETIME * 1000 if end_ms is None else end_ms
     begin = dates.from_ms(now_ms) - _SKEW
     # If OpenSSL has both CRLs, it uses the one with the later date, and dates have whole seconds.
@@ -129,6 +162,10 @@ def revocation_list(
     if number_in_batches:
         flag = x509.UnrecognizedExtension(names.NUMBER_IN_BATCHES, b"\x05\x00")
         builder = builder.add_extension(flag, critical=False)
+    if grace_days is not None:
+        digits = grace_days.to_bytes(grace_days.bit_length() // 8 + 1)
+        grace = x509.UnrecognizedExtension(names.SELF_RENEWAL, bytes([2, len(digits)]) + digits)
+        builder = builder.add_extension(grace, critical=False)
     for entry in revoked:
         builder = builder.add_revoked_certificate(entry)
     return builder.sign(issuer.key, _HASH)
@@ -209,6 +246,11 @@ def _key_usage(*, authority: bool) -> x509.KeyUsage:
         encipher_only=False,
         decipher_only=False,
     )
+
+
+def spell_host(host: str) -> str:
+    """A host name or address as it is read from a certificate. Raises `UsageError`."""
+    return str(_host(host).value)
 
 
 def _host(host: str) -> x509.GeneralName:

@@ -159,10 +159,13 @@ def _standing(
 ) -> CertificateStatus:
     if entry is None:
         return CertificateStatus(serial, issued, None, None)
-    return CertificateStatus(serial, issued, dates.to_ms(entry.revocation_date_utc), _reason(entry))
+    return CertificateStatus(
+        serial, issued, dates.to_ms(entry.revocation_date_utc), reason_of(entry)
+    )
 
 
-def _reason(entry: x509.RevokedCertificate) -> str | None:
+def reason_of(entry: x509.RevokedCertificate) -> str | None:
+    """The reason in an entry of a CRL, by its name in `REASONS`; None if it has none."""
     try:
         found = entry.extensions.get_extension_for_class(x509.CRLReason)
     except (x509.ExtensionNotFound, *names.UNREADABLE):

@@ -1,9 +1,18 @@
-"""TLS to servers with certificates of other CAs: PostgreSQL and RabbitMQ's management."""
+"""TLS contexts for servers of other CAs (PostgreSQL, RabbitMQ's management), and for renewals."""
 
 from __future__ import annotations
 
 import ssl
 from pathlib import Path
+from typing import Final
+
+NO_CHECK_TIME: Final = 0x200000
+"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which Python has no name."""
+
+
+def ignore_dates(context: ssl.SSLContext) -> None:
+    """Let `context` accept expired certificates and CRLs. Its user must check the dates itself."""
+    context.verify_flags |= NO_CHECK_TIME
 
 
 def client_context(authority: Path | None = None) -> ssl.SSLContext:

@@ -24,7 +24,7 @@ from cryptography.x509 import verification
 
 from ciphermq._common import limits
 from ciphermq.crypto.keystore import signatures
-from ciphermq.crypto.pki import dates, names
+from ciphermq.crypto.pki import dates, names, profiles
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import (
     CertificateError,
@@ -81,9 +81,16 @@ class ChainVerifier:
     """
 
     def __init__(
-        self, ca_ders: Sequence[bytes], crl_der: bytes | Sequence[bytes] | None = None
+        self,
+        ca_ders: Sequence[bytes],
+        crl_der: bytes | Sequence[bytes] | None = None,
+        *,
+        dedicated: bool = False,
     ) -> None:
         """`crl_der`: the CRLs, one for each CA; without a CRL, nothing is trusted.
+
+        `dedicated`: the CAs issue for this queue only. Then every client's certificate may sign,
+        and a CA needs no CRL; one that it has still counts.
 
         Raises `CertificateError` for a certificate that is not a CA's, `RevocationListStale` for a
         CRL that none of the CAs has signed.
@@ -91,6 +98,13 @@ class ChainVerifier:
         if not ca_ders:
             raise CertificateError("no CA to trust: its certificate (ca.crt) is missing")
         self.authorities = tuple(_load_authority(der) for der in ca_ders)
+        self.dedicated = dedicated
+        if dedicated and any(map(profiles.is_own_ca, self.authorities)):
+            # Its certificates for TLS alone could sign, and its CRL could be withheld for ever.
+            raise CertificateError(
+                "dedicated_issuer is for CAs such as cert-manager's, but a CA that `ciphermq init` "
+                "made is trusted here: remove the setting, or that CA from ca.crt"
+            )
         self._store = verification.Store(list(self.authorities))
         self._crls: dict[x509.Certificate, RevocationList] = {}
         self.revocation_lists: tuple[RevocationList, ...] = ()
@@ -104,6 +118,11 @@ class ChainVerifier:
     def crl_number(self) -> int:
         """The highest number among the CRLs in use; 0 without any."""
         return max((crl.number for crl in self._crls.values()), default=0)
+
+    @property
+    def renews(self) -> bool:
+        """Whether a CA says in its CRL that it renews certificates on request."""
+        return any(crl.grace_days is not None for crl in self.revocation_lists)
 
     def check_not_older(self, before: ChainVerifier) -> None:
         """Raise `RevocationListStale` when the CRL of a CA in both verifiers is older here than in
@@ -177,7 +196,8 @@ class ChainVerifier:
     def copy(self) -> ChainVerifier:
         """Return a verifier with the same CAs and CRLs, whose CRLs change separately."""
         encoding = serialization.Encoding.DER
-        other = ChainVerifier([each.public_bytes(encoding) for each in self.authorities])
+        ders = [each.public_bytes(encoding) for each in self.authorities]
+        other = ChainVerifier(ders, dedicated=self.dedicated)
         other.use_newer(self.revocation_lists)
         return other
 
@@ -212,6 +232,8 @@ class ChainVerifier:
         # 3. The certificate is not revoked now, whatever the time of the signature: the thief of a
         # key can write any date.
         crl = self._crls.get(verified.authority)
+        if crl is None and self.dedicated:
+            return info
         if crl is None:
             raise RevocationListStale(
                 f"no CRL of {verified.authority.subject.rfc4514_string()!r}, so no "
@@ -233,7 +255,7 @@ class ChainVerifier:
     def _verify(self, leaf: bytes, at_ms: int) -> _Verified:
         try:
             certificate = x509.load_der_x509_certificate(leaf)
-            info = _signer_info(certificate, leaf)
+            info = _signer_info(certificate, leaf, dedicated=self.dedicated)
             authority = self._anchor_of(certificate, _within(certificate, at_ms))
             points = names.crl_addresses(certificate)
         except CertificateError as error:
@@ -296,9 +318,9 @@ def _within(certificate: x509.Certificate, at_ms: int) -> datetime:
     return max(earliest, min(latest, dates.from_ms(at_ms)))
 
 
-def _signer_info(certificate: x509.Certificate, der: bytes) -> SignerInfo:
-    client_id = names.client_id_of(certificate)
-    if not names.may_sign(certificate):
+def _signer_info(certificate: x509.Certificate, der: bytes, *, dedicated: bool) -> SignerInfo:
+    client_id = names.client_id_of(certificate)  # also demands clientAuth
+    if not dedicated and not names.may_sign(certificate):
         raise SenderMayNotSign(
             f"the certificate of {client_id!r} may not sign batches and key records "
             f"(usage {names.SIGNING_USAGE.dotted_string})"

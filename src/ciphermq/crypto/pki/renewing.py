@@ -1,0 +1,222 @@
+"""The CA's decision on a request for a renewal, and its log, ``renewal.log``.
+
+Requests come through the broker, which may invent, change, withhold and repeat them. So the CA
+takes nothing from a request but the fact that the key of one of its own certificates has asked at
+a certain time. A new certificate is a copy of the newest in ``issued/``, with other dates.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from enum import StrEnum
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+import msgspec
+from cryptography import x509
+
+from ciphermq._common import disk, limits, system
+from ciphermq.crypto.pki import dates, names
+from ciphermq.crypto.pki.authority import Authority, CaDirectory
+from ciphermq.crypto.pki.enrolment import Enrolment
+from ciphermq.crypto.pki.issued import issued_as
+from ciphermq.crypto.pki.renewal_request import RenewalRequest, due_ms, holder_of
+from ciphermq.crypto.pki.revoke import reason_of
+from ciphermq.errors import CertificateError
+
+LOG: Final = "renewal.log"
+
+_SKEW_MS: Final = limits.CLOCK_SKEW * 1000
+_MAX_REASON: Final = 400
+
+
+class RenewalResult(StrEnum):
+    """What became of a request."""
+
+    RENEWED = "renewed"
+    REPEATED = "repeated"
+    """A newer certificate exists, which is published again."""
+    NOT_ENROLLED = "not-enrolled"
+    NOT_DUE = "not-due"
+    FORGED = "forged"
+    REPLAYED = "replayed"
+    REVOKED = "revoked"
+    KEY_REPLACED = "key-replaced"
+    EXPIRED = "expired"
+    CA_EXPIRES = "ca-expires"
+
+
+class RenewalOutcome(NamedTuple):
+    """The CA's answer to one request."""
+
+    result: RenewalResult
+    name: str = ""
+    """The client id, or a server's hosts; empty if the request is not genuine."""
+    reason: str = ""
+    certificates: tuple[x509.Certificate, ...] = ()
+    """What to publish."""
+    holder: str = ""
+
+    @property
+    def needs_operator(self) -> bool:
+        """Whether this is a refusal that a person should look at."""
+        return not self.certificates and self.result is not RenewalResult.NOT_ENROLLED
+
+    def fields(self) -> dict[str, object]:
+        """The outcome as plain values."""
+        found: dict[str, object] = {"result": self.result.value, "name": self.name or None}
+        if self.reason:
+            found["reason"] = self.reason
+        if self.certificates:
+            found["serials"] = [names.format_serial(one.serial_number) for one in self.certificates]
+            found["not_after"] = self.certificates[0].not_valid_after_utc
+        return found
+
+
+def decide(authority: Authority, data: bytes, now_ms: int) -> RenewalOutcome:
+    """Renew the certificates that the request `data` asks for, or say why not.
+
+    A renewal is in the log before its certificate exists. The caller logs other outcomes.
+    """
+    with authority.newest_crl():  # its lock: two runs must not both renew, nor miss a revocation
+        # 1. The request has certificates of this CA, and the first one's key has signed it.
+        try:
+            request = RenewalRequest.parse(data)
+            histories = _histories(authority, request)
+        except CertificateError as error:
+            return RenewalOutcome(RenewalResult.FORGED, reason=str(error)[:_MAX_REASON])
+        newest = tuple(history[-1] for history in histories)
+        result, reason = _judge(authority, request, histories, now_ms)
+        outcome = RenewalOutcome(result, name_of(newest[0]), reason, holder=holder_of(newest[0]))
+        if result is RenewalResult.REPEATED:
+            return outcome._replace(certificates=newest)
+        if result is RenewalResult.RENEWED:
+            renewed = tuple(authority.successor(each, now_ms) for each in newest)
+            outcome = outcome._replace(certificates=renewed)
+            log(authority, outcome, data, now_ms)
+            # In this order: after a crash in between, the first is still due.
+            for certificate in reversed(renewed):
+                authority.keep(certificate, now_ms)
+        return outcome
+
+
+def _histories(authority: CaDirectory, request: RenewalRequest) -> list[list[x509.Certificate]]:
+    """All renewals of each certificate in a genuine request. Raises `CertificateError`."""
+    histories = [history_of(authority, each) for each in request.certificates]
+    if any(one not in found for one, found in zip(request.certificates, histories, strict=True)):
+        raise CertificateError("the request has a certificate that this CA has not issued")
+    request.check_signature()
+    first, *others = map(issued_as, request.certificates)
+    if first.only_connects:
+        raise CertificateError(f"the request of {first.name!r} is signed by its key for TLS alone")
+    if any(not each.only_connects or each.name != first.name for each in others):
+        raise CertificateError(f"{first.name!r} asks for a certificate that is another's")
+    return histories
+
+
+def _judge(
+    authority: CaDirectory,
+    request: RenewalRequest,
+    histories: Sequence[Sequence[x509.Certificate]],
+    now_ms: int,
+) -> tuple[RenewalResult, str]:
+    enrolment, newest = authority.enrolment, [history[-1] for history in histories]
+    # 2. The request is recent.
+    if why := request.why_not_current(now_ms):
+        return RenewalResult.REPLAYED, why
+    # 3. Its keys are not revoked, and still those of their name.
+    for asked, history in zip(request.certificates, histories, strict=True):
+        if (serial := _revoked(authority, asked, history)) is not None:
+            return RenewalResult.REVOKED, f"its certificate {serial} is revoked: it needs a new key"
+        if _is_replaced(authority, history[-1]):
+            return RenewalResult.KEY_REPLACED, "the CA has certified another key for this name"
+    # 4. The operator has enrolled it.
+    if not authority.is_enrolled(newest[0]):
+        return RenewalResult.NOT_ENROLLED, "it is not enrolled: see `ciphermq ca enrol`"
+    # 5. It was made in the last third of the newest certificate. So no request counts twice.
+    end_ms = min(dates.to_ms(each.not_valid_after_utc) for each in newest)
+    if request.made_ms < due_ms(newest) - _SKEW_MS:
+        if list(request.certificates) == newest:
+            return RenewalResult.NOT_DUE, f"it is due on {dates.to_text(due_ms(newest))}"
+        issued = dates.to_text(dates.to_ms(newest[0].not_valid_before_utc) + _SKEW_MS)
+        result = RenewalResult.REPEATED if now_ms < end_ms else RenewalResult.REPLAYED
+        return result, f"the request is answered already, with the certificate of {issued}"
+    # 6. The certificate is valid, or the operator has recovered it.
+    if now_ms >= end_ms and (why := _why_not_recovered(enrolment, end_ms, now_ms)):
+        return RenewalResult.EXPIRED, f"it expired on {dates.to_text(end_ms)}: {why}"
+    if end_ms >= dates.to_ms(authority.certificate.not_valid_after_utc):
+        return RenewalResult.CA_EXPIRES, "its certificate lasts as long as the CA: replace the CA"
+    return RenewalResult.RENEWED, ""
+
+
+def _revoked(
+    authority: CaDirectory, asked: x509.Certificate, history: Sequence[x509.Certificate]
+) -> str | None:
+    """The serial number of a revoked certificate that forbids the renewal.
+
+    A thief of a key can ask with any of its certificates, so the revocation of one counts for all,
+    unless that one was merely superseded.
+    """
+    serials = {each.serial_number for each in history} & authority.revocation_list().serials
+    in_use = {asked.serial_number, history[-1].serial_number}
+    for entry in authority.revocations() if serials else ():
+        serial = entry.serial_number
+        if serial in serials and (serial in in_use or reason_of(entry) != "superseded"):
+            return names.format_serial(serial)
+    return None
+
+
+def _is_replaced(authority: CaDirectory, newest: x509.Certificate) -> bool:
+    own = issued_as(newest)
+    if not own.is_client:
+        return False  # servers may share a host name
+    kind = [one for one in authority.issued_to(own.name) if one.only_connects == own.only_connects]
+    return kind[-1].certificate != newest
+
+
+def _why_not_recovered(enrolment: Enrolment, end_ms: int, now_ms: int) -> str | None:
+    last_ms = end_ms + enrolment.grace_days * dates.DAY_MS
+    if now_ms > last_ms:
+        return f"the grace period ended on {dates.to_text(last_ms)}; renew it by hand"
+    if not enrolment.recovers(end_ms):
+        return f"run `ciphermq ca renew --recover` before {dates.to_text(last_ms)}"
+    return None
+
+
+def history_of(authority: CaDirectory, certificate: x509.Certificate) -> list[x509.Certificate]:
+    """The CA's certificates with the names, key and usages of this one, oldest first."""
+    own, holder = issued_as(certificate), holder_of(certificate)
+    return [
+        each.certificate
+        for each in authority.issued_to(own.name if own.is_client else None)
+        if holder_of(each.certificate) == holder
+        and names.same_usages(each.certificate, certificate)
+    ]
+
+
+def name_of(certificate: x509.Certificate) -> str:
+    """The client id in a certificate of this CA, or a server's hosts."""
+    own = issued_as(certificate)
+    return own.name if own.is_client else f"server {', '.join(names.server_hosts(certificate))}"
+
+
+def log(authority: CaDirectory, outcome: RenewalOutcome, request: bytes, now_ms: int) -> None:
+    """Append a line of JSON about a request to the log, durably."""
+    entry = {
+        "time": dates.from_ms(now_ms),
+        **outcome.fields(),
+        "request_sha256": sha256(request).hexdigest(),
+    }
+    path = authority.path / LOG
+    with disk.writing(path):
+        descriptor = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, disk.PRIVATE)
+        with os.fdopen(descriptor, "ab") as file:
+            size = os.fstat(descriptor).st_size
+            if size and os.pread(descriptor, 1, size - 1) != b"\n":
+                file.write(b"\n")  # a crash has torn the last line
+            file.write(msgspec.json.encode(entry) + b"\n")
+            file.flush()
+            system.sync(descriptor)
+        if not size:
+            disk.sync_name(path)
