@@ -9,8 +9,8 @@ import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
-from functools import partial
-from typing import Any, Final, TypeVar
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
@@ -44,6 +44,9 @@ from ciphermq.protocol import keyrecord
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.cmq2.frames import Request
 from ciphermq.transport.options import LinkOptions
+
+if TYPE_CHECKING:
+    from ciphermq.client.self_renewal import SelfRenewal
 
 MAINTENANCE_INTERVAL: Final = 3600.0  # limit
 """How often a connected client asks for a newer CRL and checks whether it must renew its key
@@ -107,6 +110,8 @@ class ClientContext:
         self._registered: BrokerConnection | None = None
         self._registering = asyncio.Lock()
         self._receives = False
+        self._presented = identity.certificate
+        """The certificate that the identity had at its last connection."""
         self._witness = AuditWitness(identity.state / AUDIT_HEADS)
 
     @property
@@ -118,7 +123,8 @@ class ClientContext:
         """See `ReconnectingConnection.start`. First raises `CertificateError` when this client's
         certificate is not valid now, since the broker's refusal would say less, and a `TokenError`
         when its token can't be used. An unavailable token is only logged."""
-        await in_thread(self.identity.check, now_ms())
+        if not await in_thread(self._must_recover):
+            await in_thread(self.identity.check, now_ms())
         if not self.identity.told:
             self._warn()
         try:
@@ -195,6 +201,9 @@ class ClientContext:
     # --- connecting -----------------------------------------------------------------------------
 
     async def _open(self) -> BrokerConnection:
+        if self.identity.verifier.renews and await in_thread(self._must_recover):
+            await self._renewal.recover(self.connection.url, self._link, self.timeouts.request)
+            await in_thread(self.identity.check, now_ms())
         asked_ms = now_ms()
         try:
             connection = await self._open_once()
@@ -235,6 +244,7 @@ class ClientContext:
     def _newest_context(self) -> ssl.SSLContext:
         """Read for each connection: a renewed certificate or a newer CRL applies at once."""
         self._refresh()
+        self._presented = self.identity.certificate
         return self.identity.ssl_context()
 
     def _refresh(self) -> None:
@@ -259,6 +269,40 @@ class ClientContext:
 
     async def _refresh_head(self) -> None:
         await self._witness.refresh(await self.connection.wait_connected(self.timeouts.request))
+
+    # --- self-renewal ---------------------------------------------------------------------------
+
+    @cached_property
+    def _renewal(self) -> SelfRenewal:
+        from ciphermq.client.self_renewal import SelfRenewal
+
+        return SelfRenewal(self.identity)
+
+    def _must_recover(self) -> bool:
+        """Whether the certificate has expired, and the broker may have or get the next one."""
+        if not self.identity.verifier.renews or not self._renewal.has_expired():
+            return False
+        self._refresh()  # another process may have got it
+        return self._renewal.has_expired() and self.identity.directory.revocation() is None
+
+    async def _renew(self) -> None:
+        """Ask for the next certificate if that is due, and sign the key record with a new one."""
+        connection = self.connection.current
+        if connection is None or not self.identity.verifier.renews:
+            return
+        if await self._renewal.renew(connection) and self._receives:
+            await self.register_key()
+
+    def _present_renewed(self, connection: BrokerConnection) -> None:
+        """Replace a connection with a former certificate, of which the broker would warn.
+
+        A key record tells it too, and a receiver's new connection could cause redeliveries.
+        """
+        identity = self.identity
+        told = self._receives and not identity.settings.signs_on_token
+        if identity.verifier.renews and identity.certificate != self._presented and not told:
+            connection.replacing = True
+            self.connection.replace(connection)
 
     # --- this client's key record ----------------------------------------------------------------
 
@@ -365,6 +409,7 @@ class ClientContext:
         lost = connection is not None and connection.hello.awaits_records
         if (checks := self.on_change if lost else self.on_start) is not None:
             try:
+                await self._renew()
                 await checks()
             except (CipherMQError, OSError) as error:
                 _log.warning("the checks at the start failed", error=str(error))
@@ -376,6 +421,7 @@ class ClientContext:
             await self._changed.wait()
             self._changed.clear()
             try:
+                await self._renew()
                 await self.on_change()
             except (CipherMQError, OSError) as error:
                 _log.warning("the checks after a new connection or CRL failed", error=str(error))
@@ -391,11 +437,13 @@ class ClientContext:
                 connection = await self.connection.wait_connected(self.timeouts.request)
                 await self.crls.hand_over(connection)
                 await self.crls.fetch(connection)
+                await self._renew()
                 await self._refresh_head()
                 if self._receives:
                     await self.register_key()
                 for check in self.hourly:
                     await check()
+                self._present_renewed(connection)
             except (Refused, ConnectionLost, WaitTimeout) as error:
                 _log.info("the hourly check with the broker failed", error=str(error))
             # A full or read-only disk must not end these checks for good.

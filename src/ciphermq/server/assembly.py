@@ -68,10 +68,10 @@ def check_dates(settings: ServerSettings, *, lists: bool = True) -> None:
 
     `lists`: whether an expired CRL is refused, too.
     """
-    state = tls_state.load(settings.tls)
-    if lists and (cache := crl_cache.crl_cache_path(settings, shared=_shares_crls(settings))):
+    state = tls_state.load(settings.tls, renewed=tls_state.renewed_path(settings))
+    if cache := crl_cache.crl_cache_path(settings, shared=_shares_crls(settings)):
         crl_cache.use_cached_crls(state.verifier, cache)
-    state.check_dates(settings.tls.cert_path, now_ms(), lists=lists)
+    state.check_start(settings.tls.cert_path, now_ms(), lists=lists)
 
 
 def _shares_crls(settings: ServerSettings) -> bool:

@@ -21,6 +21,7 @@ from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto.pki import dates, names
 from ciphermq.crypto.pki.dates import CERTIFICATE_WARNING
+from ciphermq.crypto.pki.profiles import RENEWAL_AGENT
 from ciphermq.errors import CertificateError, CipherMQError
 from ciphermq.protocol import grouprecord, keyrecord
 from ciphermq.protocol.ids import group_owner
@@ -82,9 +83,14 @@ class CertificateDates(NamedTuple):
             return math.inf
         return self.not_after_ms - min(CERTIFICATE_WARNING * 1000, lifetime_ms // 4)
 
+    @property
+    def order(self) -> tuple[int, int]:
+        """A later certificate may expire sooner, if lifetimes were shortened."""
+        return self.not_before_ms, self.not_after_ms
+
     def renews(self, other: CertificateDates) -> bool:
         """Whether this is a later certificate for the same key."""
-        return self.subject_key == other.subject_key and self.not_after_ms > other.not_after_ms
+        return self.subject_key == other.subject_key and self.order > other.order
 
 
 @dataclass(slots=True)
@@ -94,6 +100,8 @@ class _Presented:
     certificate: CertificateDates
     connections: int = 0
     connected_ms: int = 0
+    was_shown: bool = True
+    """False: the certificate only waits for its client, whose key record still expires."""
 
 
 class KeyDates(NamedTuple):
@@ -158,6 +166,8 @@ class ClientCertificates:
         self._offline: dict[str, None] = {}
         """The clients in `_presented` without a connection, the longest disconnected first."""
         self._keys: dict[str, KeyDates] = {}
+        self._published: dict[bytes, CertificateDates] = {}
+        """By key, the certificates that the CA has renewed on request."""
         self._reading: asyncio.Task[None] | None = None
         self._watcher: asyncio.Task[None] | None = None
 
@@ -176,6 +186,8 @@ class ClientCertificates:
 
     def connected(self, connection: TlsConnection, client: str) -> None:
         """Record the certificate of a new connection."""
+        if client == RENEWAL_AGENT:
+            return
         der, known = connection.peer_certificate, self._presented.get(client, {})
         presented = known.get(der) or _Presented(CertificateDates.parse(der))
         presented.connections += 1
@@ -215,6 +227,12 @@ class ClientCertificates:
                     self._keys[name] = await self._read_key(entry)
                 if count % _SLICE == 0:
                     await asyncio.sleep(0)
+            if self._tls.verifier().renews and self.expiring():
+                published = await self._context.renewals.published()
+                found = (
+                    CertificateDates.parse(one.public_bytes(Encoding.DER)) for one in published
+                )
+                self._published = {each.subject_key: each for each in found}
 
     async def _read_key(self, entry: KeyEntry) -> KeyDates:
         parse = grouprecord.parse if group_owner(entry.client) else keyrecord.parse
@@ -239,7 +257,7 @@ class ClientCertificates:
 
     def _client(self, name: str) -> MonitoredClient:
         key, presented = self._keys.get(name), list(self._presented.get(name, {}).values())
-        in_use = list(_in_use(presented, key))
+        in_use = list(_in_use([self._renewed(each) for each in presented], key))
         accepted = [each for each in in_use if not self._is_revoked(each)]
         return MonitoredClient(
             name,
@@ -249,6 +267,14 @@ class ClientCertificates:
             connected_ms=presented[-1].connected_ms if presented else None,
             key=key,
         )
+
+    def _renewed(self, presented: _Presented) -> _Presented:
+        """A client that has left is at another server, or takes its next certificate when it
+        returns."""
+        new = self._published.get(presented.certificate.subject_key)
+        if presented.connections or new is None or not new.renews(presented.certificate):
+            return presented
+        return _Presented(new, 0, presented.connected_ms, was_shown=False)
 
     def _is_revoked(self, certificate: CertificateDates) -> bool:
         state = self._tls.current
@@ -314,7 +340,7 @@ def _in_use(presented: list[_Presented], key: KeyDates | None) -> Iterator[Certi
         yield from (each.certificate for each in presented)
         return
     recorded = key.certificate
-    if not any(each.certificate.renews(recorded) for each in presented):
+    if not any(each.certificate.renews(recorded) for each in presented if each.was_shown):
         yield recorded
     for each in presented:
         # A running client loads a renewed certificate and registers its key again, but keeps its

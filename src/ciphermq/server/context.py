@@ -33,6 +33,7 @@ from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
 from ciphermq.server.lost_names import LostNames
+from ciphermq.server.renewal.desk import RenewalDesk
 from ciphermq.server.reply_queues import ReplyQueues
 from ciphermq.server.transient import TransientQueues
 from ciphermq.transport.tls_connection import TlsConnection
@@ -79,6 +80,7 @@ class ServerContext:
     dead_letters: DeadLetterPolicy
     keys: KeyDirectory
     lost_names: LostNames
+    renewals: RenewalDesk
     backpressure: Backpressure
     transient: TransientQueues
     now_ms: Callable[[], int]

@@ -61,11 +61,14 @@ class CrlIntake:
     async def _adopt(self, client: str, crl: RevocationList) -> bool:
         if not await self._tls.adopt([crl], client=client, store=self._store):
             return False
-        _log.warning(
-            "a client had a newer CRL than this broker's file, and it is in use now: copy the "
-            "CA's crl.pem to tls.crl_path",
-            client=client,
-            number=crl.number,
-        )
+        if crl.grace_days is not None:  # with self-renewal, every CRL comes this way
+            _log.info("a newer CRL is in use", client=client, number=crl.number)
+        else:
+            _log.warning(
+                "a client had a newer CRL than this broker's file, and it is in use now: copy the "
+                "CA's crl.pem to tls.crl_path",
+                client=client,
+                number=crl.number,
+            )
         await self._changed()
         return True

@@ -5,6 +5,7 @@ from __future__ import annotations
 from cryptography import x509
 
 from ciphermq.crypto.pki import dates, names
+from ciphermq.crypto.pki.crl import TIMER_STOPPED
 from ciphermq.errors import CertificateError
 from ciphermq.server.tls_state import TlsState
 
@@ -26,7 +27,8 @@ def why_tls_refuses_all(state: TlsState, now_ms: int) -> str | None:
         if fault := _first_if_all([_invalid_ca(each, now_ms) for each in issuers]):
             return fault
     own = "the broker's certificate"
-    if fault := _invalid(own, *_validity(state.certificate), now_ms, _NEW_CERTIFICATE):
+    remedy = state.how_to_renew(now_ms)
+    if fault := _invalid(own, *dates.validity_ms(state.certificate), now_ms, remedy):
         return fault
     try:
         state.verifier.check_not_revoked(state.certificate)
@@ -42,7 +44,7 @@ def _first_if_all(faults: list[str | None]) -> str | None:
 
 
 def _invalid_ca(authority: x509.Certificate, now_ms: int) -> str | None:
-    return _invalid("the CA's certificate", *_validity(authority), now_ms, _NEW_CA)
+    return _invalid("the CA's certificate", *dates.validity_ms(authority), now_ms, _NEW_CA)
 
 
 def _invalid_crl(state: TlsState, authority: x509.Certificate, now_ms: int) -> str | None:
@@ -51,16 +53,13 @@ def _invalid_crl(state: TlsState, authority: x509.Certificate, now_ms: int) -> s
         return None
     # A renewed CA certificate has the key of the former one, and shares its CRL.
     key = authority.public_key()
-    for crl in state.in_context:
+    renews = state.verifier.renews  # then the verifier's dates count
+    for crl in state.verifier.revocation_lists if renews else state.in_context:
         if crl.issuer.subject == authority.subject and crl.issuer.public_key() == key:
             what = f"the CRL (number {crl.number})"
-            return _invalid(what, crl.this_update_ms, crl.next_update_ms, now_ms, _NEW_CRL)
+            remedy = TIMER_STOPPED if renews else _NEW_CRL
+            return _invalid(what, crl.this_update_ms, crl.next_update_ms, now_ms, remedy)
     return f"there is no CRL of {authority.subject.rfc4514_string()!r}: {_NEW_CRL}"
-
-
-def _validity(certificate: x509.Certificate) -> tuple[int, int]:
-    begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
-    return dates.to_ms(begin), dates.to_ms(end)
 
 
 def _invalid(what: str, begin_ms: int, end_ms: int, now_ms: int, remedy: str) -> str | None:

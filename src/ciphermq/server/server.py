@@ -15,7 +15,13 @@ from ciphermq._common.telemetry import Refusals, get_logger
 from ciphermq._common.telemetry.message_log import MessageLog
 from ciphermq._common.threads import in_thread
 from ciphermq.crypto import fips
-from ciphermq.errors import AccessRefused, CertificateError, InternalError, Unavailable
+from ciphermq.errors import (
+    AccessRefused,
+    CertificateError,
+    CipherMQError,
+    InternalError,
+    Unavailable,
+)
 from ciphermq.server.access.dead_letters import DeadLetterPolicy
 from ciphermq.server.access.policy import Access
 from ciphermq.server.access.reload import AccessReloader, describe
@@ -30,6 +36,9 @@ from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
 from ciphermq.server.lost_names import LostNames
 from ciphermq.server.open_files import allow_all_open_files, connections_possible
+from ciphermq.server.renewal.desk import RenewalDesk
+from ciphermq.server.renewal.own_certificate import OwnCertificate
+from ciphermq.server.renewal.service import RenewalService
 from ciphermq.server.reply_queues import ReplyQueues
 from ciphermq.server.session import Session
 from ciphermq.server.settings import ServerSettings
@@ -37,6 +46,7 @@ from ciphermq.server.settings.connections import rabbitmq_warnings
 from ciphermq.server.settings.ineffective import ineffective_settings
 from ciphermq.server.storage.marker import journal_id
 from ciphermq.server.tls_reload import TlsReloader
+from ciphermq.server.tls_state import renewed_path
 from ciphermq.server.transient import TransientQueues
 from ciphermq.server.warnings import store_warnings
 from ciphermq.server.web import Web
@@ -117,6 +127,7 @@ class Server:
             now_ms=now_ms,
             audit=self.audit,
             cache=crl_cache_path(settings, shared=cluster.crl_sharing is not None),
+            renewed=renewed_path(settings),
         )
         self._sharing = (
             cluster.crl_sharing(self._tls, now_ms, self._recheck_sessions)
@@ -136,6 +147,7 @@ class Server:
             dead_letters=DeadLetterPolicy(access, self.audit),
             keys=KeyDirectory(engine, catalog, self._tls.verifier, lost_names),
             lost_names=lost_names,
+            renewals=RenewalDesk(catalog, self._tls.verifier, now_ms, self.audit),
             backpressure=Backpressure(engine),
             transient=transient,
             now_ms=now_ms,
@@ -152,11 +164,15 @@ class Server:
             crls=crls if takes_crls and settings.tls.crl_path is not None else None,
         )
         self._access_rules = AccessReloader(self.context.access, settings, config, self.audit)
+        own = OwnCertificate(
+            self.context.renewals, self._tls, settings.tls, renewed_path(settings), now_ms
+        )
+        self._renewal = RenewalService(self.context, self._tls, own, self._refused)
         self.acceptor = ConnectionAcceptor(
-            self._protocols(),
+            {name: self._renewal.before(start) for name, start in self._protocols().items()},
             max_connections=settings.server.max_connections,
             max_connections_per_client=settings.server.max_connections_per_client,
-            check=self._tls.check_client,
+            check=self._renewal.check_client,
             refusals=refusals,
             audit=self.audit,
         )
@@ -257,7 +273,7 @@ class Server:
             if self._sharing is not None:
                 # Another server's CRL may replace an expired one, so dates are checked only now.
                 await self._sharing.compare()
-                self._tls.current.check_dates(self._settings.tls.cert_path, self._now_ms())
+                self._tls.current.check_start(self._settings.tls.cert_path, self._now_ms())
             else:
                 await self._tls.cache_crls()  # those from other servers, if any
             await engine.start()
@@ -294,6 +310,7 @@ class Server:
             loop.create_task(self._engine.clock.watch()),
             loop.create_task(self.context.keys.watch(self.context.end_forbidden_consumers)),
             loop.create_task(self._tls.watch(seconds, self._recheck_sessions)),
+            loop.create_task(self._renewal.own.watch()),
             loop.create_task(
                 self._access_rules.watch(seconds, self.context.end_forbidden_consumers)
             ),
@@ -348,6 +365,7 @@ class Server:
             watcher.cancel()
         await asyncio.gather(*self._watchers, return_exceptions=True)
         await self._drain(self._settings.server.drain_seconds)
+        await self._renewal.close()
         await self._close_connections()
         self.context.transient.stop()
         if self.zmq_listener is not None:
@@ -456,6 +474,9 @@ class Server:
             found[None] = partial(v1.start_session, self.context)
         return found
 
+    def _refused(self, peer: str, error: CipherMQError) -> None:
+        self.acceptor.refused(peer, error)
+
     def _start_session(self, connection: TlsConnection, client: str) -> None:
         Session(self.context, FrameConnection(connection), client)
 
@@ -493,6 +514,8 @@ class Server:
             "transient_waiting_bytes": context.transient.memory,
         }
         faults = [*tls_state.warnings(now_ms), *self.web.client_certificates.warnings()]
+        if fault := self._renewal.own.fault:
+            faults.append(f"the server's certificate is not renewed: {fault}")
         if self._cluster is not None:
             faults += self._cluster.warnings()
         faults += store_warnings(self._catalog.stats())

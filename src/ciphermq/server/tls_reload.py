@@ -28,6 +28,7 @@ from ciphermq._common.audit.trail import AuditTrail, NoTrail
 from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.crypto.pki import crl_file, dates, names, pem
 from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.crypto.pki.tls import ignore_dates
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
     CipherMQError,
@@ -62,20 +63,24 @@ class TlsReloader(Reloader):
         now_ms: Callable[[], int],
         audit: AuditTrail | None = None,
         cache: Path | None = None,
+        renewed: Path | None = None,
     ) -> None:
         """Read the files; raise as `load` does.
 
         `audit`: the audit trail that records changes. `cache`: the file for the CRLs in use; see
-        `crl_cache_path`.
+        `crl_cache_path`. `renewed`: see `tls_state.renewed_path`.
         """
         super().__init__("the certificate files")
         self._audit = audit or NoTrail()
         self._files = files
+        self._renewed = renewed
+        self.ignores_dates = False
+        """Whether any handshake has ignored dates, so that `renewal.admission` must check them."""
         self._tls_1_2 = tls_1_2
         self._now_ms = now_ms
         # Get the stamps first: files that are replaced while they are read then look new.
         self._seen = self._stamps()
-        state = load(files, tls_1_2=tls_1_2)
+        state = load(files, tls_1_2=tls_1_2, renewed=renewed)
         self._of_files = state.verifier
         """A verifier with only the CRLs that came from `crl_path`."""
         self._cache = cache
@@ -92,7 +97,11 @@ class TlsReloader(Reloader):
 
     def context(self) -> ssl.SSLContext:
         """Return the context for a handshake that begins now."""
-        return self.current.context
+        state = self.current
+        if state.verifier.renews:
+            self.ignores_dates = True
+            ignore_dates(state.context)
+        return state.context
 
     def verifier(self) -> ChainVerifier:
         """Return the verifier of certificates and signatures."""
@@ -158,7 +167,7 @@ class TlsReloader(Reloader):
             crl_file.write(self._cache, crls)
             self._on_disk = crls
             if state.in_context != crls and self._stamps() == stamps:
-                context = make_context(self._files, self._cache, self._tls_1_2)
+                context = make_context(state.files, self._cache, self._tls_1_2)
                 if self._stamps() == stamps:
                     state = state._replace(context=context, in_context=crls)
         except CipherMQError as error:
@@ -255,7 +264,7 @@ class TlsReloader(Reloader):
 
     def _load(self, stamps: _Stamps) -> tuple[TlsState, ChainVerifier]:
         """Return the new state, and a verifier with only the CRLs of `crl_path`."""
-        new = load(self._files, tls_1_2=self._tls_1_2)
+        new = load(self._files, tls_1_2=self._tls_1_2, renewed=self._renewed)
         of_files = new.verifier
         if self._cache is not None:
             # A file that is only behind other servers' CRLs must not hold up a new certificate.
@@ -282,4 +291,4 @@ class TlsReloader(Reloader):
     def _stamps(self) -> _Stamps:
         files = self._files
         paths = (files.cert_path, files.key_path, files.ca_cert_path, files.crl_path)
-        return tuple(stamp(path) for path in paths)
+        return tuple(stamp(path) for path in (*paths, self._renewed))

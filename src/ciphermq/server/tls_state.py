@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import shlex
 import ssl
+from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import limits
 from ciphermq.crypto.pki import authority, dates, names, pem
-from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.crypto.pki.crl import TIMER_STOPPED, RevocationList
 from ciphermq.crypto.pki.names import UNREADABLE
+from ciphermq.crypto.pki.renewal_request import holder_of, is_later
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
     CertificateError,
@@ -23,8 +25,10 @@ from ciphermq.errors import (
     PassphraseError,
     RevocationListStale,
 )
-from ciphermq.server.settings import TlsSection
+from ciphermq.server.settings import ServerSettings, TlsSection
 from ciphermq.transport import tls
+
+RENEWED: Final = "renewed-server.crt"
 
 
 class TlsState(NamedTuple):
@@ -33,6 +37,8 @@ class TlsState(NamedTuple):
     context: ssl.SSLContext
     verifier: ChainVerifier
     certificate: x509.Certificate
+    files: TlsSection
+    """What was read. Its `cert_path` may be that of a renewed certificate."""
     stray_key: str | None
     """A warning for the operator if the CA's private key is in the server's directory."""
     in_context: tuple[RevocationList, ...] = ()
@@ -51,6 +57,12 @@ class TlsState(NamedTuple):
         self.verifier.check_not_revoked(loaded)
         if issuer:
             self.verifier.check_issued_here(loaded)
+
+    def check_start(self, path: Path, now_ms: int, *, lists: bool = True) -> None:
+        """Like `check_dates`. With self-renewal an expired server starts, so that the CA can reach
+        it; it serves no messages until then."""
+        if not self.verifier.renews or now_ms < dates.validity_ms(self.certificate)[0]:
+            self.check_dates(path, now_ms, lists=lists)
 
     def check_dates(self, path: Path, now_ms: int, *, lists: bool = True) -> None:
         """Refuse files that no client could connect with: the clock is wrong, or they expired.
@@ -104,11 +116,19 @@ class TlsState(NamedTuple):
             "revocation_list": self.verifier.crl_number,
         }
 
+    def how_to_renew(self, now_ms: int) -> str:
+        """Return what gives the server its next certificate."""
+        if not self.verifier.renews:
+            return "run `ciphermq ca server` where the CA is"
+        if now_ms < dates.validity_ms(self.certificate)[1]:
+            return TIMER_STOPPED
+        return "run `ciphermq ca renew --recover` where the CA is"
+
     def warnings(self, now_ms: int) -> list[str]:
         """Return warnings for the operator about everything that expires soon or is revoked."""
         own = dates.certificate_warning(self.certificate, "the server's certificate", now_ms)
         found = [
-            own and f"{own}: run `ciphermq ca server` where the CA is",
+            own and f"{own}: {self.how_to_renew(now_ms)}",
             *[crl.warning(now_ms) for crl in self.verifier.revocation_lists],
             *[dates.ca_warning(each, now_ms) for each in self.verifier.authorities],
         ]
@@ -131,12 +151,29 @@ def _command(name: str, certificate: Path) -> str:
     return f"`ciphermq ca {name}` where the CA is, and put what it makes beside {certificate}"
 
 
-def load(files: TlsSection, *, tls_1_2: bool = False) -> TlsState:
-    """Read the files; with `tls_1_2`, clients of 1.x may use TLS 1.2.
+def renewed_path(settings: ServerSettings) -> Path:
+    """Return the file for a renewed certificate of a server that can't write `tls.cert_path`."""
+    return settings.storage.directory / RENEWED
+
+
+def _with_renewed(files: TlsSection, renewed: Path | None) -> TlsSection:
+    """Return `files` with the path `renewed`, if that has a later certificate of their holder."""
+    with suppress(IdentityError, OSError):
+        if renewed is not None and renewed.exists():
+            own, new = first_certificate(files.cert_path), first_certificate(renewed)
+            if holder_of(new) == holder_of(own) and is_later(new, own):
+                return files.model_copy(update={"cert_path": renewed})
+    return files
+
+
+def load(files: TlsSection, *, tls_1_2: bool = False, renewed: Path | None = None) -> TlsState:
+    """Read the files; with `tls_1_2`, clients of 1.x may use TLS 1.2. `renewed`: see
+    `renewed_path`.
 
     Raises `IdentityError` or `ConfigError` naming the file that can't be used.
     """
     stray_key = _look_for_ca_key(files)
+    files = _with_renewed(files, renewed)
     context = make_context(files, files.crl_path, tls_1_2)
     authorities = _certificates(files.ca_cert_path)
     ders = [certificate.public_bytes(Encoding.DER) for certificate in authorities]
@@ -150,8 +187,8 @@ def load(files: TlsSection, *, tls_1_2: bool = False) -> TlsState:
                 verifier.use_crl(der)
         except (OSError, RevocationListStale, IdentityError) as error:
             raise IdentityError(f"the CRL {files.crl_path}: {error}") from error
-    certificate = _certificates(files.cert_path)[0]
-    return TlsState(context, verifier, certificate, stray_key, verifier.revocation_lists)
+    certificate = first_certificate(files.cert_path)
+    return TlsState(context, verifier, certificate, files, stray_key, verifier.revocation_lists)
 
 
 def make_context(files: TlsSection, revocations: Path | None, tls_1_2: bool) -> ssl.SSLContext:
@@ -173,6 +210,11 @@ def make_context(files: TlsSection, revocations: Path | None, tls_1_2: bool) -> 
             f"{error}: put it into a file and name that in tls.key_password_path, or decrypt the "
             f"key with `openssl pkey -in {files.key_path} -out NEW.key`"
         ) from error
+
+
+def first_certificate(path: Path) -> x509.Certificate:
+    """Return the first certificate of a file. Raises `IdentityError`."""
+    return _certificates(path)[0]
 
 
 def _certificates(path: Path) -> list[x509.Certificate]:

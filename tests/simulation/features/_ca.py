@@ -7,16 +7,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from cryptography import x509
+from msgspec import structs
 
 from ciphermq._common import disk
 from ciphermq._common.clock import now_ms
+from ciphermq.client import renewal_agent
 from ciphermq.client.identity import enrol, files
 from ciphermq.client.identity.trust import TrustFile
 from ciphermq.crypto.pki import crl_file, dates
 from ciphermq.crypto.pki.authority import REVOCATION_LIST
 from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.crypto.pki.enrolment import Enrolment
 from ciphermq.crypto.pki.verify import key_sha256
-from ciphermq.deployment import SERVER_CERTIFICATE, renew_server
+from ciphermq.deployment import DEFAULT_HOSTS, SERVER_CERTIFICATE, renew_server
+from simulation.runtime.network import ADDRESS
 
 if TYPE_CHECKING:
     from simulation.world import World
@@ -105,6 +109,27 @@ class CaOperator:
         (crl,) = crl_file.read(deployment.server_dir / REVOCATION_LIST, authorities)
         if crl.next_update_ms < now_ms():
             self.renew_crl()
+
+    def enrol(self, names: Collection[str], *, days: int = 30, crl_days: int = 7) -> None:
+        """Run `ciphermq ca enrol` for these clients and the broker, and renew their certificates,
+        which have lasted a year so far."""
+        authority = self._world.deployment.authority
+        authority.enrol(lambda _: Enrolment(tuple(names), DEFAULT_HOSTS, days))
+        authority.choose(structs.replace(authority.policy, list_days=crl_days))
+        self.renew_crl()
+        for name in names:
+            self.renew(name)
+        self.renew_broker()
+
+    async def run_timer(self, *, recover: bool = False) -> renewal_agent.RenewalRun:
+        """Run `ciphermq ca renew`."""
+        world, url = self._world, f"cmq://{ADDRESS[0]}:{ADDRESS[1]}"
+        run = await renewal_agent.run_once(
+            world.deployment.authority, url, recover=recover, options=world.plan.settings.link
+        )
+        for outcome in run.outcomes.values():
+            world.happened(f"the CA's timer: {outcome.result}", outcome.name)
+        return run
 
     def confirm_key(self, name: str, at: str) -> None:
         """Run `ciphermq keys trust` for `name`, with the identity `at`."""

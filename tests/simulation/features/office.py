@@ -73,12 +73,13 @@ class Office(Feature):
         "good-behaviour",
         "group-requests",
         "lost-office",
+        "self-renewal",
     )
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self.ca = CaOperator(world)
-        self.hours_pass = self.choices.random() < 0.5
+        self.hours_pass = self.choices.random() < 0.5 or "self-renewal" in world.plan.features
         self.owner_receives = self.choices.random() < 0.5
         """Otherwise its client never looks at its own key record."""
         self.needs_connections = False

@@ -17,13 +17,12 @@ from unittest.mock import patch
 
 from ciphermq._common import clock
 from ciphermq.crypto.pki import pem
+from ciphermq.crypto.pki.tls import NO_CHECK_TIME
 from ciphermq.transport import tls
 from simulation.runtime.memo import Memo
 from simulation.runtime.tls_stand_in import StandInConnection
 from simulation.runtime.tls_trust import Refusal, TrustStore, tls_error
 
-_NO_CHECK_TIME: Final = 0x200000
-"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME."""
 _LATE_ALERT: Final = b"\xffsimulated alert:"
 """Begins an alert that is sent as data, because Python can't make OpenSSL send one."""
 
@@ -43,9 +42,8 @@ def simulated_tls(*, real: bool) -> Iterator[None]:
 def _refusal(context: Any, server_name: str | None, certificate: bytes) -> Refusal | None:
     trust: TrustStore = context.trust
     with_crl = bool(context.verify_flags & ssl.VERIFY_CRL_CHECK_LEAF)
-    return trust.refusal(
-        certificate, server_name=server_name, with_crl=with_crl, now_ms=clock.now_ms()
-    )
+    now_ms = None if context.verify_flags & NO_CHECK_TIME else clock.now_ms()
+    return trust.refusal(certificate, server_name=server_name, with_crl=with_crl, now_ms=now_ms)
 
 
 class StandInContext:
@@ -117,7 +115,6 @@ class _DatedContext(ssl.SSLContext):
     sslobject_class = _DatedConnection
 
     def __init__(self, _side: int) -> None:
-        self.verify_flags |= _NO_CHECK_TIME
         self.trust = TrustStore()
 
     def load_verify_locations(self, cafile: Path) -> None:  # type: ignore[override]
@@ -125,6 +122,10 @@ class _DatedContext(ssl.SSLContext):
         self.trust.add(cafile.read_bytes())
 
     def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
-        # Python doesn't know this flag, so clearing another one with `~` clears it too.
-        self.verify_flags |= _NO_CHECK_TIME
-        return super().wrap_bio(*arguments, **options)
+        # A connection copies the flags. The context keeps the product's own.
+        flags = self.verify_flags
+        self.verify_flags |= NO_CHECK_TIME
+        try:
+            return super().wrap_bio(*arguments, **options)
+        finally:
+            self.verify_flags = flags

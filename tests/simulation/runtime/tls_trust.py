@@ -71,10 +71,14 @@ class TrustStore:
         self.crls += crls
 
     def refusal(
-        self, der: bytes, *, server_name: str | None, with_crl: bool, now_ms: int
+        self, der: bytes, *, server_name: str | None, with_crl: bool, now_ms: int | None
     ) -> Refusal | None:
-        """The first fault of a certificate: a server's with `server_name`, otherwise a client's."""
-        certificate, now = _certificate(der), datetime.fromtimestamp(now_ms // 1000, UTC)
+        """The first fault of a certificate: a server's with `server_name`, otherwise a client's.
+
+        Without `now_ms`, dates are ignored.
+        """
+        certificate = _certificate(der)
+        now = None if now_ms is None else datetime.fromtimestamp(now_ms // 1000, UTC)
         issuer = next((each for each in self.authorities if _issued(certificate, each)), None)
         if issuer is None:
             return Refusal.UNKNOWN_CA
@@ -82,6 +86,8 @@ class TrustStore:
             return found
         if with_crl and (found := self._crl_refusal(certificate, issuer, now)):
             return found
+        if now is None:
+            return None
         for each in (issuer, certificate):
             if now < each.not_valid_before_utc:
                 return Refusal.NOT_YET_VALID
@@ -90,9 +96,11 @@ class TrustStore:
         return None
 
     def _crl_refusal(
-        self, certificate: x509.Certificate, issuer: x509.Certificate, now: datetime
+        self, certificate: x509.Certificate, issuer: x509.Certificate, now: datetime | None
     ) -> Refusal | None:
         def outdated(crl: x509.CertificateRevocationList) -> Refusal | None:
+            if now is None:
+                return None
             if now < crl.last_update_utc:
                 return Refusal.CRL_NOT_YET_VALID
             return (

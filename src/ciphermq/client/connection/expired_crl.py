@@ -12,20 +12,14 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from functools import partial
-from typing import Any, Final
 
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
+from ciphermq.client.connection.short_connection import ShortConnection, short_connection
 from ciphermq.client.identity.identity import Identity
-from ciphermq.crypto.pki import names
-from ciphermq.errors import CipherMQError, ConnectionLost, ReceiverFault, refusal
-from ciphermq.protocol.cmq2.frames import CrlGet, Error, Frame, Hello, Ok
-from ciphermq.transport.dialler import dial
+from ciphermq.errors import CipherMQError, IdentityError, ReceiverFault, StoreError
+from ciphermq.protocol.cmq2.frames import CrlGet
 from ciphermq.transport.options import LinkOptions
-from ciphermq.version import SOFTWARE
-
-_REQUEST: Final = 1
 
 _log = get_logger("client")
 
@@ -44,9 +38,19 @@ async def replace(
     try:
         if not await in_thread(have_ended, identity, now_ms):
             return False
-        async with asyncio.timeout(limit):
-            der = await _fetch(identity, url, options)
-        installed = await in_thread(identity.install_crl, der)
+        context = await in_thread(context_without_crl, identity)
+        async with (
+            asyncio.timeout(limit),
+            short_connection(
+                url,
+                context,
+                identity.verifier,
+                server_name=identity.server_name,
+                options=options,
+                timeout=limit,
+            ) as connection,
+        ):
+            installed = await install(identity, connection)
     except (CipherMQError, OSError) as error:
         _log.warning("the expired CRL could not be replaced", error=str(error))
         return False
@@ -55,47 +59,21 @@ async def replace(
     return installed
 
 
-async def _fetch(identity: Identity, url: str, options: LinkOptions) -> bytes:
-    """Fetch the broker's CRL."""
-    answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-    link = await dial(
-        url,
-        await in_thread(_context, identity),
-        hello=Hello(software=SOFTWARE),
-        on_frame=partial(_heard, answer),
-        on_lost=partial(_lost, answer),
-        server_name=identity.server_name,
-        options=options,
-    )
+async def install(identity: Identity, connection: ShortConnection) -> bool:
+    """Use the broker's CRL, and return whether it was new. Raises `ReceiverFault` for a bad one."""
+    der = await connection.request(CrlGet)
+    if not isinstance(der, bytes):
+        raise ReceiverFault("the broker's answer is no CRL")
+    before = identity.verifier.revocation_lists
     try:
-        # The revocations in the expired CRL still hold.
-        identity.verifier.check_not_revoked(names.load(link.peer_certificate))
-        link.send(CrlGet(request=_REQUEST))
-        return await answer
-    finally:
-        link.close()
+        return await in_thread(identity.install_crl, der)
+    except (IdentityError, StoreError, OSError) as error:
+        _log.warning("the broker's CRL can't be stored", error=str(error))
+        return identity.verifier.revocation_lists is not before
 
 
-def _context(identity: Identity) -> ssl.SSLContext:
+def context_without_crl(identity: Identity) -> ssl.SSLContext:
+    """The identity's TLS context, in which OpenSSL looks at no CRL."""
     context = identity.ssl_context()
     context.verify_flags &= ~ssl.VERIFY_CRL_CHECK_LEAF
     return context
-
-
-def _heard(answer: asyncio.Future[bytes], frame: Frame) -> None:
-    if answer.done():
-        return
-    if isinstance(frame, Ok) and frame.request == _REQUEST:
-        result: Any = frame.result
-        if isinstance(result, bytes):
-            answer.set_result(result)
-        else:
-            answer.set_exception(ReceiverFault("the broker's answer is no CRL"))
-    elif isinstance(frame, Error) and frame.request == _REQUEST:
-        answer.set_exception(refusal(frame.code, frame.message))
-
-
-def _lost(answer: asyncio.Future[bytes], error: CipherMQError | None) -> None:
-    if not answer.done():
-        answer.set_exception(error or ConnectionLost("the broker closed the connection"))
-        answer.exception()  # retrieved: the caller may have gone

@@ -213,11 +213,17 @@ class IdentityDirectory:
         return self.path, own
 
     def store_certificate(
-        self, certificate: x509.Certificate, second: x509.Certificate | None = None
+        self,
+        certificate: x509.Certificate,
+        second: x509.Certificate | None = None,
+        *,
+        replaces: x509.Certificate | None = None,
     ) -> None:
         """Store a renewed certificate, which the caller has checked, and the `second` one for TLS
-        alone. Raises as `locked` does."""
+        alone; with `replaces`, only if that is still the present one. Raises as `locked` does."""
         with self.locked():
+            if replaces is not None and self.certificate() != replaces:
+                return
             for name, each in ((files.TLS_CERTIFICATE, second), (files.CERTIFICATE, certificate)):
                 if each is not None:
                     text = each.public_bytes(Encoding.PEM)

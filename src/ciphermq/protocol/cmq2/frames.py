@@ -68,6 +68,9 @@ class FrameType(IntEnum):
     CRL_PUT = 35
     UPDATE = 36
     DROPPED = 37
+    RENEWAL_ASK = 38
+    RENEWAL_LIST = 39
+    RENEWAL_PUT = 40
     ALERTS = 41
 
 
@@ -161,6 +164,10 @@ class Hello(Packed, frozen=True):
     """Server only: changes when the broker has lost its queues or its key records as a whole."""
     awaits_records: bool = False
     """Server only: it has lost this client's key record, or that of one of its groups."""
+    takes_renewals: bool = False
+    """Server only: whether it knows RENEWAL_ASK, RENEWAL_LIST and RENEWAL_PUT."""
+    renews_only: bool = False
+    """Client only: it wants only CRLs and renewals, which a server allows after an expiry too."""
     takes_repeats: bool = False
     """Client only: whether a DELIVER may omit a sealed batch that the client has just received."""
 
@@ -459,6 +466,45 @@ class CrlPut(Packed, frozen=True):
     crl: bytes
 
 
+class RenewalAsk(Packed, frozen=True):
+    """Leave the client's signed request for its next certificate. OK: a `RenewalAnswer`."""
+
+    TYPE: ClassVar = FrameType.RENEWAL_ASK
+    request: int
+    signed: bytes
+
+
+class RenewalAnswer(msgspec.Struct, frozen=True):
+    certificates: bytes = b""
+    """The client's newer certificates in PEM, if the CA has published any."""
+    refusal: str = ""
+    """Why the CA has refused its last request."""
+
+
+class RenewalList(Packed, frozen=True):
+    """Only for the CA's own command. OK: a `RenewalPage`."""
+
+    TYPE: ClassVar = FrameType.RENEWAL_LIST
+    request: int
+    after: str = ""
+
+
+class RenewalPage(msgspec.Struct, frozen=True):
+    requests: tuple[bytes, ...] = ()
+    last: str = ""
+    """The next page's `after`; empty: this is the last page."""
+
+
+class RenewalPut(Packed, frozen=True):
+    """Only for the CA's own command: its certificates for a holder, or its refusal. OK: None."""
+
+    TYPE: ClassVar = FrameType.RENEWAL_PUT
+    request: int
+    holder: str
+    certificates: bytes = b""
+    refusal: str = ""
+
+
 class CheckAccess(Packed, frozen=True):
     """OK: a map of `allowed` (bool), `reason` and `rule` (str): a rule that would allow it, if
     any."""
@@ -536,6 +582,9 @@ Request = (
     | KeyGet
     | CrlGet
     | CrlPut
+    | RenewalAsk
+    | RenewalList
+    | RenewalPut
     | CheckAccess
     | AuditHead
     | Page

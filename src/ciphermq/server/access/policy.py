@@ -54,6 +54,7 @@ class Action(Enum):
     RESEND = "have sent again"
     READ = "read"
     REGISTER_KEY = "register a key for"
+    RENEW = "renew"
 
 
 class ResourceKind(Enum):
@@ -72,6 +73,7 @@ class ResourceKind(Enum):
     CLIENT = "client"
     KEY_RECORD = "the key record of"
     REVOCATION_LIST = "the CRL"
+    ALL_CERTIFICATES = "the certificates of others"
     AUDIT_HEAD = "the audit trail's head"
     BROKER = "the broker's status"
 
@@ -170,6 +172,7 @@ RIGHTS: Final[Mapping[tuple[Action, ResourceKind], Right]] = {
     (Action.READ, ResourceKind.AUDIT_HEAD): Right(_ANYONE),
     (Action.REGISTER_KEY, ResourceKind.CLIENT): Right(_OWNER),
     (Action.REGISTER_KEY, ResourceKind.GROUP): Right(_OWNER),
+    (Action.RENEW, ResourceKind.CLIENT): Right(_OWNER),
 }
 """Who may take an action. Actions that are not listed are refused to everybody.
 

@@ -6,6 +6,8 @@ from typing import Any, Protocol
 
 import msgspec
 
+from ciphermq.server.catalog.renewals import RenewalTable
+
 
 class Publication(msgspec.Struct, frozen=True):
     """What is recorded of a published batch. All of it comes from the batch's readable header."""
@@ -47,6 +49,10 @@ class Catalog(Protocol):
 
     identity: str
     """The catalog's unique name; empty before the start."""
+
+    @property
+    def renewals(self) -> RenewalTable:
+        """The requests for renewals, and the CA's answers."""
 
     @property
     def extension(self) -> CatalogExtension | None:

@@ -27,6 +27,7 @@ from ciphermq.server.catalog.postgres_keys import PostgresKeys
 from ciphermq.server.catalog.postgres_pool import PostgresPool
 from ciphermq.server.catalog.postgres_primary import FAILURES, Connection
 from ciphermq.server.catalog.postgres_writer import MessageWriter, MetadataWriter
+from ciphermq.server.catalog.renewals import PostgresRenewals
 from ciphermq.server.catalog.sqlite_schema import TRACE_COLUMNS
 from ciphermq.server.settings import DatabaseSection
 
@@ -77,6 +78,7 @@ class PostgresCatalog(MetadataNotes):
         self._database = database
         self.pool = PostgresPool(database)
         """Extensions use it for their own tables. The catalog starts and stops it."""
+        self.renewals = PostgresRenewals(self.pool)
         self._key = key
         self._keys = PostgresKeys(self.pool, key, self._now_ms, database.key_cache_seconds)
         self._clock = from_source(clock)

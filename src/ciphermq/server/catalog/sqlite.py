@@ -31,6 +31,7 @@ from ciphermq.server.catalog.at_rest import ANOTHER_AES_KEY, AtRestKey
 from ciphermq.server.catalog.identity import FIRST_CHECK, of_sqlite
 from ciphermq.server.catalog.interface import CatalogExtension, KeyEntry
 from ciphermq.server.catalog.pending import MetadataNotes
+from ciphermq.server.catalog.renewals import SqliteRenewals
 
 T = TypeVar("T")
 
@@ -95,6 +96,7 @@ class SqliteCatalog(MetadataNotes):
         self._stopping = False
         self._thread: threads.Thread | None = None
         self._failing = False
+        self.renewals = SqliteRenewals(self.store)
         extend = SQLITE_EXTENSIONS.find("v1", needed_by="the catalog")
         self.extension: SqliteExtension | None = None if extend is None else extend(self)
 

@@ -1,4 +1,4 @@
-"""Requests for key records, group records and CRLs."""
+"""Requests for key records, group records, CRLs and renewals."""
 
 from __future__ import annotations
 
@@ -8,6 +8,10 @@ from ciphermq.protocol.cmq2.frames import (
     CrlPut,
     KeyGet,
     KeyPut,
+    RenewalAnswer,
+    RenewalAsk,
+    RenewalList,
+    RenewalPut,
 )
 from ciphermq.protocol.ids import group_owner
 from ciphermq.server.access.policy import (
@@ -59,3 +63,16 @@ async def crl_put(context: ServerContext, client: str, frame: CrlPut) -> bool:
     if context.crls is None:
         raise BadRequest("this broker takes no CRLs from clients")
     return await context.crls.take(client, frame.crl)
+
+
+async def renewal_ask(context: ServerContext, client: str, frame: RenewalAsk) -> RenewalAnswer:
+    """Keep the client's request for the CA, and return its newer certificates, if there are any."""
+    context.access.require(client, Action.RENEW, Resource(ResourceKind.CLIENT, client, client))
+    return await context.renewals.ask(client, frame.signed)
+
+
+async def renewals_of_the_ca(
+    context: ServerContext, client: str, frame: RenewalList | RenewalPut
+) -> None:
+    """Refuse: no client has this right. The CA's command gets a `RenewalSession`."""
+    context.access.require(client, Action.RENEW, Resource(ResourceKind.ALL_CERTIFICATES))

@@ -1,0 +1,178 @@
+"""One run of ``ciphermq ca renew``: publishes a CRL, collects requests, publishes certificates.
+
+The CA's machine connects to the broker, never the reverse. It has a key and a certificate for this
+run alone, so it needs no identity that could expire or be stolen.
+"""
+
+from __future__ import annotations
+
+import ssl
+import tempfile
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq.client.connection.short_connection import ShortConnection, short_connection
+from ciphermq.crypto.pki import keyfile, renewing
+from ciphermq.crypto.pki.authority import CERTIFICATE, Authority
+from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.crypto.pki.renewal_request import RenewalRequest, encode_answer
+from ciphermq.crypto.pki.renewing import RenewalOutcome, RenewalResult
+from ciphermq.crypto.pki.tls import ignore_dates
+from ciphermq.crypto.pki.verify import ChainVerifier
+from ciphermq.errors import (
+    CertificateError,
+    MalformedFrame,
+    ProtocolNotOffered,
+    Refused,
+    RemoteProtocolError,
+    ResourceLimit,
+    TransportError,
+)
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.transport import tls
+from ciphermq.transport.address import split_url
+from ciphermq.transport.options import LinkOptions
+
+MAX_RENEWAL_REQUESTS: Final = 20_000  # limit
+"""The requests that one run of `ciphermq ca renew` takes from a server."""
+
+_MAX_PAGES: Final = 1_000
+_MAX_FORGED: Final = 20
+"""An honest broker passes on none. These few are logged, and then the server is left."""
+
+
+@dataclass
+class RenewalRun:
+    """What a run has done."""
+
+    crl: RevocationList
+    outcomes: dict[bytes, RenewalOutcome] = field(default_factory=dict)
+    """By request."""
+    failures: dict[str, str] = field(default_factory=dict)
+    """By URL, why a server could not be served completely."""
+
+
+async def run_once(
+    authority: Authority,
+    url: str,
+    *,
+    server_name: str | None = None,
+    recover: bool = False,
+    options: LinkOptions | None = None,
+) -> RenewalRun:
+    """Issue a CRL, and serve each server of `url`. One that fails doesn't keep the others waiting.
+
+    `recover`: also renew what has expired within the grace period, now or when it asks. Raises only
+    for faults of the CA's own files.
+    """
+    servers = split_url(url)
+    if recover:
+        authority.enrol(lambda old: msgspec.structs.replace(old, recovered_ms=now_ms()))
+    run = RenewalRun(authority.issue_crl(now_ms=now_ms()))
+    verifier = ChainVerifier([authority.certificate.public_bytes(Encoding.DER)])
+    verifier.use(run.crl)
+    context = _context(authority)
+    for server in servers:
+        try:
+            async with short_connection(
+                server,
+                context,
+                verifier,
+                server_name=server_name,
+                options=options,
+                timeout=limits.REQUEST_TIMEOUT,
+            ) as connection:
+                await _serve(authority, connection, run)
+        except (TransportError, RemoteProtocolError, Refused, CertificateError) as error:
+            run.failures[server] = str(error)
+    return run
+
+
+def _context(authority: Authority) -> ssl.SSLContext:
+    key, password = keyfile.new_key(ec.SECP256R1()), keyfile.new_password()
+    certificate = authority.agent_certificate(key.public_key(), now_ms())
+    # OpenSSL reads only files. The key's password is never written.
+    with tempfile.TemporaryDirectory() as directory:
+        paths = Path(directory, "cert.pem"), Path(directory, "key.pem")
+        paths[0].write_bytes(certificate.public_bytes(Encoding.PEM))
+        keyfile.write_key(paths[1], key, password)
+        context = tls.client_context(
+            certificate=paths[0],
+            key=paths[1],
+            authority=authority.path / CERTIFICATE,
+            revocations=None,
+            passphrase=password.decode(),
+        )
+    ignore_dates(context)  # an expired broker needs this run most, and none is believed anyway
+    return context
+
+
+async def _serve(authority: Authority, connection: ShortConnection, run: RenewalRun) -> None:
+    # The CRL first: it may have expired, revoke an asker, or switch renewals on.
+    takes_crl = run.crl.issuer_id in connection.hello.takes_crls
+    if takes_crl:
+        await connection.request(frames.CrlPut, crl=run.crl.der)
+    if not (takes_crl and connection.hello.takes_renewals):
+        raise ProtocolNotOffered(
+            "this server carries no renewals: upgrade it, and give it a CRL in tls.crl_path"
+        )
+    if connection.hello.takes_crls[run.crl.issuer_id] > run.crl.number:
+        raise CertificateError(
+            "this server says that it has a CRL with a higher number than the CA's. If the CA was "
+            "restored from a backup, give it the server's CRL as its crl.pem"
+        )
+    forged = 0
+    for request in await _requests(connection):
+        if request in run.outcomes:
+            continue  # servers share their catalog
+        outcome = run.outcomes[request] = renewing.decide(authority, request, now_ms())
+        # Those that aren't enrolled ask for months, and `decide` has logged a renewal.
+        if outcome.result not in {RenewalResult.RENEWED, RenewalResult.NOT_ENROLLED}:
+            renewing.log(authority, outcome, request, now_ms())
+        if outcome.holder:
+            await _publish(connection, outcome)
+        elif (forged := forged + 1) >= _MAX_FORGED:
+            raise CertificateError(f"this server has passed on {forged} forged requests")
+
+
+async def _publish(connection: ShortConnection, outcome: RenewalOutcome) -> None:
+    await connection.request(
+        frames.RenewalPut,
+        holder=outcome.holder,
+        certificates=encode_answer(outcome.certificates),
+        refusal="" if outcome.certificates else f"{outcome.result}: {outcome.reason}",
+    )
+
+
+def _age(data: bytes) -> tuple[int, str]:
+    """The oldest request is served first."""
+    try:
+        request = RenewalRequest.parse(data)
+    except CertificateError:
+        return 0, ""
+    return request.made_ms, request.certificate.subject.rfc4514_string()
+
+
+async def _requests(connection: ShortConnection) -> list[bytes]:
+    found: list[bytes] = []
+    after, size = "", 0
+    for _ in range(_MAX_PAGES):
+        result = await connection.request(frames.RenewalList, after=after)
+        try:
+            page = msgspec.convert(result, frames.RenewalPage)
+        except msgspec.ValidationError as error:
+            raise MalformedFrame(f"the list of requests is malformed: {error}") from error
+        found += page.requests
+        after, size = page.last, size + sum(map(len, page.requests))
+        if len(found) > MAX_RENEWAL_REQUESTS or size > 64 * limits.MIB or len(after) > 64:
+            break
+        if not after:
+            return sorted(found, key=_age)
+    raise ResourceLimit(f"this server has more than {MAX_RENEWAL_REQUESTS:,} requests")

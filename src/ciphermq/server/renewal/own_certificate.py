@@ -1,0 +1,112 @@
+"""Renews the server's own certificate, by the same requests as a client's.
+
+They go through the catalog, so the CA need reach only one of the servers that share it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from ciphermq._common import disk
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
+from ciphermq.crypto.keystore.signatures import FileSigner
+from ciphermq.crypto.pki import dates, keyfile, renewal_request
+from ciphermq.errors import CipherMQError
+from ciphermq.server.renewal.desk import RenewalDesk
+from ciphermq.server.settings import TlsSection
+from ciphermq.server.tls_reload import TlsReloader
+from ciphermq.server.tls_state import TlsState, first_certificate
+
+SERVER_RENEWAL_POLL: Final = 60.0  # limit
+"""How often a server whose certificate is in its last third looks for the next one."""
+
+_log = get_logger("server")
+
+
+class OwnCertificate:
+    """Asks for the next certificate when it is due, and puts it into use."""
+
+    def __init__(
+        self,
+        desk: RenewalDesk,
+        tls: TlsReloader,
+        files: TlsSection,
+        spare: Path,
+        now_ms: Callable[[], int],
+    ) -> None:
+        """`spare`: the file for a renewed certificate if `files.cert_path` can't be written."""
+        self._desk = desk
+        self._tls = tls
+        self._files = files
+        self._spare = spare
+        self._now_ms = now_ms
+        self._checking = asyncio.Lock()
+        self.fault: str | None = None
+        """Why the certificate is due and not renewed, if the cause is known."""
+
+    async def watch(self) -> None:
+        """Check regularly, until cancelled."""
+        task = asyncio.current_task()
+        # If a connection breaks while it is cancelled, the catalog raises that error instead.
+        while task is not None and not task.cancelling():
+            await self.check()
+            if not task.cancelling():
+                await asyncio.sleep(SERVER_RENEWAL_POLL)
+
+    async def check(self, holder: str | None = None) -> None:
+        """Ask, or take the answer, if the certificate is due. Failures are logged.
+
+        `holder`: do so only if that is this server.
+        """
+        if holder not in {None, renewal_request.holder_of(self._tls.current.certificate)}:
+            return
+        async with self._checking:
+            state, fault = self._tls.current, None
+            due_ms = renewal_request.due_ms([state.certificate])
+            if state.verifier.renews and self._now_ms() >= due_ms:
+                try:
+                    fault = await self._renew(state)
+                except (CipherMQError, OSError) as error:
+                    fault = str(error)
+            if fault and fault != self.fault:
+                _log.warning("the server's certificate is not renewed", reason=fault)
+            self.fault = fault
+
+    async def _renew(self, state: TlsState) -> str | None:
+        answer = await self._desk.ask(None, await in_thread(self._request, state))
+        if not answer.certificates:
+            return f"the CA has refused: {answer.refusal}" if answer.refusal else None
+        (new,) = renewal_request.check_answer(
+            answer.certificates, [state.certificate], state.verifier, self._now_ms()
+        )
+        await in_thread(self._store, answer.certificates, state)
+        _log.info(
+            "the server's certificate is renewed",
+            valid_until=dates.to_text(dates.validity_ms(new)[1]),
+        )
+        self._tls.reload_soon()
+        return None
+
+    def _request(self, state: TlsState) -> bytes:
+        password = self._files.key_password()
+        key = keyfile.read_key(self._files.key_path, password.encode() if password else None)
+        signer = FileSigner(key, (state.certificate.public_bytes(Encoding.DER),))
+        return renewal_request.make(signer, [state.certificate], self._now_ms())
+
+    def _store(self, text: bytes, state: TlsState) -> None:
+        """Prefer `cert_path`, which backups and older releases read."""
+        path = self._files.cert_path
+        # A link, or a file that has been replaced meanwhile, is somebody else's.
+        with suppress(OSError):  # a read-only mount
+            if not path.is_symlink() and first_certificate(path) == state.certificate:
+                disk.write_file(path, text, mode=disk.PUBLIC, replace=True)
+                return
+        with disk.writing(self._spare):
+            disk.write_file(self._spare, text, mode=disk.PUBLIC, replace=True)
