@@ -338,8 +338,7 @@ async def test_a_released_broker_stores_the_request(
     tls = tomllib.loads(deployment.config.read_text())["tls"]
     config.write_text(
         f'[server]\naddress = "127.0.0.1:{port}"\n[http]\naddress = "127.0.0.1:{free_port()}"\n'
-         "[tls]\n"
-        + "".join(f'{name} = "{tls[name]}"\n' for name in files)
+        "[tls]\n" + "".join(f'{name} = "{tls[name]}"\n' for name in files)
     )
     server = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "ciphermq", "server", "--config", config),

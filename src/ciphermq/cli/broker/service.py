@@ -1,8 +1,9 @@
-"""``ciphermq service``: systemd units for a broker and for the AMQP proxy."""
+"""``ciphermq service``: systemd units for a broker, the AMQP proxy and the CA's timer."""
 
 from __future__ import annotations
 
 import shlex
+import subprocess
 import sys
 from collections.abc import Iterable, Sequence
 from enum import StrEnum
@@ -12,8 +13,9 @@ from typing import Annotated, Final, Protocol
 import typer
 
 from ciphermq._common.extensions import Seam
-from ciphermq.cli.broker import systemd
-from ciphermq.errors import UsageError
+from ciphermq.cli.broker import renewal_timer, systemd
+from ciphermq.cli.common.options import HomeOption, home_directory
+from ciphermq.errors import Unfinished, UsageError
 
 _UNITS: Final = Path("/etc/systemd/system")
 
@@ -23,6 +25,7 @@ class Program(StrEnum):
 
     BROKER = "broker"
     PROXY = "proxy"
+    RENEWAL = "renewal"
 
 
 class UnitMaker(Protocol):
@@ -65,7 +68,7 @@ WantedBy=multi-user.target
 """
 
 service = typer.Typer(
-    name="service", no_args_is_help=True, help="Run a broker or proxy as a systemd service."
+    name="service", no_args_is_help=True, help="Run a broker, a proxy or renewals with systemd."
 )
 
 
@@ -82,13 +85,19 @@ def install(
         ),
     ] = None,
     user: Annotated[
-        str, typer.Option("--user", help="The system user that runs it.", metavar="NAME")
-    ] = "ciphermq",
+        str | None,
+        typer.Option(
+            "--user",
+            help="The system user that runs it.  [default: ciphermq; for renewal, the CA's owner]",
+            metavar="NAME",
+            show_default=False,
+        ),
+    ] = None,
     name: Annotated[
         str | None,
         typer.Option(
             "--name",
-            help="The unit's name.  [default: ciphermq or ciphermq-proxy]",
+            help="The unit's name.  [default: ciphermq, ciphermq-proxy or ciphermq-renewal]",
             show_default=False,
         ),
     ] = None,
@@ -98,33 +107,80 @@ def install(
     show: Annotated[
         bool, typer.Option("--print", help="Print the unit, and write nothing.")
     ] = False,
+    now: Annotated[
+        bool, typer.Option("--now", help="Also run the commands that start it.")
+    ] = False,
+    home: HomeOption = None,
+    url: Annotated[
+        str | None,
+        typer.Option(
+            help="For renewal: the broker's URL.  [default: the deployment's]", show_default=False
+        ),
+    ] = None,
+    passphrase_file: Annotated[
+        Path | None,
+        typer.Option(
+            help="For renewal: the file with the CA's passphrase. Otherwise the unit gets "
+            "CIPHERMQ_PASSPHRASE_COMMAND.",
+            show_default=False,
+        ),
+    ] = None,
+    mounts: Annotated[
+        Path | None,
+        typer.Option(
+            help="For renewal: see `ciphermq ca renew --mounts`.", metavar="DIR", show_default=False
+        ),
+    ] = None,
 ) -> None:
     """Write a systemd unit, and print the commands that start it.
 
     A broker needs `--config`, the path of its config.toml. A proxy keeps its configuration in
-    /var/lib/ciphermq-proxy unless `--config` names another file.
+    /var/lib/ciphermq-proxy unless `--config` names another file. `renewal`, on the CA's machine, is a
+    timer that runs `ciphermq ca renew` every hour.
 
-    Starts nothing, makes no user and changes no owner: the printed commands do that.
+    Without `--now` it starts nothing, makes no user and changes no owner.
     """
-    name = name or ("ciphermq" if program is Program.BROKER else "ciphermq-proxy")
+    name = name or ("ciphermq" if program is Program.BROKER else f"ciphermq-{program}")
     _check_name(name, "--name")
-    _check_name(user, "--user")
-    if program is Program.BROKER:
-        text, places = _broker_unit(_broker_config(config), user)
+    if user is not None:
+        _check_name(user, "--user")
+    if program is Program.RENEWAL:
+        text = renewal_timer.service_unit(
+            home_directory(home), user=user, url=url, passphrase_file=passphrase_file, mounts=mounts
+        )
+        units = {f"{name}.service": text, f"{name}.timer": renewal_timer.TIMER}
+        steps = _start(f"{name}.timer")
     else:
-        needed_by = f"ciphermq service install {program}"
-        make_unit = SERVICE_UNITS.get(program, needed_by=needed_by, extension=program)
-        text, places = make_unit(name=name, user=user, config=config), []
+        if (url, passphrase_file, mounts) != (None, None, None):
+            raise UsageError("--url, --passphrase-file and --mounts are only for `renewal`")
+        user = user or "ciphermq"
+        if program is Program.BROKER:
+            text, places = _broker_unit(_broker_config(config), user)
+        else:
+            needed_by = f"ciphermq service install {program}"
+            make_unit = SERVICE_UNITS.get(program, needed_by=needed_by, extension=program)
+            text, places = make_unit(name=name, user=user, config=config), []
+        units, steps = {f"{name}.service": text}, _steps(user, places, name)
     if show:
-        print(text, end="")
+        print("\n".join(units.values()), end="")
         return
     if sys.platform != "linux" and directory == _UNITS:
         raise UsageError("this system has no systemd: run `ciphermq server` in a terminal instead")
-    path = directory / f"{name}.service"
-    _write(path, text)
-    print(f"Wrote {path}. Start it:\n")
-    for step in _steps(user, places, name):
-        print(f"  {step}")
+    for file, text in units.items():
+        _write(directory / file, text)
+    paths = " and ".join(str(directory / file) for file in units)
+    print(f"Wrote {paths}. {'Starting' if now else 'Start'} it:\n")
+    for step in steps:
+        print(f"  {step}", flush=True)
+        if now:
+            _run(step)
+
+
+def _run(step: str) -> None:
+    try:
+        subprocess.run(shlex.split(step), check=True)  # noqa: S603  (one of our own steps)
+    except (OSError, subprocess.CalledProcessError) as error:
+        raise Unfinished(f"`{step}` has failed ({error}): correct that, and repeat") from error
 
 
 def _check_name(name: str, option: str) -> None:
@@ -193,4 +249,8 @@ def _steps(user: str, places: Sequence[Path], name: str) -> list[str]:
         steps.append(f"install -d -m 700 -o {user} {' '.join(new)}")  # systemd makes none of them
     if old := [shlex.quote(str(path)) for path in places if path.exists()]:
         steps.append(f"chown -R {user}: {' '.join(old)}")
-    return [*steps, "systemctl daemon-reload", f"systemctl enable --now {name}"]
+    return [*steps, *_start(name)]
+
+
+def _start(unit: str) -> list[str]:
+    return ["systemctl daemon-reload", f"systemctl enable --now {unit}"]

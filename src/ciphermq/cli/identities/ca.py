@@ -22,7 +22,7 @@ from ciphermq.cli.common.identities import (
 from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
 from ciphermq.cli.common.output import print_fields, print_json
 from ciphermq.cli.extensions import add_command, command_of
-from ciphermq.cli.identities import revocation
+from ciphermq.cli.identities import renewal, revocation
 from ciphermq.cli.identities.crl_distribution import distributing_crl
 from ciphermq.errors import AuthorityError, CertificateError, UsageError
 
@@ -165,7 +165,7 @@ def server(
     passphrase_file: passphrases.CaPassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Give the broker a new certificate for another year; its key stays."""
+    """Give the broker a new certificate; its key stays."""
     from ciphermq import deployment as layout
     from ciphermq.client.identity import view
 
@@ -314,7 +314,7 @@ def warnings_of(deployment: Deployment, newest: RevocationList) -> list[str]:
     certificate, and the newest certificate of each client."""
     from cryptography import x509
 
-    from ciphermq.crypto.pki import dates
+    from ciphermq.crypto.pki import dates, renewing
     from ciphermq.deployment import SERVER_CERTIFICATE
 
     now = now_ms()
@@ -326,6 +326,8 @@ def warnings_of(deployment: Deployment, newest: RevocationList) -> list[str]:
     server_path = deployment.server / SERVER_CERTIFICATE
     if server_path.is_file():
         certificate = x509.load_pem_x509_certificate(server_path.read_bytes())
+        if authority.is_enrolled(certificate):  # then the broker's own file is newer than this one
+            certificate = [certificate, *renewing.history_of(authority, certificate)][-1]
         said = dates.certificate_warning(certificate, "the broker's certificate", now)
         found.append(said and f"{said}: run `ciphermq ca server`")
     for name, item in sorted(
@@ -345,6 +347,8 @@ group.command()(sign)
 group.command("list")(revocation.list_)
 group.command()(revocation.revoke)
 group.command()(revocation.crl)
+group.command()(renewal.enrol)
+group.command()(renewal.renew)
 group.command()(server)
 group.command()(usage)
 group.command()(status)

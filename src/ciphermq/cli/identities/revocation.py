@@ -23,6 +23,7 @@ from ciphermq.errors import UsageError
 if TYPE_CHECKING:
     from cryptography import x509
 
+    from ciphermq.crypto.pki.authority import CaDirectory
     from ciphermq.crypto.pki.crl import RevocationList
     from ciphermq.crypto.pki.issued import Issued
     from ciphermq.crypto.pki.revoke import CertificateStatus, RevocationTarget
@@ -108,6 +109,8 @@ def revoke(
     flag = revoking.reason_named(reason)
     targets = revoking.find(deployment.authority(), what, unknown=unknown)
     authority = open_authority(deployment, passphrase_file)
+    if flag.value != "superseded":
+        targets = _with_renewals(authority, targets)
     crl = authority.revocation_list()
     fresh = [target for target in targets if target.serial not in crl.serials]
     if fresh:
@@ -127,6 +130,27 @@ def revoke(
         _print_crl(crl, places, deployment, issued=bool(fresh))
     _warn(deployment, targets, home_option(home))
     check_distributed(missed)
+
+
+def _with_renewals(
+    authority: CaDirectory, targets: list[RevocationTarget]
+) -> list[RevocationTarget]:
+    """Add all certificates of the same keys, if the CA has renewed any by itself: the operator may
+    name a file that a renewal has replaced long ago."""
+    from ciphermq.crypto.pki import renewing
+    from ciphermq.crypto.pki.issued import issued_as
+    from ciphermq.crypto.pki.revoke import RevocationTarget
+
+    found = {target.serial: target for target in targets}
+    if (authority.path / renewing.LOG).exists():
+        seen: set[int] = set()
+        for target in targets:
+            if target.issued is not None and target.serial not in seen:
+                for each in renewing.history_of(authority, target.issued.certificate):
+                    serial = each.serial_number
+                    found.setdefault(serial, RevocationTarget(serial, issued_as(each)))
+                    seen.add(serial)
+    return list(found.values())
 
 
 def crl(
@@ -216,6 +240,9 @@ def _print_crl(
     )
     for place in places:
         print(f"  installed in {place}")
+    if crl.grace_days is not None:
+        print("`ciphermq ca renew` takes it to the broker: run that now, or wait for the timer.")
+        return
     print(
         f"A broker on another machine needs {deployment.ca / REVOCATION_LIST} too, in place of "
         "its own CRL;\nit reads it within seconds, without a restart. Clients get it from their "

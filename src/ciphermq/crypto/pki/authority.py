@@ -194,6 +194,10 @@ class CaDirectory:
                 return None if item.certificate.serial_number in revoked else item
         return None
 
+    def newest_of_all(self) -> list[Issued]:
+        """The `newest` certificate of each client that has one, by name."""
+        return [item for name in self._issued.clients() if (item := self.newest(name))]
+
 
 class Authority(CaDirectory):
     """A CA with its private key, which can issue certificates."""

@@ -94,6 +94,11 @@ class IssuedCertificates:
         self._refresh()
         return [self._read(name) for name in self._of_client.get(client, ())]
 
+    def clients(self) -> list[str]:
+        """The names of all clients, sorted."""
+        self._refresh()
+        return sorted(name for name in self._of_client if name is not None)
+
     def last_end_ms(self) -> int:
         """When the last of all certificates expires; 0 without any."""
         self._refresh()

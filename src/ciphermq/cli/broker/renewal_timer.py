@@ -1,0 +1,105 @@
+"""The systemd units that run ``ciphermq ca renew`` every hour, on the CA's machine."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+
+from ciphermq.cli.broker import systemd
+from ciphermq.errors import UsageError
+
+TIMER: Final = """\
+[Unit]
+Description=Renew CipherMQ certificates every hour
+
+[Timer]
+OnCalendar=hourly
+# A run that was missed while the machine was off is made up for.
+Persistent=true
+
+[Install]
+WantedBy=timers.target
+"""
+
+_SERVICE: Final = """\
+[Unit]
+Description=Renew CipherMQ certificates, and publish a CRL
+After=network-online.target
+Wants=network-online.target
+
+[Service]
+Type=oneshot
+User={user}
+{secret}ExecStart={command}
+# A broker that stalls must not hold up the next run.
+TimeoutStartSec=50min
+UMask=0077
+{protection}
+ReadWritePaths={writable}
+"""
+
+_PASSPHRASE_COMMAND: Final = "CIPHERMQ_PASSPHRASE_COMMAND"  # noqa: S105  (the name, not the value)
+
+
+def service_unit(
+    home: Path,
+    *,
+    user: str | None,
+    url: str | None,
+    passphrase_file: Path | None,
+    mounts: Path | None,
+) -> str:
+    """Return the service's unit. Its `user` is by default the owner of the CA's directory."""
+    from ciphermq.cli.identities.renewal import broker_of, check_mounts
+    from ciphermq.deployment import Deployment
+
+    deployment = Deployment(home.absolute())
+    url, server_name = broker_of(deployment, url)
+    check_mounts(mounts)
+    words = [*systemd.executable("ciphermq", "ciphermq"), "ca", "renew"]
+    words += ["--home", str(deployment.home), "--url", url]
+    if server_name:
+        words += ["--server-name", server_name]
+    writable = [deployment.ca]
+    if mounts is not None:
+        writable.append(mounts.absolute())
+        words += ["--mounts", str(mounts.absolute())]
+    secret, command = "", systemd.command_line(words)
+    if deployment.authority().encrypted:
+        secret, option = _passphrase(passphrase_file)
+        command += option
+    user = user or _owner(deployment.ca)
+    protection = systemd.hardening([Path(words[0]), *writable])
+    if "PrivateTmp" not in protection:
+        # The run's own key needs a directory, and all others are read-only.
+        secret += f"Environment={systemd.quoted(f'TMPDIR={deployment.ca}')}\n"
+    return _SERVICE.format(
+        user=user,
+        secret=secret,
+        command=command,
+        protection=protection,
+        writable=" ".join(systemd.quoted(str(path)) for path in writable),
+    )
+
+
+def _passphrase(file: Path | None) -> tuple[str, str]:
+    """The unit's line that provides the CA's passphrase, and the command's option for it."""
+    if file is not None:
+        if not file.is_file() or not str(file).isprintable():
+            raise UsageError(f"--passphrase-file {str(file)!r}: there is no such file")
+        # systemd reads it as root, and shows it to this service alone.
+        line = f"LoadCredential=passphrase:{str(file.absolute()).replace('%', '%%')}\n"
+        return line, " --passphrase-file ${CREDENTIALS_DIRECTORY}/passphrase"
+    if command := os.environ.get(_PASSPHRASE_COMMAND):
+        return f"Environment={systemd.quoted(f'{_PASSPHRASE_COMMAND}={command}')}\n", ""
+    raise UsageError(
+        f"the timer needs the CA's passphrase: give --passphrase-file, or set {_PASSPHRASE_COMMAND}"
+    )
+
+
+def _owner(path: Path) -> str:
+    try:
+        return path.owner()
+    except KeyError:
+        return str(path.stat().st_uid)

@@ -1,0 +1,54 @@
+"""Writes the CA's newest certificates and CRL into the directories that read-only mounts are made
+of, so that a process with an empty state directory starts with valid files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from ciphermq._common import disk
+from ciphermq.client.identity import files
+from ciphermq.crypto.pki import renewing
+from ciphermq.crypto.pki.authority import CaDirectory
+from ciphermq.crypto.pki.renewal_request import is_later
+
+_CERTIFICATES: Final = (files.TLS_CERTIFICATE, files.CERTIFICATE, "server.crt")
+
+
+def directories(top: Path) -> list[Path]:
+    """`top` and its subdirectories, as far as they have a client's or a server's certificate."""
+    places = [top, *sorted(each for each in top.iterdir() if not each.name.startswith("."))]
+    return [each for each in places if any((each / name).is_file() for name in _CERTIFICATES)]
+
+
+def update(directory: Path, authority: CaDirectory) -> list[Path]:
+    """Replace the certificates and the CRL in `directory` with newer ones; return those files.
+
+    Keys and the certificates of other CAs are left alone. Raises `IdentityError` or `OSError`.
+    """
+    written = []
+    with authority.newest_crl() as crl:
+        found = list(_certificates(directory, authority))
+        for path, present, newest in found:
+            if is_later(newest, present) and newest.serial_number not in crl.serials:
+                text = newest.public_bytes(Encoding.PEM)
+                disk.write_file(path, text, mode=disk.PUBLIC, replace=True)
+                written.append(path)
+        if found and crl.der not in files.read_crls(directory):
+            files.write_crls(directory, crl)
+            written.append(directory / files.CRL)
+    return written
+
+
+def _certificates(
+    directory: Path, authority: CaDirectory
+) -> Iterator[tuple[Path, x509.Certificate, x509.Certificate]]:
+    for name in _CERTIFICATES:
+        if (directory / name).is_file():
+            present = files.read_certificate(directory, name)
+            if history := renewing.history_of(authority, present):
+                yield directory / name, present, history[-1]
