@@ -80,12 +80,21 @@ groups:
           action: "`ciphermq dead list` shows them; `ciphermq dead redrive` puts them back."
       - alert: CipherMQCertificateEnds
         # what="client_certificate" is the first of all clients' certificates to expire.
-        expr: ciphermq_certificate_remaining_seconds / 86400 < 14
+        # What a program renews lasts for days only, and counts when that program is late.
+        expr: >
+          ciphermq_certificate_remaining_seconds / 86400 < 14
+          unless ciphermq_certificate_on_schedule == 1
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanize }} days left at {{ $labels.instance }}: {{ $labels.what }}"
           action: "`ciphermq status` says what expires, for which clients, and which command renews it."
+      - alert: CipherMQRenewalStopped
+        expr: ciphermq_renewal_age_seconds > 6 * 3600
+        labels: {severity: critical}
+        annotations:
+          summary: "The CA's timer has not reached {{ $labels.instance }} for {{ $value | humanizeDuration }}"
+          action: "Traffic stops when the CRL expires. Run `ciphermq ca renew` on the CA's machine."
 
   # Each server of a cluster reports the queues and policies of the whole cluster. Let Alertmanager
   # group alerts without `instance` to get one notification.

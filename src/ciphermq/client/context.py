@@ -27,6 +27,7 @@ from ciphermq.client.connection.store_changes import StoreChanges
 from ciphermq.client.identity.files import AUDIT_HEADS
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto import key_records
+from ciphermq.crypto.pki import dates
 from ciphermq.errors import (
     CipherMQError,
     ConnectionLost,
@@ -56,6 +57,7 @@ record."""
 T = TypeVar("T")
 
 _ROUNDS_A_DAY: Final = round(limits.DAY / MAINTENANCE_INTERVAL)
+_LOOKS_IN_A_LIFE: Final = 12
 _REGISTRATIONS: Final = 8
 """Attempts to register a key record, as many as processes may begin with one identity at once."""
 
@@ -300,7 +302,8 @@ class ClientContext:
         """
         identity = self.identity
         told = self._receives and not identity.settings.signs_on_token
-        if identity.verifier.renews and identity.certificate != self._presented and not told:
+        by_program = identity.verifier.renews or identity.verifier.dedicated
+        if by_program and identity.certificate != self._presented and not told:
             connection.replacing = True
             self.connection.replace(connection)
 
@@ -322,15 +325,10 @@ class ClientContext:
     async def register_key(self, connection: BrokerConnection | None = None) -> bytes:
         """Register this client's key record, renewed if needed, and return it.
 
-        Without a `connection` it is repeated while the broker answers `Unavailable`.
+        Without a `connection` it is repeated as a request is.
         """
         if connection is None:
-            limit = self.timeouts.request
-
-            async def attempt() -> bytes:
-                return await self.register_key(await self.connection.wait_connected(limit))
-
-            return await while_unavailable(attempt, limit)
+            return await self._repeat(self.register_key, self.timeouts.request)
         for _ in range(_REGISTRATIONS):
             # It fails when another process of this identity has just registered a newer one.
             with suppress(PreconditionFailed):
@@ -379,7 +377,12 @@ class ClientContext:
         if newest.version <= keyrecord.parse(record).record.version:
             return record
         if newest.key_id == self.identity.current_key.key_id:
-            return known
+            # A record ends with its certificate, and that copy may have a former one.
+            own = keyrecord.parse(record).record
+            same = newest.certificate_sha256 == own.certificate_sha256
+            if same or newest.not_after_ms >= own.not_after_ms:
+                return known
+            return self._successor(record, newest.version)
         self.identity.keys.reload()  # another process may have made that key
         if newest.key_id in self.identity.keyring:
             # It is a former key: the present one was chosen after it.
@@ -426,10 +429,17 @@ class ClientContext:
             except (CipherMQError, OSError) as error:
                 _log.warning("the checks after a new connection or CRL failed", error=str(error))
 
+    def _interval(self) -> float:
+        """An hour, unless a dedicated issuer's certificates are replaced more often."""
+        if not self.identity.settings.dedicated_issuer:
+            return MAINTENANCE_INTERVAL
+        begin_ms, end_ms = dates.validity_ms(self.identity.certificate)
+        return min(MAINTENANCE_INTERVAL, max(1.0, (end_ms - begin_ms) / 1000 / _LOOKS_IN_A_LIFE))
+
     async def _check_hourly(self) -> None:
         """Fetch what a connection that lasts for weeks would otherwise miss."""
         for count in itertools.count(1):
-            await asyncio.sleep(MAINTENANCE_INTERVAL)
+            await asyncio.sleep(self._interval())
             try:
                 if count % _ROUNDS_A_DAY == 0:
                     await in_thread(self._warn)

@@ -88,9 +88,9 @@ class CertificateDates(NamedTuple):
         """A later certificate may expire sooner, if lifetimes were shortened."""
         return self.not_before_ms, self.not_after_ms
 
-    def renews(self, other: CertificateDates) -> bool:
-        """Whether this is a later certificate for the same key."""
-        return self.subject_key == other.subject_key and self.order > other.order
+    def renews(self, other: CertificateDates, *, any_key: bool = False) -> bool:
+        """Whether this is a later certificate for the same key, or for `any_key`."""
+        return (any_key or self.subject_key == other.subject_key) and self.order > other.order
 
 
 @dataclass(slots=True)
@@ -257,7 +257,8 @@ class ClientCertificates:
 
     def _client(self, name: str) -> MonitoredClient:
         key, presented = self._keys.get(name), list(self._presented.get(name, {}).values())
-        in_use = list(_in_use([self._renewed(each) for each in presented], key))
+        shown = [self._renewed(each) for each in presented]
+        in_use = list(_in_use(shown, key, any_key=self._tls.verifier().dedicated))
         accepted = [each for each in in_use if not self._is_revoked(each)]
         return MonitoredClient(
             name,
@@ -334,16 +335,20 @@ class ClientCertificates:
             await asyncio.sleep(_CHECK_SECONDS)
 
 
-def _in_use(presented: list[_Presented], key: KeyDates | None) -> Iterator[CertificateDates]:
+def _in_use(
+    presented: list[_Presented], key: KeyDates | None, *, any_key: bool
+) -> Iterator[CertificateDates]:
     """Iterate over a client's certificates, without those that it has replaced since."""
     if key is None or key.certificate is None:
         yield from (each.certificate for each in presented)
         return
     recorded = key.certificate
-    if not any(each.certificate.renews(recorded) for each in presented if each.was_shown):
+    shown = [each.certificate for each in presented if each.was_shown]
+    if not any(each.renews(recorded, any_key=any_key) for each in shown):
         yield recorded
     for each in presented:
         # A running client loads a renewed certificate and registers its key again, but keeps its
         # connection. An old certificate that connects after that is on another machine.
-        if not recorded.renews(each.certificate) or each.connected_ms > key.entry.stored_ms:
+        replaced = recorded.renews(each.certificate, any_key=any_key)
+        if not replaced or each.connected_ms > key.entry.stored_ms:
             yield each.certificate

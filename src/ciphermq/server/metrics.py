@@ -93,6 +93,13 @@ FAMILIES: Final[tuple[Family, ...]] = (
         ("what",),
     ),
     Family(
+        "certificate_on_schedule",
+        "gauge",
+        "1 while a program renews the broker's `certificate` or the CRL, and is not late",
+        ("what",),
+    ),
+    Family("renewal_age_seconds", "gauge", "With self-renewal: since the CA issued the newest CRL"),
+    Family(
         "client_certificates_expiring", "gauge", "Clients whose certificates must be renewed now"
     ),
     Family(
@@ -183,6 +190,8 @@ class MetricSources(NamedTuple):
     uptime: float
     ready: bool
     cluster: ClusterMonitor | None = None
+    on_schedule: Mapping[str, bool] = {}
+    renewal_age: float | None = None
 
 
 async def page(sources: MetricSources, *, names: bool) -> bytes:
@@ -352,6 +361,8 @@ def _certificates(sources: MetricSources, *, names: bool) -> dict[str, Values]:
     )
     return {
         "certificate_remaining_seconds": remaining,
+        "certificate_on_schedule": [((what,), int(so)) for what, so in sources.on_schedule.items()],
+        "renewal_age_seconds": [] if sources.renewal_age is None else [((), sources.renewal_age)],
         "certificate_days_left": [(what, seconds / limits.DAY) for what, seconds in remaining],
         "client_certificates_expiring": [
             ((), sum(each.is_expiring(now_ms) for each in sources.clients))

@@ -30,6 +30,9 @@ from ciphermq.transport import tls
 
 RENEWED: Final = "renewed-server.crt"
 
+RENEWAL_OVERDUE: Final = 6 * 3600  # limit
+"""With self-renewal, a broker warns when no CRL has come for this long."""
+
 
 class TlsState(NamedTuple):
     """The server's certificate, and the CAs and CRLs for checking clients."""
@@ -108,6 +111,24 @@ class TlsState(NamedTuple):
             **({"revocation_list": min(lists)} if lists else {}),
         }
 
+    def on_schedule(self, now_ms: int) -> dict[str, bool]:
+        """Return whether a program still has time to renew each of `expiries_ms`, if one does."""
+        verifier, found = self.verifier, {}
+        if verifier.renews or verifier.dedicated:
+            found["certificate"] = not dates.certificate_warning(self.certificate, "", now_ms)
+        if verifier.renews:
+            lists = verifier.revocation_lists
+            found["revocation_list"] = not any(crl.warning(now_ms) for crl in lists)
+        return found
+
+    def renewal_age(self, now_ms: int) -> float | None:
+        """Return the seconds since the CA's timer last reached this server; None without one."""
+        lists = [crl for crl in self.verifier.revocation_lists if crl.grace_days is not None]
+        if not lists:
+            return None
+        issued_ms = min(crl.this_update_ms for crl in lists) + limits.CLOCK_SKEW * 1000
+        return max(0.0, (now_ms - issued_ms) / 1000)
+
     def describe(self) -> dict[str, str | int]:
         """Return serial number, CAs and CRL, for the audit trail."""
         return {
@@ -118,6 +139,8 @@ class TlsState(NamedTuple):
 
     def how_to_renew(self, now_ms: int) -> str:
         """Return what gives the server its next certificate."""
+        if self.verifier.dedicated:
+            return "see why its issuer has not renewed it"
         if not self.verifier.renews:
             return "run `ciphermq ca server` where the CA is"
         if now_ms < dates.validity_ms(self.certificate)[1]:
@@ -132,6 +155,8 @@ class TlsState(NamedTuple):
             *[crl.warning(now_ms) for crl in self.verifier.revocation_lists],
             *[dates.ca_warning(each, now_ms) for each in self.verifier.authorities],
         ]
+        if (age := self.renewal_age(now_ms)) is not None and age > RENEWAL_OVERDUE:
+            found.append(f"no CRL has come for {age // 3600:.0f} hours: {TIMER_STOPPED}")
         try:
             self.verifier.check_not_revoked(self.certificate)
         except CertificateError as error:
@@ -177,7 +202,7 @@ def load(files: TlsSection, *, tls_1_2: bool = False, renewed: Path | None = Non
     context = make_context(files, files.crl_path, tls_1_2)
     authorities = _certificates(files.ca_cert_path)
     ders = [certificate.public_bytes(Encoding.DER) for certificate in authorities]
-    verifier = ChainVerifier(ders)
+    verifier = ChainVerifier(ders, dedicated=files.dedicated_issuer)
     if files.crl_path is not None:
         try:
             lists = pem.blocks("X509 CRL", files.crl_path.read_bytes())

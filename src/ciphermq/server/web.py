@@ -198,6 +198,8 @@ class Web:
             context=context,
             acceptor=self._acceptor,
             expiries_ms=self._tls.current.expiries_ms(),
+            on_schedule=self._tls.current.on_schedule(context.now_ms()),
+            renewal_age=self._tls.current.renewal_age(context.now_ms()),
             clients=await self.client_certificates.clients(),
             disk=disk,
             lines_dropped=self._log_stats().get("lines_dropped", 0),

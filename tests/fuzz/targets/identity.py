@@ -28,8 +28,8 @@ from ciphermq.crypto import key_records
 from ciphermq.crypto.keystore import files as key_files
 from ciphermq.crypto.keystore import formats, passphrase
 from ciphermq.crypto.keystore.armour import armour, label_of, strip_armour
-from ciphermq.crypto.pki import authority, crl_file, names
-from ciphermq.crypto.pki.verify import key_sha256
+from ciphermq.crypto.pki import authority, crl_file, names, renewal_request
+from ciphermq.crypto.pki.verify import ChainVerifier, key_sha256
 from ciphermq.errors import CipherMQError
 from ciphermq.protocol import ids
 from ciphermq.protocol.v1_format import SessionSeal
@@ -55,6 +55,7 @@ COVERS = (
     "ciphermq.crypto.pki.keyfile",
     "ciphermq.crypto.pki.names",
     "ciphermq.crypto.pki.pem",
+    "ciphermq.crypto.pki.renewal_request",
     "ciphermq.crypto.pki.verify",
 )
 MAX_LENGTH = 8192
@@ -259,6 +260,18 @@ def _open_box(texts: Texts, _: Path) -> None:
         assert passphrase.open_with("phrase", box, b"label", "the input") == b"secret"
 
 
+def _renewal(texts: Texts, _directory: Path) -> None:
+    """The box stands for a request for a renewal, and the certificate for its answer."""
+    with suppress(CipherMQError):
+        request = renewal_request.RenewalRequest.parse(texts.get(_BOX, b""))
+        request.why_not_current(NOW_MS)
+        request.check_signature()
+    with suppress(CipherMQError):
+        present = [names.load(_ALICE.signer.chain[0])]
+        verifier = ChainVerifier([_pki.CA], _NEWER_CRL)
+        renewal_request.check_answer(texts.get(files.CERTIFICATE, b""), present, verifier, NOW_MS)
+
+
 _ACTIONS: tuple[Callable[[Texts, Path], None], ...] = (
     _open,
     _settings,
@@ -268,6 +281,7 @@ _ACTIONS: tuple[Callable[[Texts, Path], None], ...] = (
     _answer_of_another_ca,
     _request,
     _open_box,
+    _renewal,
 )
 
 
@@ -330,3 +344,6 @@ def seeds() -> Iterator[bytes]:
     second = armour("CERTIFICATE REQUEST", _pki.sign(_COMPANION, _TLS_KEY))
     yield _input(_request, files.REQUEST, _AS_IT_IS, _TEXTS[files.REQUEST] + second)
     yield _input(_open_box, _BOX, _AS_IT_IS, _TEXTS[_BOX])
+    asked = renewal_request.make(_ALICE.signer, [names.load(_ALICE.signer.chain[0])], NOW_MS)
+    yield _input(_renewal, _BOX, _AS_IT_IS, asked)
+    yield _input(_renewal, files.CERTIFICATE, _SIGNED, to_be_signed[files.CERTIFICATE])

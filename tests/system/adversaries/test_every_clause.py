@@ -18,7 +18,11 @@ FOLDERS = [ROOT / "tests" / part / "adversaries" for part in ("system", "cluster
 MODULES = {
     "SECURITY.md": {
         "Network attacker": ["test_network_attacker"],
-        "Malicious broker": ["test_malicious_broker", "test_routes_and_senders"],
+        "Malicious broker": [
+            "test_malicious_broker",
+            "test_renewals_at_a_malicious_broker",
+            "test_routes_and_senders",
+        ],
         "Administrator of a cluster's RabbitMQ": ["test_rabbitmq_administrator"],
         "Administrator of a cluster's PostgreSQL": ["test_postgresql_administrator"],
         "Stolen disk": ["test_stolen_disk"],

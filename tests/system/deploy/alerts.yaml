@@ -94,6 +94,28 @@ tests:
         exp_samples:
           - {labels: '{alertname="CipherMQClientAlert", client="shop"}', value: 1}
 
+  - name: short lifetimes, with a timer that runs and one that has stopped
+    interval: 1m
+    input_series:
+      - series: ciphermq_certificate_remaining_seconds{instance="runs", what="revocation_list"}
+        values: 604800x90
+      - series: ciphermq_certificate_on_schedule{instance="runs", what="revocation_list"}
+        values: 1x90
+      - series: ciphermq_renewal_age_seconds{instance="runs"}
+        values: 3600x90
+      - series: ciphermq_certificate_remaining_seconds{instance="stopped", what="revocation_list"}
+        values: 172800x90
+      - series: ciphermq_certificate_on_schedule{instance="stopped", what="revocation_list"}
+        values: 0x90
+      - series: ciphermq_renewal_age_seconds{instance="stopped"}
+        values: 432000x90
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 80m
+        exp_samples:
+          - {labels: '{alertname="CipherMQCertificateEnds", instance="stopped"}', value: 1}
+          - {labels: '{alertname="CipherMQRenewalStopped", instance="stopped"}', value: 1}
+
   - name: a cluster that is well, or well again
     interval: 1m
     input_series:

@@ -135,8 +135,8 @@ def install(
     """Write a systemd unit, and print the commands that start it.
 
     A broker needs `--config`, the path of its config.toml. A proxy keeps its configuration in
-    /var/lib/ciphermq-proxy unless `--config` names another file. `renewal`, on the CA's machine, is a
-    timer that runs `ciphermq ca renew` every hour.
+    /var/lib/ciphermq-proxy unless `--config` names another file. `renewal`, on the CA's machine,
+    is a timer that runs `ciphermq ca renew` every hour.
 
     Without `--now` it starts nothing, makes no user and changes no owner.
     """

@@ -13,21 +13,18 @@ from ciphermq._common.clock import now_ms
 from ciphermq.cli.common import passphrases, tokens
 from ciphermq.cli.common.identities import (
     BrokerUrlOption,
-    NameArgument,
     NoPassphraseOption,
     ReplaceOption,
     SuiteOption,
-    check_new,
     describe,
     home_option,
     open_authority,
     suite_named,
     until,
-    write_new,
 )
 from ciphermq.cli.common.options import HomeOption, JsonOption, complete_identities, home_directory
 from ciphermq.cli.common.output import print_fields, print_json, print_table
-from ciphermq.cli.identities import transfer
+from ciphermq.cli.identities import manual_renewal, transfer
 from ciphermq.cli.identities.crl_distribution import distributing_crl
 from ciphermq.errors import AuthorityError, CipherMQError, UsageError
 
@@ -167,87 +164,6 @@ def show(
         print(f"warning: {sentence}", file=sys.stderr)
 
 
-def renew(
-    name: NameArgument,
-    new_key: Annotated[
-        bool,
-        typer.Option(
-            "--new-key",
-            help="Also replace the certificate's key and the sealing key. Everybody who knows the "
-            "client must run `ciphermq keys trust`.",
-        ),
-    ] = False,
-    out: Annotated[
-        Path | None,
-        typer.Option(
-            help="Also write the certificate to this file, for `ciphermq identity import` on the "
-            "identity's machine.  [default: NAME.signed, if that is another machine]",
-            show_default=False,
-        ),
-    ] = None,
-    url: Annotated[
-        str | None, typer.Option(help="The broker's URL for that file.", show_default=False)
-    ] = None,
-    home: HomeOption = None,
-    passphrase_file: passphrases.CaPassphraseOption = None,
-    identity_passphrase_file: passphrases.IdentityPassphraseOption = None,
-    as_json: JsonOption = False,
-) -> None:
-    """Give an identity a new certificate for another year; its key stays."""
-    from ciphermq.client.identity import enrol, files, view
-    from ciphermq.crypto.pki import names
-    from ciphermq.deployment import Deployment
-
-    deployment = Deployment(home_directory(home))
-    path = deployment.identity(name)
-    here = (path / files.SETTINGS).is_file()
-    if new_key and not here:
-        raise UsageError(
-            f"the key of {name!r} is not in {path}: on the machine that has it, run `ciphermq "
-            f"identity request {name} --new-key`, and sign that here with `ciphermq ca sign "
-            "--replace`"
-        )
-    if out is None and not here:
-        out = Path(f"{name}.signed")
-    if out is not None:
-        check_new(out)
-    authority = open_authority(deployment, passphrase_file)
-    phrase = None
-    if new_key:
-        phrase = passphrases.existing(
-            identity_passphrase_file,
-            f"the keys of {name!r}",
-            given=passphrases.given_for_identity,
-            needed=(path / files.WRAPPED).exists(),
-        )
-    with distributing_crl(deployment, authority):
-        if new_key:
-            renewed = enrol.renew_with_new_key(
-                path, authority=authority, now_ms=now_ms(), passphrase=phrase
-            )
-        elif here:
-            renewed = enrol.renew(path, authority=authority, now_ms=now_ms())
-        else:
-            renewed = enrol.renew_elsewhere(name, authority=authority, now_ms=now_ms())
-    certificate = renewed.certificate
-    if out is not None:
-        broker = (url, "") if url else deployment.broker()
-        write_new(out, enrol.answer(authority, certificate, *broker, second=renewed.second))
-    end = certificate.not_valid_after_utc
-    if as_json:
-        result = {"name": name, "not_after": view.spell(end), "file": out and str(out)}
-        print_json({**result, "serial": names.format_serial(certificate.serial_number)})
-        return
-    print(f"Renewed {name} until {end:%Y-%m-%d}.")
-    if out is not None:
-        print(f"Next, on the machine of {name}:\n  ciphermq identity import {out}")
-    if new_key:
-        print(
-            "Its certificate key is new: clients that know the old one stop sending to it until "
-            f"they run\n  ciphermq keys trust {name}"
-        )
-
-
 def _described(path: Path) -> dict[str, Any]:
     """Like `describe`, but a damaged identity is listed as unusable, so that the others are
     shown."""
@@ -291,7 +207,7 @@ group = typer.Typer(
 group.command()(add)
 group.command("list")(list_)
 group.command()(show)
-group.command()(renew)
+group.command()(manual_renewal.renew)
 group.command()(transfer.export)
 group.command()(transfer.mount)
 group.command("import")(transfer.import_)

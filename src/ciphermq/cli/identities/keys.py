@@ -411,6 +411,10 @@ def _remembered(known: KnownClient | None) -> dict[str, Any]:
 
 
 def _how(known: KnownClient) -> str:
+    from ciphermq.client.identity.trust import ANY_KEY
+
+    if known.pin == ANY_KEY:
+        return "any key of the dedicated issuer"
     return "by hand" if known.by_hand else "on first sight"
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import shutil
 import signal
 import sys
 from collections.abc import Iterator
@@ -77,6 +78,15 @@ def export(
 def mount(
     name: NameArgument,
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="A new directory.")],
+    state: Annotated[
+        Path | None,
+        typer.Option(
+            help="Move sealing keys that rotate into this directory, the mount's "
+            "CIPHERMQ_STATE_HOME.",
+            metavar="DIR",
+            show_default=False,
+        ),
+    ] = None,
     home: HomeOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -84,23 +94,34 @@ def mount(
 
     Its keys stay encrypted with its own passphrase, if it has one.
     """
+    from ciphermq._common import disk
     from ciphermq.client.identity import bundle, files, lookup
     from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory, state_name
 
     path = lookup.find(name, home_directory(home))
     # A key in a mount could never be deleted.
     rotates = files.IdentitySettings.read(path).rotation is not None
+    source = IdentityDirectory(path)
+    keys, place = (
+        source.state / files.SEALING,
+        f"{state_name(source.certificate())}/{files.SEALING}",
+    )
+    if state is not None and not (rotates and keys.is_dir()):
+        raise UsageError(f"--state: {path} has no sealing keys that rotate: see `keys schedule`")
+    if state is not None:
+        check_new(state / place)
     try:
         with _uninterrupted():
             written = bundle.write_flat(path, directory, sealing=not rotates)
+            if state is not None:
+                disk.make_private_directory((state / place).parent)
+                shutil.move(keys, state / place)
     except FileExistsError:
         raise UsageError(f"{directory} exists; nothing is overwritten: name another") from None
-    if rotates:
-        source = IdentityDirectory(path)
+    if rotates and state is None:
         print(
-            f"The sealing keys rotate, so they are not in it: move {source.state / files.SEALING} "
-            f"to ${STATE_VARIABLE}/{state_name(source.certificate())}/{files.SEALING} on each "
-            "copy's volume",
+            f"The sealing keys rotate, so they are not in it: move {keys} to "
+            f"${STATE_VARIABLE}/{place} on each copy's volume",
             file=sys.stderr,
         )
     if as_json:
@@ -150,6 +171,15 @@ def import_(
         str | None,
         typer.Option(help="With PEM: the broker's URL. Needed once.", show_default=False),
     ] = None,
+    dedicated_issuer: Annotated[
+        bool,
+        typer.Option(
+            "--dedicated-issuer",
+            envvar="CIPHERMQ_DEDICATED_ISSUER",
+            help="With PEM: the CA, such as cert-manager's, issues for this queue only. Accept all "
+            "its clients' certificates, also without a CRL and with changing keys.",
+        ),
+    ] = False,
     to: _ToOption = None,
     home: HomeOption = None,
     passphrase_file: PassphraseFileOption = None,
@@ -169,7 +199,7 @@ def import_(
             lists=pem_files.read(revocations),
             url=url or "",
         )
-    elif (authority, revocations, url) != (None,) * 3:
+    elif (authority, revocations, url) != (None,) * 3 or dedicated_issuer:
         raise UsageError(
             f"{file} has its own CA, CRL and URL: these options are only for PEM files"
         )
@@ -184,19 +214,21 @@ def import_(
         imported.name, home, required=imported.kind == "certificate" and key is None
     )
     if pem_files.is_pem(text):
-        pem_files.check_complete(imported, path)
+        pem_files.check_complete(imported, path, dedicated=dedicated_issuer)
     if key is not None:
-        encrypted = b"ENCRYPTED" in pem_files.read(key)
+        encrypted = b"ENCRYPTED" in pem_files.read(key) or (path / files.WRAPPED).exists()
         phrase = passphrases.existing(passphrase_file, str(key), needed=encrypted)
         with _uninterrupted():
-            pem_files.make_identity(path, imported, key, phrase, now_ms())
+            pem_files.make_identity(
+                path, imported, key, phrase, now_ms(), dedicated=dedicated_issuer
+            )
     elif imported.kind == "certificate":
         if not (path / files.SETTINGS).is_file():
             raise IdentityNotFound(
                 f"no identity in {path} made the request for this certificate. If another program "
                 "made its key, use --key FILE"
             )
-        enrol.install_certificate(imported, path, now_ms())
+        enrol.install_certificate(imported, path, now_ms(), dedicated=dedicated_issuer)
     else:
         if path.exists() and any(path.iterdir()):
             raise UsageError(

@@ -153,6 +153,11 @@ class BrokerConnection:
         return self.transport is not None and self._error is None and self.transport.open
 
     @property
+    def answered(self) -> bool:
+        """Whether no request awaits its answer."""
+        return not self._requests
+
+    @property
     def peer(self) -> str:
         """The broker's ``host:port``."""
         return self.transport.peer if self.transport is not None else "nobody"

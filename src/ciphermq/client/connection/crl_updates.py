@@ -17,7 +17,14 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.crl import RevocationList
-from ciphermq.errors import CipherMQError, IdentityError, ReceiverFault, Refused, StoreError
+from ciphermq.errors import (
+    CipherMQError,
+    IdentityError,
+    NotFound,
+    ReceiverFault,
+    Refused,
+    StoreError,
+)
 from ciphermq.protocol.body import Messages
 from ciphermq.protocol.cmq2 import frames
 
@@ -51,7 +58,12 @@ class CrlUpdates:
     async def fetch(self, connection: BrokerConnection | None = None) -> bool:
         """Install the broker's CRL if it is newer, and return whether it was."""
         connection = connection or await self._connected()
-        der = await connection.request(frames.CrlGet)
+        try:
+            der = await connection.request(frames.CrlGet)
+        except NotFound:
+            if self._identity.verifier.dedicated:
+                return False
+            raise
         before = self._identity.verifier.revocation_lists
         try:
             return await self._update(partial(self._identity.install_crl, der))

@@ -269,10 +269,10 @@ class ReconnectingConnection:
             self._backoff.next()
 
     async def _retire(self, connection: BrokerConnection) -> None:
-        """Close a replaced connection once no listener awaits an answer on it."""
+        """Close a replaced connection once nobody awaits an answer on it."""
         deadline = self._loop.time() + self._close_timeout
         while connection.alive and self._loop.time() < deadline:
-            if all(listener.settled(connection) for listener in self._listeners):
+            if connection.answered and all(each.settled(connection) for each in self._listeners):
                 break
             await asyncio.sleep(RETIRE_POLL)
         connection.close("replaced")

@@ -317,7 +317,7 @@ class IdentityDirectory:
             return error
         return None
 
-    def warnings(self, now_ms: int) -> list[str]:
+    def warnings(self, now_ms: int, *, needs_crl: bool = True) -> list[str]:
         """Warnings for the owner: what expires soon, has expired, or is missing."""
         certificate = self.certificate()
         authorities = self._authorities()
@@ -336,7 +336,7 @@ class IdentityDirectory:
             lists = [RevocationList(der, authorities) for der in self.crls()]
         except RevocationListStale as error:
             return [*filter(None, found), str(error)]
-        if not lists:
+        if needs_crl and not lists:
             found.append("there is no CRL (crl.pem), so no certificate can be checked")
         found += [crl.warning(now_ms, _NEXT_CRL) for crl in lists]
         return [sentence for sentence in found if sentence]

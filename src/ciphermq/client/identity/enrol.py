@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from ciphermq._common import disk, limits
+from ciphermq._common import disk
 from ciphermq.client.identity import bundle, files
 from ciphermq.client.identity.bundle import Bundle
 from ciphermq.client.identity.directory import IdentityDirectory, store_crl
@@ -43,6 +43,7 @@ from ciphermq.errors import (
     CertificateError,
     IdentityError,
     RevocationListStale,
+    SenderMayNotSign,
     UntrustedSender,
     UsageError,
 )
@@ -67,16 +68,16 @@ def create(
     server_name: str = "",
     passphrase: str | None = None,
     suite: Suite | None = None,
-    lifetime: int = limits.CERTIFICATE_LIFETIME,
+    lifetime: int | None = None,
     replace: bool = False,
     cost: Cost = STRONG,
     plan: TokenPlan | None = None,
 ) -> x509.Certificate:
     """Make the identity `name` in the new directory `path`, certified by `authority`.
 
-    Its certificate lasts `lifetime` seconds. Its keys are encrypted when there is a `passphrase`;
-    those that `plan` names are on a token. Raises `FileExistsError` when `path` exists,
-    `AuthorityError` as `Authority.issue_client` does.
+    Its certificate lasts `lifetime` seconds, by default as the CA chooses. Its keys are encrypted
+    when there is a `passphrase`; those that `plan` names are on a token. Raises `FileExistsError`
+    when `path` exists, `AuthorityError` as `Authority.issue_client` does.
     """
     suite = suite or fips.default_suite()
     settings = IdentitySettings(names.check_issuable(name), url, server_name, suite.name)
@@ -285,21 +286,25 @@ def import_identity(exported: Bundle, path: Path, now_ms: int) -> None:
             disk.make_private_directory(target.parent)
             mode = disk.PUBLIC if part in bundle.PUBLIC_PARTS else disk.PRIVATE
             disk.write_file(target, data, mode=mode)
-        if IdentitySettings.read(directory).name != exported.name:
+        settings = IdentitySettings.read(directory)
+        if settings.name != exported.name:
             raise IdentityError("the settings in the file belong to another identity")
         certificate = files.read_certificate(directory)
-        _check_certificate(
-            certificate, exported.name, files.read_ca_certificates(directory), now_ms
-        )
+        _check_certificate(certificate, settings, files.read_ca_certificates(directory), now_ms)
 
 
-def install_certificate(answered: Bundle, path: Path, now_ms: int) -> x509.Certificate:
-    """Install a CA's answer into the identity in `path`, which made the request.
+def install_certificate(
+    answered: Bundle, path: Path, now_ms: int, *, dedicated: bool = False
+) -> x509.Certificate:
+    """Install a CA's answer into the identity in `path`, which made the request. `dedicated`: also
+    set its `dedicated_issuer`.
 
     Raises `CertificateError` when it is for another name or key, or when the identity trusts
     another CA already: an answer must not be able to change that.
     """
-    settings = IdentitySettings.read(path)
+    settings = before = IdentitySettings.read(path)
+    if dedicated:
+        settings = msgspec.structs.replace(settings, dedicated_issuer=True)
     if answered.name != settings.name:
         raise CertificateError(f"the answer is for {answered.name!r}, not for {settings.name!r}")
     with disk.locked(path / files.LOCK):
@@ -310,7 +315,7 @@ def install_certificate(answered: Bundle, path: Path, now_ms: int) -> x509.Certi
             pem.blocks("CERTIFICATE", authority_pem) if first else files.read_ca_certificates(path)
         )
         certificate = _load(answered.files[files.CERTIFICATE])
-        verifier = _check_certificate(certificate, settings.name, authorities, now_ms)
+        verifier = _check_certificate(certificate, settings, authorities, now_ms)
         new_key = certificate.public_key() != _own_public_key(path)
         if new_key and not _requested(path, certificate):
             raise CertificateError(
@@ -324,9 +329,13 @@ def install_certificate(answered: Bundle, path: Path, now_ms: int) -> x509.Certi
             store_crl(path, verifier.use_crl(der))
         if not settings.url:
             offered = IdentitySettings.parse(answered.files[files.SETTINGS], "the answer")
-            msgspec.structs.replace(
+            settings = msgspec.structs.replace(
                 settings, url=offered.url, server_name=offered.server_name
-            ).write(path)
+            )
+        if settings != before:
+            settings.write(path)
+        if settings.dedicated_issuer and not (path / files.CRL).exists():
+            disk.write_file(path / files.CRL, b"", mode=disk.PUBLIC)  # every export has this file
         # After a crash between these two, key and certificate don't fit, and loading reports it;
         # importing the same file again repairs it.
         if new_key:
@@ -434,18 +443,27 @@ def _load(text: bytes) -> x509.Certificate:
 
 
 def _check_certificate(
-    certificate: x509.Certificate, name: str, authorities: Sequence[bytes], now_ms: int
+    certificate: x509.Certificate,
+    settings: IdentitySettings,
+    authorities: Sequence[bytes],
+    now_ms: int,
 ) -> ChainVerifier:
-    """Check that `certificate` is for `name` and issued by one of `authorities`, whatever the
-    date."""
+    """Check that `certificate` is for this identity and issued by one of `authorities`, whatever
+    the date."""
+    name = settings.name
     if names.client_id_of(certificate) != name:
         raise CertificateError(f"the certificate is not for {name!r}")
-    verifier = ChainVerifier(authorities)
+    verifier = ChainVerifier(authorities, dedicated=settings.dedicated_issuer)
     start_ms = dates.to_ms(certificate.not_valid_before_utc)
     try:
         verifier.check_signer([certificate.public_bytes(Encoding.DER)], start_ms, now_ms)
     except RevocationListStale:
         pass  # there is no CRL yet: each use checks the revocation
+    except SenderMayNotSign as error:
+        raise CertificateError(
+            f"{error}. If its CA, such as cert-manager's, issues for this queue only, use "
+            "--dedicated-issuer"
+        ) from error
     except UntrustedSender as error:
         raise CertificateError(
             f"{error}. If {name!r} is to move to another CA, make a new identity"

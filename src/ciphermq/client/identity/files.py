@@ -191,6 +191,9 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Whether each batch carries the number of this identity's CRL; None: as the CRL says."""
     numbering: bool | None = None
     """Whether messages are numbered, so that receivers notice gaps; None: as the CA says."""
+    dedicated_issuer: bool = False
+    """Whether its CAs issue for this queue only: then every client's certificate may sign, no CRL
+    is needed, and a client's certificate key may change."""
 
     @property
     def signs_on_token(self) -> bool:

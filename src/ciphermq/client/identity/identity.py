@@ -103,6 +103,7 @@ class Identity:
         with suppress(IdentityNotWritten):  # `warnings` reports it, and some uses need no state
             self.directory.make_state()
         self.trust = self.directory.trust()
+        self.trust.follows_keys = self.settings.dedicated_issuer
         self.certificate = self.directory.certificate()
         self.name = names.client_id_of(self.certificate)
         if self.name != self.settings.name:
@@ -229,7 +230,7 @@ class Identity:
         return self._new_verifier(self.ca_ders)
 
     def _new_verifier(self, authorities: tuple[bytes, ...]) -> ChainVerifier:
-        verifier = ChainVerifier(authorities)
+        verifier = ChainVerifier(authorities, dedicated=self.settings.dedicated_issuer)
         for der in self.crl_ders:
             self.trust.note_crl(verifier.use_crl(der))
         return verifier
@@ -351,7 +352,7 @@ class Identity:
         Returns:
             A sentence for each such certificate or CRL.
         """
-        return self.directory.warnings(now_ms)
+        return self.directory.warnings(now_ms, needs_crl=not self.settings.dedicated_issuer)
 
     def ssl_context(
         self, *, protocols: Iterable[str] = (tls.ALPN,), tls_1_2: bool = False
@@ -381,7 +382,7 @@ class Identity:
                     certificate=self.directory.certificate_file(certificate),
                     key=self.path / key,
                     authority=self.path / files.CA_CERTIFICATES,
-                    revocations=revocations,
+                    revocations=None if self._has_no_crl else revocations,
                     passphrase=self._secret.decode() if self._secret else None,
                     protocols=offered,
                     tls_1_2=tls_1_2,
@@ -502,7 +503,7 @@ class Identity:
         that it lost.
         """
         known = self.trust.known(client) if client == self.name else None
-        if known is not None and known.pin != self._key_sha256.hex():
+        if known is not None and not self.trust.allows(known, self._key_sha256):
             self.trust.trust(client, self._key_sha256, now_ms)
 
     def install_crl(self, der: bytes) -> bool:
@@ -546,11 +547,22 @@ class Identity:
         return self.directory.certificate(files.TLS_CERTIFICATE)
 
     @property
+    def _has_no_crl(self) -> bool:
+        return self.settings.dedicated_issuer and not self.verifier.revocation_lists
+
+    @property
     def _title(self) -> str:
         return f"the certificate of {self.name!r}"
 
     @property
     def _renewal(self) -> str:
+        if self.settings.dedicated_issuer:
+            return "see why its issuer has not renewed the files"
+        if self.verifier.renews:
+            return (
+                "if it is enrolled, run `ciphermq ca renew --recover` on the CA's machine; "
+                f"otherwise `ciphermq identity renew {self.name}`"
+            )
         return (
             f"renew it with `ciphermq identity renew {self.name}` on the CA's machine, or have "
             "it signed again with `ciphermq identity request`"

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import disk, limits
@@ -25,7 +26,7 @@ from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.identity.sealing_keys import SealingKeys
 from ciphermq.crypto import fips
 from ciphermq.crypto.pki import keyfile, names, pem
-from ciphermq.errors import CertificateError, IdentityError
+from ciphermq.errors import CertificateError, IdentityError, UsageError
 
 _MARK = b"-----BEGIN CERTIFICATE-----"
 
@@ -72,14 +73,26 @@ def bundle_of(
 
 
 def make_identity(
-    path: Path, answered: Bundle, key: Path, passphrase: str | None, now_ms: int
+    path: Path,
+    answered: Bundle,
+    key: Path,
+    passphrase: str | None,
+    now_ms: int,
+    *,
+    dedicated: bool = False,
 ) -> None:
     """Make an identity in the new directory `path` from a certificate and its private `key`, made
-    elsewhere. `passphrase` opens that key, and is the identity's from then on."""
+    elsewhere. `passphrase` opens that key, and is the identity's from then on.
+
+    With a dedicated issuer, whose renewals have new keys, the identity may exist.
+    """
     private = keyfile.read_key(key, passphrase.encode() if passphrase else None)
     certificate = x509.load_pem_x509_certificate(answered.files[layout.CERTIFICATE])
     if private.public_key() != certificate.public_key():
         raise CertificateError(f"{key} is not the key of the certificate of {answered.name!r}")
+    if (path / layout.SETTINGS).exists():
+        _replace_key(path, answered, private, passphrase, now_ms, dedicated=dedicated)
+        return
     with disk.new_directory(path) as directory:
         secret = None
         if passphrase is not None:
@@ -92,17 +105,47 @@ def make_identity(
         disk.write_file(
             directory / layout.CERTIFICATE, answered.files[layout.CERTIFICATE], mode=disk.PUBLIC
         )
-        enrol.install_certificate(answered, directory, now_ms)
+        enrol.install_certificate(answered, directory, now_ms, dedicated=dedicated)
 
 
-def check_complete(answered: Bundle, path: Path) -> None:
+def _replace_key(
+    path: Path,
+    answered: Bundle,
+    key: ec.EllipticCurvePrivateKey,
+    passphrase: str | None,
+    now_ms: int,
+    *,
+    dedicated: bool,
+) -> None:
+    settings = IdentitySettings.read(path)
+    if not (dedicated or settings.dedicated_issuer):
+        raise UsageError(
+            f"{path} exists, and its senders know it by its key. Renew it for that key, and import "
+            "the certificate without --key; or see --dedicated-issuer"
+        )
+    if settings.token is not None:
+        raise UsageError(f"{path} has a token, so its key can't come from a file")
+    secret = keyfile.read_password(path / layout.WRAPPED, passphrase, layout.PURPOSE)
+    # As if this identity had requested the key: then all checks come before the first change.
+    request = enrol.certificate_request(settings.name, key, None)
+    try:
+        keyfile.write_key(path / layout.NEXT_KEY, key, secret, replace=True)
+        disk.write_file(path / layout.REQUEST, request, mode=disk.PUBLIC, replace=True)
+        enrol.install_certificate(answered, path, now_ms, dedicated=True)
+    finally:
+        for name in (layout.NEXT_KEY, layout.REQUEST):
+            (path / name).unlink(missing_ok=True)
+
+
+def check_complete(answered: Bundle, path: Path, *, dedicated: bool = False) -> None:
     """Raise `IdentityError` when the identity in `path` would lack a CRL or an
     address."""
     has_crl = (path / layout.CRL).exists()
-    if not answered.files[layout.CRL] and not has_crl:
+    if not answered.files[layout.CRL] and not has_crl and not dedicated:
         raise IdentityError(
             "the CA's CRL is needed once, with --revocations: without one no "
-            "certificate can be checked. Later ones come from the broker"
+            "certificate can be checked. Later ones come from the broker. If the CA has "
+            "none, see --dedicated-issuer"
         )
     offered = IdentitySettings.parse(answered.files[layout.SETTINGS], "the command")
     if not offered.url and not (

@@ -30,6 +30,10 @@ from ciphermq.protocol import ids
 
 T = TypeVar("T")
 
+ANY_KEY: Final = "0" * 64
+"""The pin of a client whose key may change. It is no key's digest, so an identity that no longer
+has a dedicated issuer refuses that client until a person confirms its key."""
+
 _FORMAT: Final = 1
 _Digest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
 
@@ -66,6 +70,9 @@ class TrustFile:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self.follows_keys = False
+        """Whether every key of a client counts, unless a person has confirmed one. Its versions
+        must then rise across its keys."""
         self._lock = path.with_name(f"{path.name}.lock")
         self._latest: dict[str, KnownClient] = {}
         """The clients and groups in the file when this object last had its lock."""
@@ -74,12 +81,17 @@ class TrustFile:
         """What is remembered of the client or group `client`; None when it was never seen."""
         return self.read().clients.get(client)
 
+    def allows(self, known: KnownClient, certificate_key_sha256: bytes) -> bool:
+        """Whether a client of which `known` is remembered may have this certificate key."""
+        follows = self.follows_keys and not known.by_hand
+        return follows or known.pin == certificate_key_sha256.hex()
+
     def is_superseded(self, name: str, certificate_key_sha256: bytes, version: int) -> bool:
         """Whether a newer record of a client or group was accepted, or another certificate key is
         trusted. This alone doesn't read the file, so it may miss what other processes have seen."""
         seen = self._latest.get(name)
         return seen is not None and (
-            seen.version > version or seen.pin != certificate_key_sha256.hex()
+            seen.version > version or not self.allows(seen, certificate_key_sha256)
         )
 
     def clients(self) -> dict[str, KnownClient]:
@@ -98,7 +110,7 @@ class TrustFile:
         verified = key_records.verify(
             record, expected_client=expected_client, verifier=verifier, now_ms=now_ms
         )
-        return self._change(lambda content: _learn(content, verified, now_ms))
+        return self._change(lambda content: _learn(content, verified, now_ms, self.follows_keys))
 
     def accept_group(
         self,
@@ -119,7 +131,9 @@ class TrustFile:
         verified = group_records.verify(
             record, expected_group=expected_group, verifier=verifier, now_ms=now_ms, ended=ended
         )
-        return self._change(lambda content: _learn_group(content, verified, now_ms))
+        return self._change(
+            lambda content: _learn_group(content, verified, now_ms, self.follows_keys)
+        )
 
     def trust(self, client: str, certificate_key_sha256: bytes, now_ms: int) -> None:
         """Trust this certificate key as that of `client` from now on: a person confirmed it.
@@ -226,12 +240,15 @@ def _check_crl(content: TrustContent, crl: RevocationList) -> None:
 
 
 def _known(
-    content: TrustContent, client: str, certificate_key_sha256: bytes, now_ms: int
+    content: TrustContent, client: str, certificate_key_sha256: bytes, now_ms: int, follows: bool
 ) -> KnownClient:
     """What is remembered of `client`, which has this certificate key. The first one is trusted, and
     `CertificateKeyChanged` is raised for another."""
     key = certificate_key_sha256.hex()
     seen = content.clients.setdefault(client, KnownClient(key, 0, now_ms))
+    if follows and not seen.by_hand:
+        seen = content.clients[client] = msgspec.structs.replace(seen, pin=ANY_KEY, offered=None)
+        return seen
     try:
         key_records.check_pin(client, certificate_key_sha256, bytes.fromhex(seen.pin))
     except CertificateKeyChanged:
@@ -240,17 +257,20 @@ def _known(
     return seen
 
 
-def _learn(content: TrustContent, verified: VerifiedRecord, now_ms: int) -> VerifiedRecord:
-    seen = _known(content, verified.client, verified.certificate_key_sha256, now_ms)
+def _learn(
+    content: TrustContent, verified: VerifiedRecord, now_ms: int, follows: bool
+) -> VerifiedRecord:
+    seen = _known(content, verified.client, verified.certificate_key_sha256, now_ms, follows)
     key_records.check_version(verified, seen.version)
     if verified.version > seen.version:
         content.clients[verified.client] = msgspec.structs.replace(seen, version=verified.version)
     return verified
 
 
-def _learn_group(content: TrustContent, verified: VerifiedGroup, now_ms: int) -> VerifiedGroup:
-    _known(content, verified.owner, verified.certificate_key_sha256, now_ms)
-    pin = verified.certificate_key_sha256.hex()
+def _learn_group(
+    content: TrustContent, verified: VerifiedGroup, now_ms: int, follows: bool
+) -> VerifiedGroup:
+    pin = _known(content, verified.owner, verified.certificate_key_sha256, now_ms, follows).pin
     seen = content.clients.get(verified.group)
     # Versions under a former certificate key of the owner don't count, as with clients.
     highest = seen.version if seen is not None and seen.pin == pin else 0

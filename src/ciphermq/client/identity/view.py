@@ -57,7 +57,7 @@ def describe(path: Path, now_ms: int) -> dict[str, Any]:
     about["serial"] = names.format_serial(certificate.serial_number)
     about["not_before"] = spell(certificate.not_valid_before_utc)
     about["not_after"] = spell(certificate.not_valid_after_utc)
-    about["warnings"] = directory.warnings(now_ms)
+    about["warnings"] = directory.warnings(now_ms, needs_crl=not settings.dedicated_issuer)
     if (
         claims is not None
         and (ending := _record_warning(claims, settings.name, now_ms)) is not None

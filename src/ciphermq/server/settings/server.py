@@ -105,6 +105,12 @@ class TlsSection(Section):
         "client can be revoked, and no batch of cmq/2 be verified",
     )
 
+    dedicated_issuer: bool = Field(
+        default=False,
+        description="true or false: the CA, such as cert-manager's, issues for this queue only, so "
+        'each client\'s certificate may sign, and crl_path may be ""',
+    )
+
     reload_seconds: SecondsValue = Field(
         default=limits.TRUST_POLL,
         ge=0,

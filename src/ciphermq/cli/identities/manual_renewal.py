@@ -1,0 +1,202 @@
+"""``ciphermq identity renew``: renews certificates by hand, where the CA is."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from ciphermq._common.clock import now_ms
+from ciphermq.cli.common import passphrases
+from ciphermq.cli.common.identities import check_new, open_authority, write_new
+from ciphermq.cli.common.options import HomeOption, JsonOption, complete_identities, home_directory
+from ciphermq.cli.common.output import print_json
+from ciphermq.cli.identities.crl_distribution import distributing_crl
+from ciphermq.errors import CipherMQError, Unfinished, UsageError
+
+if TYPE_CHECKING:
+    from ciphermq.client.identity.enrol import RenewedCertificates
+    from ciphermq.crypto.pki.authority import Authority, CaDirectory
+    from ciphermq.deployment import Deployment
+
+
+def renew(
+    name: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[NAME]...",
+            help="The identities' names.",
+            autocompletion=complete_identities,
+            show_default=False,
+        ),
+    ] = None,
+    expiring: Annotated[
+        bool,
+        typer.Option(
+            "--expiring",
+            help="All clients, or those of the named ones, whose certificate is in its last third "
+            "or has expired within the grace period.",
+        ),
+    ] = False,
+    new_key: Annotated[
+        bool,
+        typer.Option(
+            "--new-key",
+            help="Also replace the certificate's key and the sealing key. Everybody who knows the "
+            "client must run `ciphermq keys trust`.",
+        ),
+    ] = False,
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            help="Also write the certificate to this file, for `ciphermq identity import` on the "
+            "identity's machine; or to NAME.signed in this directory.  [default: NAME.signed, if "
+            "that is another machine]",
+            show_default=False,
+        ),
+    ] = None,
+    url: Annotated[
+        str | None, typer.Option(help="The broker's URL for that file.", show_default=False)
+    ] = None,
+    home: HomeOption = None,
+    passphrase_file: passphrases.CaPassphraseOption = None,
+    identity_passphrase_file: passphrases.IdentityPassphraseOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Give identities a new certificate; their keys stay.
+
+    With several names or --expiring, one that fails doesn't stop the others, and JSON is a list.
+    """
+    from ciphermq.client.identity import enrol, files
+    from ciphermq.deployment import Deployment
+
+    deployment, names = Deployment(home_directory(home)), list(dict.fromkeys(name or ()))
+    many = expiring or len(name or ()) > 1
+    if not names and not expiring:
+        raise UsageError("name the identities to renew, or use --expiring")
+    if many:
+        _check_for_many(out, new_key=new_key)
+    if new_key and not _is_here(deployment, names[0]):
+        raise UsageError(
+            f"the key of {names[0]!r} is not in {deployment.identity(names[0])}: on the machine "
+            f"that has it, run `ciphermq identity request {names[0]} --new-key`, and sign that "
+            "here with `ciphermq ca sign --replace`"
+        )
+    if expiring:
+        names = _expiring(deployment.authority(), names)
+    targets = {each: _file_for(deployment, each, out) for each in names}
+    broker = (url, "") if url else deployment.broker() if any(targets.values()) else ("", "")
+    done: list[dict[str, Any]] = []
+    failed = []
+    if targets:
+        authority = open_authority(deployment, passphrase_file)
+        with distributing_crl(deployment, authority):
+            for each, file in targets.items():
+                try:
+                    if new_key:
+                        path = deployment.identity(each)
+                        phrase = passphrases.existing(
+                            identity_passphrase_file,
+                            f"the keys of {each!r}",
+                            given=passphrases.given_for_identity,
+                            needed=(path / files.WRAPPED).exists(),
+                        )
+                        renewed = enrol.renew_with_new_key(
+                            path, authority=authority, now_ms=now_ms(), passphrase=phrase
+                        )
+                    else:
+                        renewed = _with_same_key(deployment, authority, each)
+                    done.append(_hand_over(authority, each, renewed, file, broker))
+                except (CipherMQError, OSError) as error:
+                    if not many:
+                        raise
+                    failed.append(f"{each} ({error})")
+    if as_json:
+        print_json(done if many else done[0])
+    else:
+        _print_renewed(done, new_key=new_key)
+    if failed:
+        raise Unfinished(f"not renewed: {', '.join(failed)}")
+
+
+def _check_for_many(out: Path | None, *, new_key: bool) -> None:
+    if new_key:
+        raise UsageError("--new-key takes one name: each new key must be confirmed by its senders")
+    if out is not None and not out.is_dir():
+        raise UsageError(f"--out {out}: several certificates need a directory that exists")
+
+
+def _is_here(deployment: Deployment, name: str) -> bool:
+    from ciphermq.client.identity import files
+
+    return (deployment.identity(name) / files.SETTINGS).is_file()
+
+
+def _expiring(authority: CaDirectory, among: list[str]) -> list[str]:
+    """The clients whose certificates are due. One that expired long ago counts as retired."""
+    from ciphermq.crypto.pki import dates
+    from ciphermq.crypto.pki.renewal_request import due_ms
+
+    if unknown := [each for each in among if not authority.issued_to(each)]:
+        raise UsageError(f"the CA never certified {unknown[0]!r}: nothing was renewed")
+    now, grace_ms = now_ms(), authority.enrolment.grace_days * dates.DAY_MS
+    return [
+        each.name
+        for each in authority.newest_of_all()
+        if (not among or each.name in among)
+        and due_ms([each.certificate]) <= now <= each.not_after_ms + grace_ms
+    ]
+
+
+def _file_for(deployment: Deployment, name: str, out: Path | None) -> Path | None:
+    """The new file for an identity's certificate; None if it needs none."""
+    is_here = _is_here(deployment, name)  # also checks the name
+    if out is None:
+        return None if is_here else check_new(Path(f"{name}.signed"))
+    return check_new(out / f"{name}.signed" if out.is_dir() else out)
+
+
+def _with_same_key(deployment: Deployment, authority: Authority, name: str) -> RenewedCertificates:
+    from ciphermq.client.identity import enrol
+
+    if _is_here(deployment, name):
+        return enrol.renew(deployment.identity(name), authority=authority, now_ms=now_ms())
+    return enrol.renew_elsewhere(name, authority=authority, now_ms=now_ms())
+
+
+def _hand_over(
+    authority: Authority,
+    name: str,
+    renewed: RenewedCertificates,
+    file: Path | None,
+    broker: tuple[str, str],
+) -> dict[str, Any]:
+    """Write the file, if there is to be one, and describe the renewal."""
+    from ciphermq.client.identity import enrol, view
+    from ciphermq.crypto.pki import names
+
+    certificate = renewed.certificate
+    if file is not None:
+        write_new(file, enrol.answer(authority, certificate, *broker, second=renewed.second))
+    return {
+        "name": name,
+        "not_after": view.spell(certificate.not_valid_after_utc),
+        "file": file and str(file),
+        "serial": names.format_serial(certificate.serial_number),
+    }
+
+
+def _print_renewed(done: list[dict[str, Any]], *, new_key: bool) -> None:
+    if not done:
+        print("Renewed no certificate.")
+    for each in done:
+        name = each["name"]
+        print(f"Renewed {name} until {each['not_after'][:10]}.")
+        if each["file"]:
+            print(f"Next, on the machine of {name}:\n  ciphermq identity import {each['file']}")
+        if new_key:
+            print(
+                "Its certificate key is new: clients that know the old one stop sending to it "
+                f"until they run\n  ciphermq keys trust {name}"
+            )

@@ -1,0 +1,218 @@
+"""Certificates as cert-manager and SPIRE make them: standard usages, no CRL, changing keys."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+from ciphermq._common import disk
+from ciphermq.cli.main import run
+from ciphermq.client import Client, connect, context
+from ciphermq.client.identity.identity import Identity
+from ciphermq.crypto.pki import names
+from ciphermq.crypto.pki.verify import ChainVerifier
+from ciphermq.errors import (
+    BadRequest,
+    CertificateError,
+    CertificateKeyChanged,
+    KeyRecordRolledBack,
+    RevocationListStale,
+    SenderMayNotSign,
+    SenderRevoked,
+    UntrustedSender,
+)
+from ciphermq.protocol.cmq2 import frames
+from support import odd_certificates as odd
+from support.broker import running_broker
+from support.deployment import Deployment, make_deployment, now_ms
+
+CLIENT, SERVER = ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH
+SPIFFE = "spiffe://example.org/ns/shop/sa/billing"
+DEDICATED = {"dedicated_issuer": True, "crl_path": None}
+
+
+class Issuer:
+    """Writes the three files of a Secret."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.ca = odd.authority(name="issuer", start_ms=now_ms() - odd.DAY_MS)
+
+    def issue(self, name: str, /, **more: Any) -> Path:
+        key, secret = odd.key(), self.directory / "secrets" / name
+        secret.mkdir(parents=True, exist_ok=True)
+        times = {"start_ms": now_ms() - 60_000, "end_ms": now_ms() + 90 * odd.DAY_MS}
+        options = {"name": name, "usages": [CLIENT], "uris": None, **times, **more}
+        self.last = odd.certificate(self.ca, public_key=key.public_key(), **options)
+        for file, data in {
+            "tls.key": key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),
+            "tls.crt": self.last.public_bytes(Encoding.PEM),
+            "ca.crt": self.ca.certificate.public_bytes(Encoding.PEM),
+        }.items():
+            disk.write_file(secret / file, data, replace=True)
+        return secret
+
+    def imports(self, secret: Path, *options: object) -> int:
+        words = ["identity", "import", secret / "tls.crt", "--key", secret / "tls.key"]
+        words += ["--authority", secret / "ca.crt", "--url", "cmq://localhost:1"]
+        return run([*map(str, [*words, "--to", self.directory / secret.name, *options])])
+
+    def identity(self, name: str) -> Identity:
+        assert self.imports(self.issue(name), "--dedicated-issuer") == 0
+        return Identity.load(self.directory / name)
+
+    def deployment(self) -> Deployment:
+        made = make_deployment(self.directory)
+        host = (x509.SubjectAlternativeName([x509.DNSName("localhost")]), False)
+        secret = self.issue("queue", usages=[SERVER], extensions=[host])
+        for theirs, ours in {"tls.crt": "server.crt", "tls.key": "server.key"}.items():
+            (secret / theirs).replace(made.server_dir / ours)
+        (secret / "ca.crt").replace(made.server_dir / "ca.crt")
+        return made
+
+
+@pytest.fixture
+def issuer(tmp_path: Path) -> Issuer:
+    return Issuer(tmp_path)
+
+
+async def passes(sender: Client, receiver: Client, to: str | None = None) -> None:
+    await sender.sender(to or receiver.name).send("hello")
+    async with receiver.receiver(to or receiver.name, limit=1) as messages:
+        assert [(each.sender, each.text) async for each in messages] == [(sender.name, "hello")]
+
+
+async def test_running_clients_follow_new_keys(
+    issuer: Issuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(context, "MAINTENANCE_INTERVAL", 0.1)
+    made, shop = issuer.deployment(), issuer.identity("shop")
+    svid = {"name": odd.subject(organisation="SPIRE"), "uris": [SPIFFE], "usages": [SERVER, CLIENT]}
+    secret, path = issuer.issue("billing", **svid), issuer.directory / "billing"
+    assert issuer.imports(secret, "--dedicated-issuer") == 0
+    for ours, theirs in {"cert.pem": "tls.crt", "key.pem": "tls.key", "ca.crt": "ca.crt"}.items():
+        (path / ours).unlink()
+        (path / ours).symlink_to(secret / theirs)
+    async with (
+        running_broker(made, tls=DEDICATED) as broker,
+        connect(f"cmq://localhost:{broker.port}", identity=shop) as sender,
+        connect(f"cmq://localhost:{broker.port}", identity=path) as billing,
+    ):
+        assert billing.name == names.derived(SPIFFE)
+        assert shop.warnings(now_ms()) == []
+        await billing.register_key()
+        await sender.groups.create("shop/team", [billing.name])
+        await passes(sender, billing)
+        old_record = await sender.ask(frames.KeyGet, client=billing.name)
+        old_group = await sender.ask(frames.KeyGet, client="shop/team")
+        async with billing.receiver():
+            issuer.issue("billing", **svid)
+            assert issuer.imports(issuer.issue("shop")) == 0
+            async with asyncio.timeout(60):
+                while (
+                    await broker.catalog.get_key(billing.name) == old_record
+                    or await broker.catalog.get_key("shop/team") == old_group
+                ):
+                    await asyncio.sleep(0.05)
+        shop.accept(await broker.catalog.get_key(billing.name), billing.name, now_ms())
+        billing.identity.accept_group(
+            await broker.catalog.get_key("shop/team"), "shop/team", now_ms()
+        )
+        await passes(sender, billing)
+        await passes(sender, billing, "shop/team")
+    # The former keys' certificates are still valid, but their records are not the newest.
+    with pytest.raises(KeyRecordRolledBack):
+        shop.accept(old_record, billing.name, now_ms())
+    with pytest.raises(KeyRecordRolledBack):
+        billing.identity.accept_group(old_group, "shop/team", now_ms())
+
+
+async def test_a_broker_without_the_setting_refuses(issuer: Issuer) -> None:
+    shop = issuer.identity("shop")
+    async with (
+        running_broker(issuer.deployment(), tls={"crl_path": None}) as broker,
+        connect(f"cmq://localhost:{broker.port}", identity=shop) as client,
+    ):
+        with pytest.raises(BadRequest, match="may not sign"):
+            await client.register_key()
+
+
+def test_an_import_without_the_setting_refuses_each_difference(
+    issuer: Issuer, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (crl := issuer.directory / "crl").write_bytes(odd.crl(issuer.ca, start_ms=now_ms()))
+    signing = {"usages": [CLIENT, names.SIGNING_USAGE]}
+    assert issuer.imports(issuer.issue("pay", **signing), "--revocations", crl) == 0
+    before = Identity.load(issuer.directory / "pay").certificate
+    for name, more, options in [
+        ("standard", {}, ["--revocations", crl]),
+        ("no-crl", signing, []),
+        ("pay", signing, []),
+    ]:
+        assert issuer.imports(issuer.issue(name, **more), *options) in {2, 5}
+        assert "--dedicated-issuer" in capsys.readouterr().err
+    # Not even the setting lets another CA's certificate in.
+    assert issuer.imports(Issuer(issuer.directory).issue("pay"), "--dedicated-issuer") == 5
+    after = Identity.load(issuer.directory / "pay")
+    assert (after.certificate, after.settings.dedicated_issuer) == (before, False)
+
+
+def test_what_still_counts_with_the_setting(issuer: Issuer) -> None:
+    ca = [odd.der(issuer.ca.certificate)]
+
+    def check(verifier: ChainVerifier, **more: Any) -> None:
+        if more:
+            issuer.issue("pay", **more)
+        verifier.check_signer([odd.der(issuer.last)], now_ms(), now_ms())
+
+    check(ChainVerifier(ca, dedicated=True).copy(), usages=[CLIENT])
+    with pytest.raises(SenderMayNotSign):
+        check(ChainVerifier(ca))
+    revoking = odd.crl(issuer.ca, revoked=[issuer.last.serial_number], start_ms=now_ms())
+    with pytest.raises(SenderRevoked):
+        check(ChainVerifier(ca, revoking, dedicated=True))
+    expired = odd.crl(issuer.ca, start_ms=now_ms() - 40 * odd.DAY_MS)
+    with pytest.raises(RevocationListStale):
+        check(ChainVerifier(ca, expired, dedicated=True))
+    for usages in ([SERVER], None):
+        with pytest.raises(UntrustedSender):
+            check(ChainVerifier(ca, dedicated=True), usages=usages)
+
+
+def test_a_confirmed_key_stays_pinned_and_so_does_any_once_the_setting_is_gone(
+    issuer: Issuer,
+) -> None:
+    shop, pay, till = map(issuer.identity, ("shop", "pay", "till"))
+    confirmed = shop.accept(pay.key_record(now_ms()), "pay", now_ms())
+    shop.trust.trust("pay", confirmed.certificate_key_sha256, now_ms())
+    with pytest.raises(CertificateKeyChanged):
+        shop.accept(issuer.identity("pay").key_record(now_ms()), "pay", now_ms())
+    shop.accept(till.key_record(now_ms()), "till", now_ms())
+    shop.trust.follows_keys = False
+    with pytest.raises(CertificateKeyChanged):
+        shop.accept(till.key_record(now_ms()), "till", now_ms())
+
+
+def test_the_setting_is_refused_with_our_own_ca(tmp_path: Path) -> None:
+    made = make_deployment(tmp_path, ["alice"])
+    with (made.identity("alice") / "identity.toml").open("a") as file:
+        file.write("dedicated_issuer = true\n")
+    with pytest.raises(CertificateError, match="dedicated_issuer"):
+        made.load("alice").check(now_ms())
+    made.config.write_text("[tls]\ndedicated_issuer = true\n")
+    assert run(["config", "check", "--config", str(made.config)]) == 5
+
+
+def test_such_an_identity_can_be_exported(issuer: Issuer, tmp_path: Path) -> None:
+    file, copy = str(tmp_path / "file"), tmp_path / "copy"
+    assert (
+        run(["identity", "export", str(issuer.identity("pay").path), file, "--no-passphrase"]) == 0
+    )
+    assert run(["identity", "import", file, "--to", str(copy)]) == 0
+    assert Identity.load(copy).check(now_ms())

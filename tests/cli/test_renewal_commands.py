@@ -1,0 +1,150 @@
+"""``ca enrol``, ``ca renew``, its timer, and ``identity renew`` for many."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ciphermq.cli.main import run
+from ciphermq.client.identity import files
+from ciphermq.crypto.keystore.passphrase import CHEAP
+from ciphermq.crypto.pki import dates, names, renewing
+from ciphermq.crypto.pki.authority import Authority
+from ciphermq.crypto.pki.enrolment import Enrolment
+from ciphermq.testing.processes import free_port
+from support.background import background_broker
+from support.deployment import Deployment, make_deployment, now_ms
+from support.self_renewal import (
+    DAY_MS,
+    ago,
+    certificate_of,
+    enrolled_deployment,
+    logged,
+    request_of,
+    taking_crls,
+)
+from support.systemd import USER, verified
+
+Capture = pytest.CaptureFixture[str]
+
+
+def result(capsys: Capture, made: Deployment, *words: object, status: int = 0) -> Any:
+    capsys.readouterr()
+    assert run([*map(str, words), "--home", str(made.home), "--json"]) == status
+    said = capsys.readouterr()
+    return json.loads(said.out or said.err.splitlines()[-1])
+
+
+def days_left(certificate: Any) -> int:
+    return round((dates.validity_ms(certificate)[1] - now_ms()) / DAY_MS)
+
+
+def test_enrolment(tmp_path: Path, capsys: Capture) -> None:
+    made = make_deployment(tmp_path, ["alice", "revoked"])
+    made.revoke("revoked")
+    assert "enrol" in result(capsys, made, "ca", "renew", status=2)["message"]
+    words = ["ca", "enrol", "bob", "--all", "--server", "--host", "B.example."]
+    expected = {
+        "clients": ["alice", "bob"],
+        "hosts": ["127.0.0.1", "::1", "b.example", "localhost"],
+        "certificate_days": 30,
+        "crl_days": 7,
+        "grace_days": 30,
+    }
+    assert result(capsys, made, *words, "--days", "30", "--crl-days", "7") == expected
+    assert made.load("alice").verifier.renews
+    result(capsys, made, "identity", "add", "bob", "carol", "--no-passphrase")
+    result(capsys, made, "ca", "server")
+    lives = [days_left(certificate_of(made, name)) for name in ("bob", "server", "carol")]
+    assert lives == [30, 30, 365]
+    for bad in (["--remove", "bob", "alicia"], ["--days", "0"], ["--grace", "366"], ["a b"]):
+        result(capsys, made, "ca", "enrol", *bad, status=2)
+    assert result(capsys, made, "ca", "enrol") == expected
+    assert result(capsys, made, "ca", "enrol", "--remove", "bob")["clients"] == ["alice"]
+
+
+def test_a_run_reports_and_writes_the_files_of_mounts(tmp_path: Path, capsys: Capture) -> None:
+    made = enrolled_deployment(tmp_path, ["alice", "bob"], days_ago=31)
+    mounts = tmp_path / "mounts"
+    for name in ("alice", "bob"):
+        result(capsys, made, "identity", "mount", name, mounts / name)
+    shutil.copytree(made.server_dir, mounts / "broker")
+    foreign = make_deployment(tmp_path / "other", ["alice"])
+    shutil.copytree(foreign.identity("alice"), mounts / "foreign")
+    with background_broker(made, on=taking_crls()) as broker:
+        assert run(["keys", "renew", "-i", str(made.identity("alice")), "--url", broker.url]) == 5
+        words = ["ca", "renew", "--url", broker.url, "--mounts", mounts]
+        refused = result(capsys, made, *words, status=1)
+        assert [each["result"] for each in refused["requests"]] == ["expired"] * 2
+        done = result(capsys, made, *words, "--recover")
+    assert [each["result"] for each in done["requests"]] == ["renewed"] * 2
+    assert {str(Path(each).relative_to(mounts)) for each in done["written"]} == {
+        *("alice/cert.pem", "alice/crl.pem", "bob/crl.pem", "broker/server.crt", "broker/crl.pem")
+    }
+    assert days_left(files.read_certificate(mounts / "alice")) == 30
+    assert files.read_crls(mounts / "bob") == (made.authority.revocation_list().der,)
+    down = f"cmq://localhost:{free_port()}"
+    assert list(result(capsys, made, "ca", "renew", "--url", down, status=1)["failures"]) == [down]
+    assert len(logged(made)) == 4
+
+
+@pytest.mark.parametrize(("reason", "count"), [("keyCompromise", 2), ("superseded", 1)])
+def test_revoking_a_former_file_revokes_its_renewals(
+    tmp_path: Path, capsys: Capture, reason: str, count: int
+) -> None:
+    made = enrolled_deployment(tmp_path, ["alice"], days_ago=21)
+    renewing.decide(made.authority, request_of(made, "alice", now_ms()), now_ms())
+    file = made.identity("alice") / "cert.pem"
+    assert len(result(capsys, made, "ca", "revoke", file, "--reason", reason)["revoked"]) == count
+
+
+def test_renewing_many_by_hand(
+    tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    made = make_deployment(tmp_path, at_ms=ago(500))
+    ages = {"young": 100, "due": 250, "away": 360, "late": 380, "retired": 400, "revoked": 300}
+    for name, days in ages.items():
+        made.add(name, at_ms=ago(days))
+    made.revoke("revoked")
+    elsewhere = made.identity("away").rename(tmp_path / "elsewhere")
+
+    def renewed(*words: str, status: int = 0) -> list[str]:
+        found = result(capsys, made, "identity", "renew", *words, status=status)
+        return [each["name"] for each in found]
+
+    assert renewed("--expiring", "young", "due") == ["due"]
+    assert renewed("--expiring") == ["away", "late"]
+    assert renewed("--expiring") == []
+    result(capsys, made, "identity", "import", "away.signed", "--to", elsewhere)
+    assert days_left(files.read_certificate(elsewhere)) == 365
+    assert renewed("revoked", "young", "nobody", "retired", status=1) == ["young", "retired"]
+    serial = result(capsys, made, "identity", "renew", "young")["serial"]
+    assert serial == names.format_serial(certificate_of(made, "young").serial_number)
+    for bad in ([], ["due", "late", "--new-key"], ["due", "late", "--out", "a"], ["due", "away"]):
+        result(capsys, made, "identity", "renew", *bad, status=2)
+
+
+def test_the_timer(tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    home = tmp_path / "my CA"
+    authority = Authority.create(home / "ca", passphrase="secret", now_ms=now_ms(), cost=CHEAP)
+    authority.enrol(lambda _: Enrolment(("alice",)))
+    words = ["service", "install", "renewal", "--home", str(home), "--directory", str(tmp_path)]
+    words += ["--url", "cmq://queue.example.org:7443", "--mounts", str(tmp_path)]
+    assert run(words) == 2
+    assert "--passphrase-file" in capsys.readouterr().err
+    monkeypatch.setenv("CIPHERMQ_PASSPHRASE_COMMAND", 'cat "100%"')
+    assert run([*words, "--print"]) == 0
+    assert 'Environment="CIPHERMQ_PASSPHRASE_COMMAND=cat \\"100%%\\""' in capsys.readouterr().out
+    (secret := tmp_path / "passphrase").write_text("secret\n")
+    assert run([*words, "--passphrase-file", str(secret)]) == 0
+    assert "systemctl enable --now ciphermq-renewal.timer" in capsys.readouterr().out
+    unit = verified(tmp_path / "ciphermq-renewal.service")
+    assert (unit["User"], unit["LoadCredential"]) == (USER, f"passphrase:{secret}")
+    assert unit["ReadWritePaths"] == f'"{home}/ca" {tmp_path}'
+    assert f' ca renew --home "{home}" --url cmq://queue.example.org:7443 ' in unit["ExecStart"]
+    assert "OnCalendar=hourly" in (tmp_path / "ciphermq-renewal.timer").read_text()
