@@ -60,7 +60,7 @@ async def test_senders_of_one_message_each_share_a_prepared_route(
     assert len(await bob.fetch(messages=10)) == 5
 
 
-def test_an_ack_lingers_only_shortly_after_another(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lone_ack_lingers_only_shortly_after_another(monkeypatch: pytest.MonkeyPatch) -> None:
     now, connection = 0.0, Mock()
     monkeypatch.setattr(clock, "source", SimpleNamespace(monotonic=lambda: now))
     deliveries: list[BrokerDelivery] = []
@@ -71,3 +71,15 @@ def test_an_ack_lingers_only_shortly_after_another(monkeypatch: pytest.MonkeyPat
         deliveries[-1].ack(1)
     lingers = [call.kwargs["linger"] for call in connection.ack.call_args_list]
     assert lingers == [0, limits.ACK_LINGER, limits.ACK_LINGER, 0]
+
+
+def test_the_last_ack_of_a_backlog_does_not_linger() -> None:
+    connection = Mock()
+    deliveries: list[BrokerDelivery] = []
+    consumer = ConsumerDeliveries(connection, on_delivery=deliveries.append)
+    for tag in (1, 2, 3):
+        consumer.deliver(DeliverFrame(1, tag, 0, False, 0, b"", b"", b"a batch"))
+    for delivery in deliveries:
+        delivery.ack(1)
+    lingers = [call.kwargs["linger"] for call in connection.ack.call_args_list]
+    assert lingers == [limits.ACK_LINGER, limits.ACK_LINGER, 0]

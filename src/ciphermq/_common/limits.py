@@ -343,7 +343,7 @@ ACK_INTERVAL: Final = 1.0
 
 ACK_LINGER: Final = 0.02
 """How long a busy receiver delays an ack to send it with the next ones: one that has more batches
-in flight, or whose last ack is more recent than this. The broker delays the ack's confirm likewise.
+in flight, or gets single ones less than this apart. The broker delays the ack's confirm likewise.
 Each separate frame would wake the other side."""
 
 ACK_RENEWAL: Final = 60.0

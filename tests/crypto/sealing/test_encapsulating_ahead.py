@@ -12,7 +12,7 @@ from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.keystore.encapsulation import HybridEncapsulator
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.crypto.sealing.open import open_batch
-from ciphermq.crypto.sealing.seal import BatchSealer
+from ciphermq.crypto.sealing.seal import ENCAPSULATION_LIFETIME, BatchSealer
 from ciphermq.errors import WrapRefused
 from ciphermq.protocol import envelope, ids
 from ciphermq.protocol.body import Body
@@ -38,7 +38,7 @@ def test_the_library_and_a_second_implementation_open_the_wrap(secret: bytes, in
         keys.unwrap(HYBRID, private, wrapped, info + b"!")
 
 
-def test_each_encapsulation_serves_one_batch(
+def test_an_encapsulation_serves_one_batch_within_its_lifetime(
     alice: Party,
     carol: Party,
     mallory: Party,
@@ -51,13 +51,15 @@ def test_each_encapsulation_serves_one_batch(
     sealer = BatchSealer(
         sender="alice", signer=alice.signer, receivers=receivers, exchange="", routing_key=""
     )
-    wraps, made_ahead = [], []
-    for ahead in (True, True, True, False, True, True):
-        if ahead:
+    wraps, made_ahead, now = [], [], NOW_MS
+    lifetime = int(ENCAPSULATION_LIFETIME * 1000)
+    for pause in (1, 1, 1, None, lifetime, lifetime + 1, 1, 1, -1):
+        now += pause or 0
+        if pause is not None:
             sealer.encapsulate_ahead()
         wrap.reset_mock()
         body = Body.of_payloads([b"hello"], NOW_MS)
-        sealed = sealer.seal(body, batch_id=ids.new_batch_id(NOW_MS), created_ms=NOW_MS)
+        sealed = sealer.seal(body, batch_id=ids.new_batch_id(NOW_MS), created_ms=now)
         made_ahead.append(HYBRID not in [call.args[0] for call in wrap.call_args_list])
         wraps.append(envelope.parse(sealed).wrap_of(0))
         for each in (carol, mallory):
@@ -65,6 +67,6 @@ def test_each_encapsulation_serves_one_batch(
                 sealed, receiver=each.name, keyring=each.keyring, verifier=verifier, now_ms=NOW_MS
             )
             assert opened.messages.payloads() == [b"hello"]
-    assert made_ahead == [False, False, True, False, True, True]
+    assert made_ahead == [False, False, True, False, True, False, False, True, False]
     for half in (slice(0, 1088), slice(1088, 1120)):  # ML-KEM's ciphertext, X25519's point
         assert len({each[half] for each in wraps}) == len(wraps)

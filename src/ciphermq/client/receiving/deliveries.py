@@ -62,7 +62,7 @@ class ConsumerDeliveries:
         self._ack_timeout_ms: int | None = None
         self._settled_tag = 0
         self._renewed = clock.source.monotonic()
-        self._last_ack = -math.inf
+        self._last_lone_ack = -math.inf
         self._latest: dict[bytes, BrokerDelivery] = {}
         """The last delivery of each batch in `held`."""
         self._acked: dict[bytes, Bitmap] = {}
@@ -144,10 +144,14 @@ class ConsumerDeliveries:
 
     def next_linger(self) -> float:
         """How long the ack that is being sent may wait for others: not at all, unless more are
-        likely, because other deliveries are unacked or acks follow each other closely."""
-        before, self._last_ack = self._last_ack, clock.source.monotonic()
-        busy = len(self.held) > 1 or self._last_ack - before < limits.ACK_LINGER
-        return limits.ACK_LINGER if busy else 0.0
+        likely, because other deliveries are unacked or lone ones follow each other closely.
+
+        So the last ack of a backlog or a fetch goes at once: the program may be about to end.
+        """
+        if len(self.held) > 1:
+            return limits.ACK_LINGER
+        before, self._last_lone_ack = self._last_lone_ack, clock.source.monotonic()
+        return limits.ACK_LINGER if self._last_lone_ack - before < limits.ACK_LINGER else 0.0
 
     def acked(self, batch: bytes, bits: Bitmap) -> None:
         """Note that these messages of a batch were acked."""

@@ -2,7 +2,7 @@
 
 Most of a wrap's time goes into the KEM, which needs only the receiver's public key. A sender can do
 that while it waits for the broker. `cryptography` seals in one call only, so this module takes its
-ML-KEM and X25519, combines them as X-Wing does (draft-connolly-cfrg-xwing-kem, section 5.3), and
+ML-KEM and X25519, combines them as X-Wing does (the suite's KEM, `0x647A`), and
 goes on with `hpke.key_schedule`. The result is what `keys.wrap` gives, and `cryptography` opens it.
 
 The shared secret waits in memory, and opens only the wrap that is made with it later. If a fork or

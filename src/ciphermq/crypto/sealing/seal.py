@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections.abc import Iterable, Sequence
 from functools import cached_property
+from typing import Final
 
 import msgspec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -18,6 +20,10 @@ from ciphermq.protocol.body import Body
 from ciphermq.protocol.envelope import HeaderTemplate, ReceiverRef
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.protocol.suites import SESSION_KEY_SIZE, Suite
+
+ENCAPSULATION_LIFETIME: Final = 10.0  # limit
+"""How long after a batch a sender still uses the key encapsulation that it has made ahead for the
+next one. So a copy of the sender's memory opens no batch that is sealed later than this."""
 
 
 class ReceiverKey(msgspec.Struct, frozen=True):
@@ -63,16 +69,18 @@ class BatchSealer:
                 for receiver in self._receivers
             ),
         )
-        self._sealed = 0
+        self._last_ms = -math.inf
+        self._steady = False
+        """Whether the last two batches were sealed within `ENCAPSULATION_LIFETIME`."""
         self._ahead: dict[str, Encapsulation] = {}
         """Encapsulations for the next batch, by receiver."""
 
     def encapsulate_ahead(self) -> None:
         """Do now what the next `seal` would spend most of its time on.
 
-        Does nothing before the second batch: many routes never have another one.
+        Does nothing unless batches follow each other: many routes never have a second one.
         """
-        if self._sealed > 1 and not self._ahead:
+        if self._steady and not self._ahead:
             self._ahead = {name: each.encapsulate() for name, each in self._encapsulators.items()}
 
     @cached_property
@@ -104,6 +112,9 @@ class BatchSealer:
         header_bytes = self._header.encode(
             batch_id, created_ms, expires_ms, body.count, batch_keys.commitment
         )
+        steady = 0 <= created_ms - self._last_ms <= ENCAPSULATION_LIFETIME * 1000
+        if not steady:
+            self._ahead = {}
         wraps = b""
         for receiver in self._receivers:
             info = derivation.wrap_info(header_bytes, receiver.client, receiver.key_id)
@@ -111,7 +122,7 @@ class BatchSealer:
                 wraps += ahead.wrap(session_key, info)
             else:
                 wraps += keys.wrap(receiver.suite, receiver.public_key, session_key, info)
-        self._sealed += 1
+        self._last_ms, self._steady = created_ms, steady
         return assemble(header_bytes, wraps, batch_keys.body, body.data, self._signer, self._label)
 
 
