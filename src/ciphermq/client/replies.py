@@ -62,6 +62,10 @@ _NUMBER: Final = re.compile(r"([0-9a-f]{24})\.([0-9]{1,20})")
 _POLL: Final = 0.005
 """Seconds between looks at the receiver of replies, in the rare cases that wait for it."""
 
+_SENDERS_KEPT: Final = 0.25
+"""Seconds for which a sender is kept for the next request or reply, which saves making one for
+each. It keeps its client from being collected, so that must be brief."""
+
 _log = get_logger("client")
 
 
@@ -91,6 +95,7 @@ class Requests:
         """One sender for each client and queue, while it is in use: messages sent at the same time
         share batches.
         """
+        self._kept: list[Sender] = []
         self._token = secrets.token_hex(12)
         """Unpredictable: whoever knows it can send to the reply queue."""
         self.queue = ids.reply_queue(context.name, self._token)
@@ -230,6 +235,9 @@ class Requests:
             sender = self._sender(client, queue=queue, timeout=timeout)
             sender._stream.transient = transient  # noqa: SLF001 - no part of the public API
             self._senders[client, queue, transient] = sender
+            if not self._kept:
+                asyncio.get_running_loop().call_later(_SENDERS_KEPT, self._kept.clear)
+            self._kept.append(sender)
         return sender
 
     # --- the reply queue ------------------------------------------------------------------------
