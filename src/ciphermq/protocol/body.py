@@ -75,6 +75,7 @@ _HEAD: Final = struct.Struct(">BH")
 _U16: Final = struct.Struct(">H")
 _NO_HEADERS: Final = bytes(4)
 """Encoded properties up to their headers: an empty content type, and a count of 0."""
+_NUMBERING_PREFIX: Final = numbering_codec.HEADER_PREFIX.encode()
 _SWAP: Final = sys.byteorder == "little"
 
 
@@ -374,7 +375,7 @@ def decode(plaintext: bytes, batch_id: bytes = b"") -> Messages:
         raise BodyRefused("a message's sent time is beyond the year 9999")
     others = columns + property_sizes[0]
     first, numbering = plaintext[columns:others], None
-    if first and batch_id:
+    if batch_id and _NUMBERING_PREFIX in first:
         first, numbering = _take_numbering(first, batch_id, count, layout)
     if layout == AGAIN_LAYOUT and numbering is None:
         raise BodyRefused("a body of layout 3 is sent again; this one has no numbering")

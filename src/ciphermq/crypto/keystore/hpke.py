@@ -10,6 +10,7 @@ HKDF-SHA256 and AES-256-GCM. Tests compare it with the RFC's vectors and with `c
 from __future__ import annotations
 
 import hmac
+from functools import cache
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
@@ -86,15 +87,18 @@ def key_schedule(
 ) -> tuple[bytes, bytes]:
     """Key and base nonce (section 5.1, base mode). The first message uses the base nonce as it
     is."""
-    suite = b"HPKE" + kem.to_bytes(2, "big") + b"\x00\x01" + aead.to_bytes(2, "big")
-    context = (
-        _MODE_BASE
-        + _extract(suite, b"", b"psk_id_hash", b"")
-        + _extract(suite, b"", b"info_hash", info)
-    )
+    suite, start = _suite(kem, aead)
+    context = start + _extract(suite, b"", b"info_hash", info)
     prk = _extract(suite, secret, b"secret", b"")
     key = _expand(suite, prk, b"key", context, _KEY_SIZES[aead])
     return key, _expand(suite, prk, b"base_nonce", context, 12)
+
+
+@cache
+def _suite(kem: int, aead: int) -> tuple[bytes, bytes]:
+    """The suite's id, and the start of its key schedule's context."""
+    suite = b"HPKE" + kem.to_bytes(2, "big") + b"\x00\x01" + aead.to_bytes(2, "big")
+    return suite, _MODE_BASE + _extract(suite, b"", b"psk_id_hash", b"")
 
 
 def _extract(suite: bytes, salt: bytes, label: bytes, material: bytes) -> bytes:
