@@ -6,6 +6,7 @@ import asyncio
 import os
 import shutil
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -161,6 +162,15 @@ def test_a_state_that_everybody_can_write_is_refused(mount: Mount) -> None:
         Identity.load(mount("alice"))
 
 
+def test_a_state_that_cannot_be_read_is_not_taken_for_an_empty_one(
+    mount: Mount, state_home: Path
+) -> None:
+    state_home.parent.mkdir(parents=True)
+    state_home.symlink_to(state_home.name)  # a loop, which stops root too
+    with pytest.raises(IdentityError, match="can't be read"):
+        Identity.load(mount("alice"))
+
+
 def test_the_modes_of_kubernetes(deployment: Deployment, mount: Mount) -> None:
     alice = Identity.load(mount("alice"))
     alice.accept(record_of(deployment, "bob"), "bob", now_ms())
@@ -188,6 +198,26 @@ def test_a_pin_of_the_mount_wins(deployment: Deployment, mount: Mount) -> None:
         alice.accept(record, "bob", now_ms())
     with pytest.raises(UsageError, match="mount"):
         alice.trust.trust("bob", key, now_ms())
+
+
+@pytest.mark.parametrize("by_hand", [False, True])
+def test_with_a_dedicated_issuer_only_a_confirmed_pin_of_the_mount_binds(
+    deployment: Deployment, mount: Mount, by_hand: bool
+) -> None:
+    source, old = deployment.load("alice"), record_of(deployment, "bob")
+    key = source.accept(old, "bob", now_ms()).certificate_key_sha256
+    alice = Identity.load(mount("alice"))
+    alice.trust.follows_keys = True
+    alice.check(now_ms())  # writes the state's file, with the pin
+    if by_hand:
+        source.trust.trust("bob", key, now_ms())
+        mount("alice")
+    bob = deployment.identity("bob")
+    enrol.renew_with_new_key(bob, authority=deployment.authority, now_ms=now_ms(), passphrase=None)
+    with pytest.raises(CertificateKeyChanged) if by_hand else nullcontext():
+        alice.accept(record_of(deployment, "bob"), "bob", now_ms())
+    with nullcontext() if by_hand else pytest.raises(KeyRecordRolledBack):
+        alice.accept(old, "bob", now_ms())
 
 
 def test_a_1x_pin_goes_with_the_mount(deployment: Deployment, mount: Mount) -> None:
@@ -408,11 +438,20 @@ def test_the_alert_comes_before_the_disk_is_full(mount: Mount, state_disk: Volum
     alice.rotate_key(now_ms())
 
 
-def test_tls_uses_a_crl_that_could_not_be_stored(deployment: Deployment, mount: Mount) -> None:
-    alice = Identity.load(mount("alice"))
-    crl = deployment.authority.issue_crl(now_ms=now_ms())
-    with alice.directory.crl_file([crl.der]) as path:
-        assert pem.blocks("X509 CRL", path.read_bytes()) == (crl.der,)
+@pytest.mark.parametrize("options", ["rw", "ro"])
+async def test_a_mount_whose_crl_has_expired_gets_the_brokers(
+    deployment: Deployment, mount: Mount, state_disk: Volume, options: str
+) -> None:
+    deployment.issue_short_list(now_ms() - 60 * limits.DAY * 1000)
+    enrol.install_crl(deployment.identity("alice"), deployment.authority.revocation_list())
+    deployment.revoke("bob")
+    state_disk.remount(options)
+    async with (
+        running_broker(deployment) as broker,
+        connect(broker.url, identity=mount("alice")) as alice,
+    ):
+        assert alice.identity.verifier.crl_number == 3
+        assert (alice.identity.state / files.CRL).exists() == (options == "rw")
 
 
 async def test_without_any_state_a_client_reaches_those_that_its_mount_pins(

@@ -126,18 +126,24 @@ class IdentityDirectory:
 
         Raises `IdentityNotWritten` if that fails.
         """
-        if self.mounted and not self.state.is_dir():
+        if self.mounted:
             with disk.writing(self.state):
                 disk.make_private_directory(self.state)
 
     def check_state(self) -> None:
-        """Raise `IdentityError` if the state directory is not this user's alone."""
-        try:
-            found = self.state.stat()
-        except OSError:
-            return  # nothing is read from it, and the first write reports the cause
+        """Raise `IdentityError` if the state can't be read, or is not this user's alone."""
         if not self.mounted:
             return
+        try:
+            found = self.state.stat()
+        except (FileNotFoundError, NotADirectoryError):
+            return  # nothing is read from it, and the first write reports the cause
+        except OSError as error:
+            # It may hold pins, so it must not pass for an empty one.
+            raise IdentityError(
+                f"the state directory {self.state} can't be read ({error.strerror}): give this "
+                f"user a place of its own in {STATE_VARIABLE}"
+            ) from error
         # In a shared place such as /var/tmp, another user could have prepared it with pins.
         if found.st_uid != os.geteuid() or found.st_mode & stat.S_IWOTH:
             raise IdentityError(
@@ -345,13 +351,15 @@ class IdentityDirectory:
         """A warning that a mount's state directory is read-only, or is about to be full."""
         if not self.mounted:
             return None
-        place = next(each for each in (self.state, *self.state.parents) if os.path.exists(each))  # noqa: PTH110 - `Path.exists` raises without permission
-        if not place.is_dir() or not os.access(place, os.W_OK | os.X_OK):
-            fault = "can't be written"
-        elif (free := shutil.disk_usage(place).free) < LOW_STATE_SPACE:
-            fault = f"has only {free} bytes free"
-        else:
+        try:
+            place = next(each for each in (self.state, *self.state.parents) if each.exists())
+            writable = place.is_dir() and os.access(place, os.W_OK | os.X_OK)
+            free = shutil.disk_usage(place).free
+        except OSError:
+            writable, free = False, 0
+        if writable and free >= LOW_STATE_SPACE:
             return None
+        fault = f"has only {free} bytes free" if writable else "can't be written"
         return (
             f"the state directory {self.state} {fault}: without it, {self._name!r} can't pin new "
             f"clients or store renewed certificates, CRLs and keys. Repair it, or set "

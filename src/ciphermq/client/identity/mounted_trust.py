@@ -62,20 +62,19 @@ class MountedTrust(TrustFile):
                 error=str(cause),
             )
             self._unsaved = TrustContent()
-        _add_versions(self._unsaved, content)
+        self._add_versions(self._unsaved, content)
         self._latest = content.clients
         return result
 
     def read(self) -> TrustContent:
         """See `TrustFile.read`."""
         content, mounted = super().read(), self._read_mounted()
-        for name, known in mounted.clients.items():
-            if ids.is_client_id(name) and content.clients.get(name, known).pin != known.pin:
-                del content.clients[name]
-        _add_versions(content, mounted)
+        for name in self._conflicts(content, mounted):
+            del content.clients[name]
+        self._add_versions(content, mounted)
         content.one_x |= mounted.one_x
         if (unsaved := self._unsaved) is not None:
-            _add_versions(content, unsaved)
+            self._add_versions(content, unsaved)
         return content
 
     def _read_mounted(self) -> TrustContent:
@@ -87,11 +86,8 @@ class MountedTrust(TrustFile):
     def _write(self, content: TrustContent) -> None:
         """Write what the mount lacks, so that a 1.x key that is removed there is gone."""
         mounted = self._read_mounted()
-        changed = [
-            name
-            for name, known in mounted.clients.items()
-            if ids.is_client_id(name) and content.clients.get(name, known).pin != known.pin
-        ] + [name for name, pin in mounted.one_x.items() if content.one_x.get(name) != pin]
+        changed = self._conflicts(content, mounted)
+        changed += [name for name, pin in mounted.one_x.items() if content.one_x.get(name) != pin]
         if changed:
             raise UsageError(
                 f"the key of {changed[0]!r} is pinned in {self._mounted.path}, which is read-only: "
@@ -109,15 +105,27 @@ class MountedTrust(TrustFile):
             name: (known.pin, known.by_hand)
             for name, known in content.clients.items()
             if ids.is_client_id(name) and name != self._owner
+            if known.by_hand or not self.follows_keys
         }
         return pins, dict(content.one_x)
 
+    def _conflicts(self, content: TrustContent, mounted: TrustContent) -> list[str]:
+        """The clients for which `content` has a key that the mount doesn't allow."""
+        return [
+            name
+            for name, known in mounted.clients.items()
+            if ids.is_client_id(name)
+            and not self.allows(known, bytes.fromhex(content.clients.get(name, known).pin))
+        ]
 
-def _add_versions(content: TrustContent, other: TrustContent) -> None:
-    """Add the clients that only `other` has, and its higher versions and CRL numbers."""
-    for name, theirs in list(other.clients.items()):
-        ours = content.clients.setdefault(name, theirs)
-        if ours.pin == theirs.pin and ours.version < theirs.version:
-            content.clients[name] = msgspec.structs.replace(ours, version=theirs.version)
-    for issuer, number in list(other.revocation_lists.items()):
-        content.revocation_lists[issuer] = max(number, content.revocation_lists.get(issuer, 0))
+    def _add_versions(self, content: TrustContent, other: TrustContent) -> None:
+        """Add the clients that only `other` has, and its higher versions and CRL numbers."""
+        for name, theirs in list(other.clients.items()):
+            ours = content.clients.setdefault(name, theirs)
+            if ours.pin == theirs.pin:
+                ours = msgspec.structs.replace(ours, by_hand=ours.by_hand or theirs.by_hand)
+            if ours.version < theirs.version and self.allows(ours, bytes.fromhex(theirs.pin)):
+                ours = msgspec.structs.replace(ours, pin=theirs.pin, version=theirs.version)
+            content.clients[name] = ours
+        for issuer, number in list(other.revocation_lists.items()):
+            content.revocation_lists[issuer] = max(number, content.revocation_lists.get(issuer, 0))
