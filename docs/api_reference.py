@@ -27,7 +27,9 @@ MODULES = {
         "ciphermq.client.sending.relay.Relay",
         "ciphermq.client.groups.Groups",
         "ciphermq.client.v1_peers.V1Peers",
-        "ciphermq.client.sending.outbox.FailedMessages",
+        "ciphermq.client.sending.outbox_states.FailedMessages",
+        "ciphermq.client.sending.outbox_states.MessageState",
+        "ciphermq.client.sending.proofs.DeliveryProof",
         "ciphermq.client.receiving.pending.Rejected",
     ),
     "ciphermq.sync": (
@@ -47,7 +49,7 @@ MODULES = {
 NOT_CONSTRUCTED = {
     "Batch", "Client", "FailedMessages", "Groups", "HashTable", "Message", "MessageGap", "Peer",
     "ReceivedAmqp", "Receiver", "Rejected", "Relay", "SealedMessage", "Sender", "TableReader",
-    "V1Peers",
+    "V1Peers", "DeliveryProof", "MessageState",
 }  # fmt: skip
 """Classes whose objects a program only gets, so that their constructors are not public."""
 

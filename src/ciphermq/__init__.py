@@ -40,6 +40,9 @@ if TYPE_CHECKING:
     from ciphermq.client.receiving.postgres_inbox import PostgresInbox
     from ciphermq.client.receiving.receiver import Receiver
     from ciphermq.client.sending.outbox import Outbox
+    from ciphermq.client.sending.postgres_outbox import PostgresOutbox
+    from ciphermq.client.sending.proofs import verify_receipt
+    from ciphermq.client.sending.resending import Receipts
     from ciphermq.client.sending.sender import Sender
     from ciphermq.crypto.keystore.guarded import Guarded
     from ciphermq.errors import CipherMQError, Requeue
@@ -57,6 +60,8 @@ __all__ = [
     "Outbox",
     "OutgoingMessage",
     "PostgresInbox",
+    "PostgresOutbox",
+    "Receipts",
     "Receiver",
     "Requeue",
     "Sender",
@@ -65,6 +70,7 @@ __all__ = [
     "errors",
     "hsm",
     "sync",
+    "verify_receipt",
 ]
 
 _HOMES: Final = {
@@ -87,7 +93,10 @@ _HOMES: Final = {
     "CipherMQError": "ciphermq.errors",
     "Guarded": "ciphermq.crypto.keystore.guarded",
     "OutgoingMessage": "ciphermq.protocol.message",
+    "PostgresOutbox": "ciphermq.client.sending.postgres_outbox",
+    "Receipts": "ciphermq.client.sending.resending",
     "Requeue": "ciphermq.errors",
+    "verify_receipt": "ciphermq.client.sending.proofs",
 }
 _MODULES: Final = frozenset({"errors", "hsm", "sync"})
 

@@ -16,6 +16,7 @@ import pytest
 
 from ciphermq._common import limits
 from ciphermq.client import Client, Inbox, Outbox
+from ciphermq.client.database.operations import query
 from ciphermq.client.sending.outbox_tables import OutboxTables, SealedRow
 from ciphermq.client.sending.publisher import OrderedPublisher
 from ciphermq.client.sending.relay import Relay
@@ -304,7 +305,7 @@ async def test_a_full_window_does_not_count_as_drained(
         return found
 
     def outbox_has_more(rows: OutboxTables) -> bool:
-        return bool(rows._store.ask("SELECT 1 FROM ciphermq_outbox_waiting LIMIT 1"))
+        return bool(rows.database.read(query("SELECT 1 FROM ciphermq_outbox_waiting LIMIT 1")))
 
     monkeypatch.setattr(OutboxTables, "waiting", slow_waiting)
     with Outbox(path) as outbox:

@@ -12,7 +12,7 @@ from ciphermq.amqp import format as amqp_format
 from ciphermq.cli.broker import archive
 from ciphermq.cli.main import run
 from ciphermq.client.receiving import inbox_store
-from ciphermq.client.sending import outbox_tables
+from ciphermq.client.sending import outbox_sqlite
 from ciphermq.protocol import envelope, grouprecord, keyrecord
 from ciphermq.server.catalog import postgres_schema, sqlite_schema
 from ciphermq.server.journal import format as journal_format
@@ -33,7 +33,7 @@ PAGE = DOCS / "guides/upgrading.md"
         ("catalog in PostgreSQL", postgres_schema.VERSION),
         ("backup", archive.FORMAT),
         ("Inbox", len(inbox_store.SCHEMA)),
-        ("Outbox", len(outbox_tables.SCHEMA)),
+        ("Outbox", len(outbox_sqlite.SCHEMA)),
     ],
 )
 def test_the_present_version_of_a_format_has_its_commit(name: str, version: int) -> None:

@@ -108,7 +108,10 @@ class OutboxSender(SendingApplication):
 
     async def work(self) -> None:
         self.finished = False
-        with ciphermq.Outbox(self.path) as outbox:
+        options: dict[str, Any] = {}
+        for feature in self.world.features:
+            feature.outbox_options(options)
+        with ciphermq.Outbox(self.path, **options) as outbox:
             async with self.with_features() as client:
                 while self.world.busy and self.drains:
                     count = self._commit(outbox)
@@ -126,6 +129,8 @@ class OutboxSender(SendingApplication):
                         await self.pause(count)
                     await relay.drained()
                     self._check_drained(outbox)
+                    for feature in self.world.features:
+                        feature.outbox_emptied(outbox)
         self.finished = True
         await idle()
 
@@ -137,7 +142,7 @@ class OutboxSender(SendingApplication):
         route = self.choices.choice(self.world.routes)
         added = [self.new_on(route, "") for _ in range(self.choices.randint(1, 4))]
         with outbox.transaction():
-            for sent in added:
+            message_ids = [
                 outbox.add(
                     sent.payload,
                     to=route.to,
@@ -146,8 +151,12 @@ class OutboxSender(SendingApplication):
                     headers=sent.headers,
                     **sent.options,
                 )
-        for sent in added:
+                for sent in added
+            ]
+        for sent, message_id in zip(added, message_ids, strict=True):
             sent.outcome = "confirmed"
+            for feature in self.world.features:
+                feature.committed(outbox, sent, message_id)
         return len(added)
 
 

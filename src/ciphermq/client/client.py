@@ -37,15 +37,14 @@ from ciphermq.client.receiving.fetching import fetch, messages_of
 from ciphermq.client.receiving.gaps import GAP_TIMEOUT, GapOptions, MessageGap
 from ciphermq.client.receiving.inbox import Inbox, UnsealedBatch
 from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.receipts import ReceiptSender
 from ciphermq.client.receiving.receiver import Receiver
 from ciphermq.client.receiving.siblings import Siblings, SubscribedRoute
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.receiving.unseal import Unsealer
 from ciphermq.client.replies import Requests
 from ciphermq.client.sending.bulk import Progress
-from ciphermq.client.sending.outbox import Outbox
 from ciphermq.client.sending.publisher import OrderedPublisher
-from ciphermq.client.sending.relay import Relay
 from ciphermq.client.sending.sealing import Route, Sealer
 from ciphermq.client.sending.sender import Sender, close_all
 from ciphermq.client.v1_peers import V1_PEERS, V1Peers
@@ -55,6 +54,8 @@ from ciphermq.protocol.message import Payload
 
 if TYPE_CHECKING:
     from ciphermq.client.receiving.postgres_inbox import PostgresInbox
+    from ciphermq.client.sending.outbox_base import OutboxBase
+    from ciphermq.client.sending.relay import Relay
 
 T = TypeVar("T")
 
@@ -85,6 +86,8 @@ class Client(Administration):
         self._key_cache = KeyCache(context)
         self._sealer = Sealer(context, self._key_cache)
         self._unsealer = Unsealer(context)
+        self._receipts = ReceiptSender(context, self._publisher, self._sealer)
+        context.on_settled = self._receipts.note
         self._v1: V1Peers | None = None
         self.groups = self._made(Groups(context, self._key_cache.discard))
         """Names that messages are sealed for, and whose members share a queue."""
@@ -449,19 +452,22 @@ class Client(Administration):
 
     def relay(
         self,
-        outbox: Outbox,
+        outbox: OutboxBase,
         *,
         patient: bool = True,
+        standby: bool = False,
         window: int | None = None,
         progress: Progress | None = None,
     ) -> Relay:
         """Make a relay, which sends the messages of an Outbox while its block runs.
 
         Args:
-            outbox: The Outbox.
+            outbox: An `Outbox` or a `PostgresOutbox`.
             patient: Whether to log and retry forever a message that can't be sent now, such as one
                 for an unknown receiver. Otherwise the error ends the relay, and `Relay.drained`
                 raises it. Either way the message stays in the Outbox.
+            standby: Whether to wait while another relay of an Outbox in SQLite is active, instead
+                of raising `StoreError`. In PostgreSQL, a relay always waits.
             window: How many batches may be unconfirmed. The default is the client's `send_window`.
             progress: Called with the number of messages confirmed so far.
 
@@ -472,11 +478,15 @@ class Client(Administration):
             UsageError: The Outbox is in memory only.
         """
         self._context.connection.affinity.check()
+        from ciphermq.client.sending.relay import Relay
+        from ciphermq.client.sending.relay_receipts import RelayClient
+
         relay = Relay(
             self._publisher,
             self._sealer,
-            self.name,
-            outbox.path,
+            RelayClient(self._context, self.receiver, self._key_cache.speaks_for),
+            outbox,
+            standby=standby,
             patient=patient,
             window=self._window if window is None else window,
             close_timeout=self._context.timeouts.close,
@@ -485,12 +495,12 @@ class Client(Administration):
         return self._made(relay)
 
     async def drain(
-        self, outbox: Outbox, *, limit: Seconds | None = None, progress: Progress | None = None
+        self, outbox: OutboxBase, *, limit: Seconds | None = None, progress: Progress | None = None
     ) -> int:
-        """Send all messages of an Outbox, and wait until they are confirmed.
+        """Send all messages of an Outbox, and wait until they are confirmed or have their receipts.
 
         Args:
-            outbox: The Outbox.
+            outbox: An `Outbox` or a `PostgresOutbox`.
             limit: How long to wait. None: forever.
             progress: Called with the number of messages confirmed so far.
 
@@ -501,7 +511,9 @@ class Client(Administration):
             KeyRecordError: A receiver's key can't be trusted.
             Refused: The broker refuses a message.
             WaitTimeout: `limit` has passed.
-            StoreError: The Outbox can't be used, or has a relay already.
+            StoreError: The Outbox can't be used, or is in SQLite and has a relay already.
+            NoReceipt: A message has used up its attempts.
+            RowForged: A row of an encrypted Outbox doesn't verify.
 
         Cancellation:
             Waits up to `close_timeout` for the batches in flight. Unconfirmed messages stay in the
@@ -740,6 +752,7 @@ class Client(Administration):
             stack.push_async_callback(self._context.close, limit)
             stack.callback(self._publisher.close)
             stack.push_async_callback(close_all, self._senders, limit)
+            stack.push_async_callback(self._receipts.close, limit)
             for receiver in self._receivers:
                 stack.push_async_callback(receiver.close, error)
             stack.push_async_callback(self.requests.close, limit)

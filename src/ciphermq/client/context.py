@@ -107,6 +107,8 @@ class ClientContext:
         """What to do after each later connection, and when the client has got a newer CRL."""
         self.consumers: dict[Callable[[float], Awaitable[None]], None] = {}
         """Each stops a running consumer within the given seconds; `close` calls those left."""
+        self.on_settled: Callable[..., None] | None = None
+        """Returns a receipt for messages that ask for one: `ReceiptSender.note`."""
         self._starting: asyncio.Task[None] | None = None
         self._process = os.getpid()
         self._registered: BrokerConnection | None = None

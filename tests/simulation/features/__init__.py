@@ -109,6 +109,9 @@ class Feature:
     ) -> None:
         """Change the arguments of `Client.receiver`, for example add to `senders` or `routes`."""
 
+    def outbox_options(self, options: dict[str, Any]) -> None:
+        """Change the arguments of the sender's `Outbox`."""
+
     # --- the workload ---------------------------------------------------------------------------
 
     def programs(self) -> Iterable[Application]:
@@ -129,6 +132,12 @@ class Feature:
 
     def posted(self, sent: Sent, answer: asyncio.Future[str]) -> None:
         """See the future of a message that is sent without an Outbox."""
+
+    def committed(self, outbox: ciphermq.Outbox, sent: Sent, message_id: str | None) -> None:
+        """See a message after the Outbox's commit, with what `add` has returned."""
+
+    def outbox_emptied(self, outbox: ciphermq.Outbox) -> None:
+        """See the Outbox when its last message has left it."""
 
     async def handling(
         self, application: Application, message: ciphermq.Message, sent: Sent | None

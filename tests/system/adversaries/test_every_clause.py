@@ -25,6 +25,7 @@ MODULES = {
         ],
         "Administrator of a cluster's RabbitMQ": ["test_rabbitmq_administrator"],
         "Administrator of a cluster's PostgreSQL": ["test_postgresql_administrator"],
+        "Administrator of an encrypted Outbox's database": ["test_outbox_administrator"],
         "Stolen disk": ["test_stolen_disk"],
         "Stolen client": ["test_stolen_client"],
         "Stolen client with a rotation schedule": ["test_stolen_client_with_a_schedule"],

@@ -74,7 +74,7 @@ class Subscription:
     @property
     def on_settled(self) -> OnSettled | None:
         """What sends this client's receipts."""
-        return getattr(self._context, "on_settled", None)
+        return self._context.on_settled
 
     @property
     def idle(self) -> bool:

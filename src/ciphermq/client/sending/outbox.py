@@ -19,7 +19,9 @@ The broker remembers ids for ten minutes. Bytes that are sent again later may be
 time; a receiver's Inbox drops them. Sealed messages can be sent at any later time, unless they had
 a time to live and it is over: then they are moved to `failed`.
 
-Waiting messages are not sealed yet, and only the file's mode (0600) protects them. Sealing
+With an `identity`, `add` encrypts each row (`outbox_keys`) and gives its messages their ids. Such a
+row stays until its batch is confirmed or, with `receipts`, until its receiver has answered
+(`resending`). Without one, only the file's mode (0600) protects waiting messages. Sealing
 overwrites them in the file; in SQLite's log beside it they are overwritten when the relay is idle.
 """
 
@@ -31,71 +33,75 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
-from typing import Self
-
-import msgspec
+from typing import Self, TypeVar
 
 from ciphermq._common import limits
-from ciphermq._common.clock import from_source
+from ciphermq._common.clock import from_source, now_ms
 from ciphermq._common.quantities import Seconds, to_seconds
-from ciphermq.client.sending.outbox_tables import (
-    SCHEMA,
-)
-from ciphermq.client.sending.outgoing import due_ms, expiry_ms, outgoing_message
+from ciphermq.client.connecting import load_identity
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.sending.outbox_base import OutboxBase, RelayDatabase
+from ciphermq.client.sending.outbox_keys import AddingKey
+from ciphermq.client.sending.outbox_sqlite import SCHEMA, SqliteRelayDatabase, perform_on
+from ciphermq.client.sending.outbox_states import FailedMessages
+from ciphermq.client.sending.outgoing import outgoing_message
+from ciphermq.client.sending.resending import Receipts
 from ciphermq.client.sending.sealing import Route
-from ciphermq.client.sending.splitting import bodies
 from ciphermq.client.sqlite import SqliteStore
+from ciphermq.crypto.sealing.rows import RowKey
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.protocol.message import OutgoingMessage, Payload
 
+__all__ = ["FailedMessages", "Outbox", "adding_key"]
 
-class FailedMessages(msgspec.Struct, frozen=True):
-    """Messages of an Outbox that will never be sent.
-
-    Attributes:
-        receivers: The clients and groups that they were for.
-        exchange: Their exchange; empty for the default exchange.
-        routing_key: Their routing key or queue; empty for inbox queues.
-        count: The number of messages.
-        code: The `code` of the error.
-        detail: The text of the error.
-        at_ms: When they failed, in milliseconds since 1970.
-    """
-
-    receivers: tuple[str, ...]
-    exchange: str
-    routing_key: str
-    count: int
-    code: str
-    detail: str
-    at_ms: int
+T = TypeVar("T")
 
 
-class Outbox:
+def adding_key(identity: Identity | str | Path) -> AddingKey:
+    """The data key for an Outbox's argument `identity`, which is opened when it is needed."""
+    if isinstance(identity, Identity):
+        return AddingKey(identity)
+    return AddingKey(lambda: load_identity(identity, None))
+
+
+class Outbox(OutboxBase):
     """Stores messages in SQLite, in the same transaction as the data that they are about.
 
-    `Client.relay` or `Client.drain` sends them, and deletes them once they are confirmed. They are
-    not sealed until then. Use an Outbox in the thread and the process that made it; the relay has a
-    connection of its own. Leaving its `with` block closes it.
+    `Client.relay` or `Client.drain` sends them, and deletes them once they are confirmed or, with
+    `receipts`, once their receivers have answered. Use an Outbox in the thread and the process that
+    made it; the relay has a connection of its own. Leaving its `with` block closes it.
 
     Args:
         where: A file for the Outbox alone, created if needed, or the application's own connection.
             That keeps its settings, which decide how durable a commit is.
+        identity: The sender's `Identity`, its directory or its name, as for `connect`. Messages are
+            then encrypted in the database, and `add` returns their ids. None: they are readable
+            there until they are sealed.
+        receipts: True, or a `Receipts` with other settings: keep each message until its receiver
+            returns a receipt, and send it again if none comes. It needs `identity`.
         timeout: How long to wait for another process that is writing to the file.
         clock: Returns the time in seconds since 1970.
 
     Raises:
         StoreError: The database can't be used.
+        IdentityError: The identity can't be found or opened, or its certificate is not valid.
+        UsageError: `receipts` is given without `identity`.
     """
 
     def __init__(
         self,
         where: str | Path | sqlite3.Connection,
         *,
+        identity: Identity | str | Path | None = None,
+        receipts: bool | Receipts = False,
         timeout: Seconds = limits.STORE_TIMEOUT,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        self._clock = from_source(clock)
+        keys = None if identity is None else adding_key(identity)
+        super().__init__(keys, receipts, from_source(clock))
+        if keys is not None:
+            keys.get()  # not later, while the database is locked
         self._store = SqliteStore(
             where, name="outbox", schema=SCHEMA, failure=StoreError, timeout=to_seconds(timeout)
         )
@@ -142,7 +148,7 @@ class Outbox:
         ttl: Seconds | None = None,
         delay: Seconds | None = None,
         at: datetime | None = None,
-    ) -> None:
+    ) -> str | None:
         """Store one message to be sent, in the open transaction or in one of its own.
 
         Args:
@@ -159,13 +165,19 @@ class Outbox:
             at: When the broker delivers, instead of `delay`. A time without a time zone is local
                 time.
 
+        Returns:
+            The `Message.id` that its receivers will see; None if the Outbox has no `identity`.
+
         Raises:
             UsageError: An argument is invalid, or no transaction is open on an application's
                 connection that is in autocommit mode.
             BatchTooLarge: A message has more than 1 MiB with its headers, or the names don't fit a
                 batch's header.
+            OutboxFull: Too many messages for this destination lack a receipt.
             StoreError: The Outbox can't be written.
+            CertificateError: The certificate of the Outbox's `identity` is not valid.
         """
+        message_ids: list[str] = []
         message = outgoing_message(payload, headers, content_type)
         self.add_many(
             [message],
@@ -176,7 +188,9 @@ class Outbox:
             ttl=ttl,
             delay=delay,
             at=at,
+            message_ids=message_ids,
         )
+        return message_ids[0] if message_ids else None
 
     def add_many(
         self,
@@ -191,6 +205,7 @@ class Outbox:
         position: int = 0,
         delay: Seconds | None = None,
         at: datetime | None = None,
+        message_ids: list[str] | None = None,
     ) -> int:
         """Store many messages to be sent, in the open transaction or in one of its own.
 
@@ -208,6 +223,8 @@ class Outbox:
             delay: How long the broker waits before it delivers, at most 365 days.
             at: When the broker delivers, instead of `delay`. A time without a time zone is local
                 time.
+            message_ids: A list to which the messages' ids are appended, if the Outbox has an
+                `identity`.
 
         Returns:
             The number of stored messages.
@@ -217,90 +234,14 @@ class Outbox:
                 connection that is in autocommit mode.
             BatchTooLarge: A message has more than 1 MiB with its headers, or the names don't fit a
                 batch's header.
+            OutboxFull: Too many messages for this destination lack a receipt.
             StoreError: The Outbox can't be written.
+            CertificateError: The certificate of the Outbox's `identity` is not valid.
         """
-        route = Route.of(to, queue=queue, exchange=exchange, routing_key=routing_key)
-        now = int(self._clock() * 1000)
-        expires_ms = expiry_ms(now, ttl)
-        due = due_ms(now, delay, at, expires_ms)
-        added = 0
-        with self._store.joined():
-            number = self._route(route)
-            # Any broker takes it: a message that is refused later would hold up those behind it.
-            for body in bodies(messages, most=limits.COMMON_PLAINTEXT):
-                self._store.run(
-                    "INSERT INTO ciphermq_outbox_waiting (route, count, expires_ms, body, due_ms)"
-                    " VALUES (?, ?, ?, ?, ?)",
-                    (number, body.count, expires_ms, body.data, due),
-                )
-                added += body.count
-            if source is not None:
-                self._store.run(
-                    "INSERT OR REPLACE INTO ciphermq_outbox_source VALUES (?, ?)",
-                    (source, position),
-                )
-        return added
-
-    def position(self, source: str) -> int:
-        """Look up how far a source has been added.
-
-        Args:
-            source: The name that was given to `add_many`.
-
-        Returns:
-            The last stored position, or 0.
-
-        Raises:
-            StoreError: The Outbox can't be read.
-        """
-        rows = self._store.ask(
-            "SELECT position FROM ciphermq_outbox_source WHERE source = ?", (source,)
-        )
-        return int(rows[0][0]) if rows else 0
-
-    def _route(self, route: Route) -> int:
-        key = (",".join(route.to), route.exchange, route.routing_key)
-        # Not cached between calls: the transaction that made it may be rolled back.
-        self._store.run(
-            "INSERT OR IGNORE INTO ciphermq_outbox_route (receivers, exchange, routing_key)"
-            " VALUES (?, ?, ?)",
-            key,
-        )
-        rows = self._store.ask(
-            "SELECT id FROM ciphermq_outbox_route"
-            " WHERE receivers = ? AND exchange = ? AND routing_key = ?",
-            key,
-        )
-        return int(rows[0][0])
-
-    # --- looking ----------------------------------------------------------------------------
-
-    @property
-    def promised(self) -> int:
-        """The number of messages that were added and are not known to be confirmed or failed."""
-        rows = self._store.ask(
-            "SELECT (SELECT coalesce(sum(count), 0) FROM ciphermq_outbox_waiting)"
-            " + (SELECT coalesce(sum(count), 0) FROM ciphermq_outbox_sealed)"
-        )
-        return int(rows[0][0])
-
-    def failed(self) -> list[FailedMessages]:
-        """List the messages that will never be sent, for example because they have expired.
-
-        An earlier attempt whose confirmation was lost may have delivered them all the same.
-
-        Returns:
-            A `FailedMessages` for each batch, oldest first. The payloads are not kept.
-
-        Raises:
-            StoreError: The Outbox can't be read.
-        """
-        rows = self._store.ask(
-            "SELECT receivers, exchange, routing_key, count, code, detail, at_ms"
-            " FROM ciphermq_outbox_failed f JOIN ciphermq_outbox_route r ON r.id = f.route"
-            " ORDER BY f.seq"
-        )
-        return [FailedMessages(tuple(row[0].split(",")), *row[1:]) for row in rows]
+        addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at)
+        key = None if self._keys is None else self._keys.get()
+        added = self._write(self._add(messages, addition, key, source, position))
+        return self._counted(added, message_ids)
 
     @property
     def path(self) -> Path:
@@ -312,3 +253,37 @@ class Outbox:
         if self._store.path is None:
             raise UsageError("an Outbox in memory can't be relayed: a crash would lose it")
         return self._store.path
+
+    # --- the database -----------------------------------------------------------------------
+
+    def _read(self, operation: Operation[T]) -> T:
+        return perform_on(self._store, operation)
+
+    async def _read_async(self, operation: Operation[T]) -> T:
+        return self._read(operation)
+
+    def _write(self, operation: Operation[T]) -> T:
+        with self._store.joined():
+            return self._read(operation)
+
+    def _route_number(self, route: Route, key: RowKey | None) -> Operation[int]:
+        if key is not None:
+            yield Sql(
+                "INSERT OR IGNORE INTO ciphermq_outbox_key VALUES ($1, $2, $3)",
+                *(key.id, key.sealed, now_ms()),
+            )
+        names = ",".join(route.to), route.exchange, route.routing_key
+        yield Sql(
+            "INSERT OR IGNORE INTO ciphermq_outbox_route (receivers, exchange, routing_key)"
+            " VALUES ($1, $2, $3)",
+            *names,
+        )
+        rows = yield Sql(
+            "SELECT id FROM ciphermq_outbox_route"
+            " WHERE receivers = $1 AND exchange = $2 AND routing_key = $3",
+            *names,
+        )
+        return int(rows[0][0])
+
+    def _relay_database(self, *, standby: bool) -> RelayDatabase:
+        return SqliteRelayDatabase(self.path, standby=standby)

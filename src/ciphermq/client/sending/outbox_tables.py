@@ -1,78 +1,46 @@
-"""The Outbox's tables, and the relay's operations on them."""
+"""The relay's operations on an Outbox's tables, the same in SQLite and in PostgreSQL.
+
+::
+
+    waiting  a row for each `add`, with up to a batch of messages
+             id, data_key   NULL in a row of plaintext, which is deleted when it is sealed
+             unsettled      the bitmap of its messages that are neither answered nor failed
+             again_ms       0: to be sealed; -1: its batch awaits a confirm; otherwise it awaits a
+                            receipt, and may be sent again from this time on
+             sent_ms        when it last entered its queue, if it awaits a receipt
+    sealed   batches that are not confirmed; `kept` lists their encrypted rows
+    stream   a route's numbers. Those from `since` on are confirmed, up to the first in `sealed`
+
+Rows leave the state "to be sealed" one by one, and nothing remembers a position: a transaction can
+commit a lower `seq` long after a higher one.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from pathlib import Path
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import msgspec
 
-from ciphermq._common import limits
+from ciphermq._common import chance, limits
 from ciphermq._common.clock import now_ms
-from ciphermq.client.sending.batching import (
-    BatchGroup,
-    BatchItem,
-)
+from ciphermq.client.database.operations import Operation, Sql, query
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.sending.outbox_base import RelayDatabase
+from ciphermq.client.sending.outbox_rows import RowReader, StoredRow, WaitingMessages
+from ciphermq.client.sending.outbox_states import fail_where, numbers, routes_where
+from ciphermq.client.sending.resending import Receipts, backoff_ms
 from ciphermq.client.sending.sealing import Route
-from ciphermq.client.sqlite import SqliteStore
-from ciphermq.errors import StoreError, UsageError
-from ciphermq.protocol import body
-from ciphermq.protocol.body import Body
-from ciphermq.protocol.message import OutgoingMessage
+from ciphermq.errors import CipherMQError, StoreError, UsageError
+from ciphermq.protocol.numbering import new_stream
+from ciphermq.protocol.spans import Spans
 
-_TABLES: Final = """
-    CREATE TABLE ciphermq_outbox_route (
-        id INTEGER PRIMARY KEY,
-        receivers TEXT NOT NULL,
-        exchange TEXT NOT NULL,
-        routing_key TEXT NOT NULL,
-        UNIQUE (receivers, exchange, routing_key)
-    );
-    CREATE TABLE ciphermq_outbox_waiting (
-        seq INTEGER PRIMARY KEY AUTOINCREMENT,
-        route INTEGER NOT NULL,
-        count INTEGER NOT NULL,
-        expires_ms INTEGER NOT NULL,
-        body BLOB NOT NULL
-    );
-    CREATE INDEX ciphermq_outbox_waiting_by_route ON ciphermq_outbox_waiting (route, seq);
-    CREATE TABLE ciphermq_outbox_sealed (
-        seq INTEGER PRIMARY KEY AUTOINCREMENT,
-        route INTEGER NOT NULL,
-        count INTEGER NOT NULL,
-        sealed BLOB NOT NULL
-    );
-    CREATE TABLE ciphermq_outbox_failed (
-        seq INTEGER PRIMARY KEY AUTOINCREMENT,
-        route INTEGER NOT NULL,
-        count INTEGER NOT NULL,
-        code TEXT NOT NULL,
-        detail TEXT NOT NULL,
-        at_ms INTEGER NOT NULL
-    );
-    CREATE TABLE ciphermq_outbox_source (
-        source TEXT PRIMARY KEY,
-        position INTEGER NOT NULL
-    );
-    CREATE TABLE ciphermq_outbox_sender (name TEXT NOT NULL)
-"""
-_DELAYS: Final = """
-    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN due_ms INTEGER NOT NULL DEFAULT 0;
-    ALTER TABLE ciphermq_outbox_sealed ADD COLUMN due_ms INTEGER NOT NULL DEFAULT 0
-"""
-SCHEMA: Final = (_TABLES, _DELAYS)
-"""A script for each version."""
+# ruff: noqa: S608 - only numbers are put into statements
 
-
-class WaitingMessages(NamedTuple):
-    """Messages that will share a batch."""
-
-    route: int
-    rows: tuple[int, ...]
-    body: Body
-    expires_ms: int
-    due_ms: int = 0
+RESEAL_AFTER: Final = limits.DAY  # limit
+"""How long an encrypted Outbox retries the same sealed bytes. Then it seals their messages again,
+since their receiver may have deleted its former key."""
 
 
 class SealedRow(msgspec.Struct, frozen=True, order=True):
@@ -82,192 +50,272 @@ class SealedRow(msgspec.Struct, frozen=True, order=True):
     route: int
     count: int
     due_ms: int = 0
+    sealed_ms: int = 0
+    kept: tuple[int, ...] = ()
+    """Its encrypted rows."""
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether its rows should be sealed again."""
+        return bool(self.kept) and self.sealed_ms < now_ms() - RESEAL_AFTER * 1000
+
+
+class RouteStream(NamedTuple):
+    """The numbers of a route's messages."""
+
+    id: bytes
+    next: int
+    confirmed: Spans
 
 
 class BatchToStore(NamedTuple):
-    """A sealed batch to be stored in place of its messages."""
+    """A sealed batch to be stored."""
 
     waiting: WaitingMessages
     data: bytes
+    firsts: tuple[int, ...]
+    """The first number of each row; 0: it has none."""
+    began: int
+    """The route's next number before this batch."""
+    stream: RouteStream | None
+    """The route's stream after this batch, if the batch names it."""
 
 
 class FailedBatch(NamedTuple):
     """A batch that can never be sent."""
 
     row: SealedRow
-    code: str
-    detail: str
+    error: CipherMQError
 
 
-class ExpiredMessages(NamedTuple):
-    """Messages that expired before they could be sealed."""
+class FailedRows(NamedTuple):
+    """Rows that can never be sealed."""
 
-    waiting: WaitingMessages
-    code: str
-    detail: str
+    seqs: Sequence[int]
+    error: CipherMQError
+
+
+class RelayState(NamedTuple):
+    """What a relay finds when it becomes active."""
+
+    sealed: list[SealedRow]
+    """Oldest first."""
+    token: str
+    """Names the Outbox's queue for receipts."""
+    store: str
+    """The id of the broker's store that has the messages which await a receipt."""
+    awaits_receipts: bool
 
 
 class OutboxTables:
-    """An Outbox's tables, for the relay."""
+    """An Outbox's tables, for the relay. One thread uses them, and each call may block."""
 
-    def __init__(self, path: Path) -> None:
-        self._store = SqliteStore(
-            path, name="outbox", schema=SCHEMA, failure=StoreError, guest=True
+    def __init__(
+        self, database: RelayDatabase, identity: Identity, policy: Receipts, *, encrypted: bool
+    ) -> None:
+        """`encrypted`: whether a row of plaintext is refused."""
+        self.database = database
+        self.routes: dict[int, Route] = {}
+        """By number: the routes of all rows that were read. Other threads may look one up."""
+        self.reader = RowReader(database, identity, self.routes, encrypted=encrypted)
+        self._name = identity.name
+        self._policy = policy
+
+    def begin(self) -> RelayState | None:
+        """Become the active relay; None while another is.
+
+        Raises `UsageError` while another client's batches are unconfirmed: the broker accepts a
+        batch only from its sender.
+        """
+        if not self.database.acquire():
+            return None
+        state = self.database.write(self._begin())
+        self.reader.read_routes()
+        return state
+
+    def _begin(self) -> Operation[RelayState]:
+        names = [row[0] for row in (yield Sql("SELECT name FROM ciphermq_outbox_sender"))]
+        found = yield Sql(
+            "SELECT seq, route, count, due_ms, sealed_ms, kept FROM ciphermq_outbox_sealed"
+            " ORDER BY seq"
         )
-        self.wipe_log = self._store.wipe_log
-
-    def close(self) -> None:
-        """Close the file."""
-        self._store.close()
-
-    def claim(self, name: str) -> None:
-        """Let client `name` seal the batches from now on. Raises `UsageError` while another
-        client's are unconfirmed: the broker accepts a batch only from its sender."""
-        with self._store.transaction():
-            names = [row[0] for row in self._store.ask("SELECT name FROM ciphermq_outbox_sender")]
-            sealed = self._store.ask("SELECT 1 FROM ciphermq_outbox_sealed LIMIT 1")
-            if sealed and names and names != [name]:
-                raise UsageError(
-                    f"this outbox ({self._store.place}) has batches sealed by {names[0]!r} on "
-                    f"their way: relay them as {names[0]!r}, not as {name!r}"
-                )
-            self._store.run("DELETE FROM ciphermq_outbox_sender")
-            self._store.run("INSERT INTO ciphermq_outbox_sender VALUES (?)", (name,))
-
-    def routes(self) -> dict[int, Route]:
-        """All routes, by number."""
-        rows = self._store.ask(
-            "SELECT id, receivers, exchange, routing_key FROM ciphermq_outbox_route"
-        )
-        return {row[0]: Route(row[1].split(","), row[2], row[3]) for row in rows}
-
-    def sealed(self) -> list[SealedRow]:
-        """The batches that an earlier run has sealed, oldest first."""
-        return [
-            SealedRow(*row)
-            for row in self._store.ask(
-                "SELECT seq, route, count, due_ms FROM ciphermq_outbox_sealed ORDER BY seq"
+        if found and names and names != [self._name]:
+            raise UsageError(
+                f"this outbox ({self.database.place}) has batches sealed by {names[0]!r} on "
+                f"their way: relay them as {names[0]!r}, not as {self._name!r}"
             )
+        yield Sql("DELETE FROM ciphermq_outbox_sender")
+        yield Sql("INSERT INTO ciphermq_outbox_sender VALUES ($1::text)", self._name)
+        yield Sql(
+            "UPDATE ciphermq_outbox_relay SET token = $1::text WHERE token = ''",
+            chance.ids.randbytes(12).hex(),
+        )
+        ((token, store),) = yield Sql("SELECT token, store FROM ciphermq_outbox_relay")
+        sealed = [
+            SealedRow(seq, route, count, due, at, tuple(map(int, filter(None, kept.split(",")))))
+            for seq, route, count, due, at, kept in found
         ]
+        # The later batches of a route go with a stale one, which they must not overtake.
+        stale = {row.route for row in sealed if row.is_stale}
+        again = [row for row in sealed if row.route in stale and row.kept]
+        for row in again:
+            yield from _drop_sealed(row)
+            kept = numbers(row.kept)
+            yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE seq IN ({kept})")
+        awaiting = yield Sql("SELECT 1 FROM ciphermq_outbox_waiting WHERE again_ms > 0 LIMIT 1")
+        return RelayState([row for row in sealed if row not in again], token, store, bool(awaiting))
 
     def empty(self) -> bool:
-        """Whether no message is unconfirmed."""
-        ((left,),) = self._store.ask(
-            "SELECT EXISTS (SELECT 1 FROM ciphermq_outbox_waiting)"
-            " OR EXISTS (SELECT 1 FROM ciphermq_outbox_sealed)"
+        """Whether no message is unconfirmed or awaits a receipt."""
+        ((left,),) = self.database.read(
+            query(
+                "SELECT EXISTS (SELECT 1 FROM ciphermq_outbox_waiting)"
+                " OR EXISTS (SELECT 1 FROM ciphermq_outbox_sealed)"
+            )
         )
         return not left
 
     def load(self, seq: int) -> bytes:
         """A sealed batch's bytes."""
-        rows = self._store.ask("SELECT sealed FROM ciphermq_outbox_sealed WHERE seq = ?", (seq,))
+        rows = self.database.read(
+            query("SELECT sealed FROM ciphermq_outbox_sealed WHERE seq = $1::bigint", seq)
+        )
+        if not rows:
+            self.database.write(query("SELECT 1"))  # raises if another relay has taken over
+            raise StoreError(f"a sealed batch has vanished from the outbox {self.database.place}")
         return bytes(rows[0][0])
 
     def waiting(self, capacity: dict[int, int], most: int) -> list[WaitingMessages]:
         """The messages to seal next, `most` batches in all: for each route as many as it has
         `capacity` for (an unknown route: any number). The route with the oldest message comes
         first."""
+        self.database.renew()
         found: list[WaitingMessages] = []
-        heads = self._store.ask(
-            "SELECT r.id, (SELECT min(seq) FROM ciphermq_outbox_waiting w WHERE w.route = r.id)"
-            " AS first FROM ciphermq_outbox_route r WHERE first IS NOT NULL ORDER BY first"
-        )
-        for route, _ in heads:
+        for route in self.database.read(routes_where("again_ms = 0")):
             batches = min(capacity.get(route, most), most - len(found))
             if batches > 0:
-                found += self._waiting_of(route, batches)
+                found += self.reader.next_batches(route, batches)
         return found
 
-    def _waiting_of(self, route: int, batches: int) -> list[WaitingMessages]:
-        groups: list[BatchGroup[_Row]] = []
-        for seq, expires_ms, data, due in self._store.each(
-            "SELECT seq, expires_ms, body, due_ms FROM ciphermq_outbox_waiting WHERE route = ?"
-            " ORDER BY seq",
-            (route,),
-        ):
-            row = _Row(seq, expires_ms, data, due)
-            if groups and groups[-1].add(row, limits.SEND_BATCH, limits.MAX_BATCH_MESSAGES):
-                continue
-            if len(groups) == batches:
-                break
-            groups.append(BatchGroup(row))
-        return [_waiting_messages(route, group) for group in groups]
+    def stream(self, route: int) -> tuple[RouteStream, bool]:
+        """A route's stream, and whether some of its numbers await a confirm."""
+        rows = self.database.read(
+            query(
+                "SELECT stream, since, next_number, (SELECT min(first_number)"
+                " FROM ciphermq_outbox_sealed WHERE route = $1::bigint AND first_number > 0)"
+                " FROM ciphermq_outbox_stream WHERE route = $1::bigint",
+                route,
+            )
+        )
+        stream, since, following, unconfirmed = rows[0] if rows else (new_stream(now_ms()), 1, 1, 0)
+        until = unconfirmed or following
+        confirmed = ((since, until),) if since < until else ()
+        return RouteStream(stream, following, confirmed), bool(unconfirmed)
 
     def move(
         self,
         *,
         sealed: Sequence[BatchToStore] = (),
-        confirmed: Sequence[int] = (),
+        confirmed: Sequence[SealedRow] = (),
         failed: Sequence[FailedBatch] = (),
-        lost: Sequence[ExpiredMessages] = (),
+        lost: Sequence[FailedRows] = (),
     ) -> list[SealedRow]:
         """Commit together what was sealed, confirmed, and can't be sent. Returns the new rows."""
+        return self.database.write(self._move(sealed, confirmed, failed, lost))
+
+    def _move(
+        self,
+        sealed: Sequence[BatchToStore],
+        confirmed: Sequence[SealedRow],
+        failed: Sequence[FailedBatch],
+        lost: Sequence[FailedRows],
+    ) -> Operation[list[SealedRow]]:
+        now = now_ms()
+        if confirmed:
+            batches = numbers(row.seq for row in confirmed)
+            yield Sql(f"DELETE FROM ciphermq_outbox_sealed WHERE seq IN ({batches})")
+        if kept := [seq for row in confirmed for seq in row.kept]:
+            yield Sql(f"DELETE FROM ciphermq_outbox_waiting WHERE {_without_receipts(kept)}")
+        for row, error in failed:
+            yield from _fail_sealed(row, error, now)
         added = []
-        with self._store.transaction():
-            for seq in confirmed:
-                self._store.run("DELETE FROM ciphermq_outbox_sealed WHERE seq = ?", (seq,))
-            for failing in failed:
-                self._fail(failing)
-            for waiting, data in sealed:
-                # Delete before insert: the sealed bytes then overwrite the plaintext, and the file
-                # need not grow.
-                self._remove(waiting)
-                columns = (waiting.route, waiting.body.count, waiting.due_ms)
-                number = self._store.run(
-                    "INSERT INTO ciphermq_outbox_sealed (route, count, due_ms, sealed)"
-                    " VALUES (?, ?, ?, ?)",
-                    (*columns, data),
-                ).lastrowid
-                added.append(SealedRow(int(number or 0), *columns))
-            for losing in lost:
-                waiting = losing.waiting
-                self._put_aside(waiting.route, waiting.body.count, losing.code, losing.detail)
-                self._remove(waiting)
+        for batch in sealed:
+            added.append((yield from self._store(batch, now)))  # noqa: PERF401 - it yields
+        for seqs, error in lost:
+            yield from fail_where(f"seq IN ({numbers(seqs)})", error, now)
         return added
 
-    def _fail(self, failing: FailedBatch) -> None:
-        row = failing.row
-        self._put_aside(row.route, row.count, failing.code, failing.detail)
-        self._store.run("DELETE FROM ciphermq_outbox_sealed WHERE seq = ?", (row.seq,))
+    def _store(self, batch: BatchToStore, now: int) -> Operation[SealedRow]:
+        waiting, stream = batch.waiting, batch.stream
+        seqs = tuple(row.seq for row in waiting.rows)
+        if waiting.encrypted:
+            yield self._note_sent(waiting.rows, batch.firsts, max(now, waiting.due_ms))
+        else:
+            # Delete before insert: the sealed bytes then overwrite the plaintext, and the file
+            # need not grow.
+            yield Sql(f"DELETE FROM ciphermq_outbox_waiting WHERE seq IN ({numbers(seqs)})")
+        following = batch.began if stream is None else stream.next
+        kept = seqs if waiting.encrypted else ()
+        yield Sql(
+            "INSERT INTO ciphermq_outbox_sealed"
+            " (route, count, due_ms, sealed_ms, kept, first_number, next_number, sealed)"
+            " VALUES ($1::bigint, $2::bigint, $3::bigint, $4::bigint, $5::text, $6::bigint,"
+            " $7::bigint, $8::bytea)",
+            *(waiting.route, waiting.messages, waiting.due_ms, now, numbers(kept)),
+            *((batch.began, following) if following > batch.began else (0, 0)),
+            batch.data,
+        )
+        ((seq,),) = yield Sql("SELECT max(seq) FROM ciphermq_outbox_sealed")
+        if stream is not None:
+            yield Sql(
+                "INSERT INTO ciphermq_outbox_stream VALUES ($1::bigint, $2::bytea, 1, $3::bigint)"
+                " ON CONFLICT (route) DO UPDATE SET next_number = excluded.next_number",
+                *(waiting.route, stream.id, stream.next),
+            )
+        return SealedRow(seq, waiting.route, waiting.messages, waiting.due_ms, now, kept)
 
-    def _put_aside(self, route: int, count: int, code: str, detail: str) -> None:
-        """Record what was never sent, without the messages themselves."""
-        self._store.run(
-            "INSERT INTO ciphermq_outbox_failed (route, count, code, detail, at_ms)"
-            " VALUES (?, ?, ?, ?, ?)",
-            (route, count, code, detail, now_ms()),
+    def _note_sent(self, rows: Sequence[StoredRow], firsts: Sequence[int], sent_ms: int) -> Sql:
+        values = []
+        for row, first in zip(rows, firsts, strict=True):
+            again_ms = sent_ms + backoff_ms(self._policy, max(1, row.attempts + 1))
+            times = (sent_ms, again_ms) if row.receipts else (0, -1)
+            values.append(f"({numbers((row.seq, first, *times))})")
+        return Sql(
+            f"WITH sent (row_seq, its_first, its_ms, its_again) AS (VALUES {', '.join(values)})"
+            " UPDATE ciphermq_outbox_waiting SET attempts = attempts + 1, first_number = its_first,"
+            " sent_ms = its_ms, again_ms = its_again FROM sent WHERE seq = row_seq"
         )
 
-    def _remove(self, waiting: WaitingMessages) -> None:
-        for seq in waiting.rows:
-            self._store.run("DELETE FROM ciphermq_outbox_waiting WHERE seq = ?", (seq,))
+    def close(self) -> None:
+        """Disconnect. A lease that can't be returned ends by itself."""
+        with suppress(StoreError):
+            self.database.close()
 
 
-class _Row(BatchItem):
-    """Messages that were added together."""
-
-    __slots__ = ("data", "messages", "seq")
-
-    def __init__(self, seq: int, expires_ms: int, data: bytes, due_ms: int) -> None:
-        self.seq = seq
-        self.data = data
-        self.messages = body.decode(data)
-        super().__init__(len(data) - body.HEAD_SIZE, expires_ms, len(self.messages), due_ms)
+def _without_receipts(seqs: Iterable[int]) -> str:
+    return f"seq IN ({numbers(seqs)}) AND receipts = 0"
 
 
-def _waiting_messages(route: int, group: BatchGroup[_Row]) -> WaitingMessages:
-    seqs = tuple(row.seq for row in group.items)
-    if len(group.items) == 1:
-        whole = Body(group.items[0].data)
-        return WaitingMessages(route, seqs, whole, group.expires_ms, group.due_ms)
-    messages = [
-        OutgoingMessage(
-            message.payload,
-            message.properties.headers,
-            message.properties.content_type,
-            message.sent_ms,
-        )
-        for row in group.items
-        for message in row.messages
-    ]
-    return WaitingMessages(route, seqs, Body.of(messages), group.expires_ms, group.due_ms)
+def _drop_sealed(row: SealedRow) -> Operation[None]:
+    """Delete a batch that was not confirmed. No later batch may name its numbers as confirmed."""
+    yield Sql(
+        "UPDATE ciphermq_outbox_stream SET since = s.next_number FROM ciphermq_outbox_sealed s"
+        " WHERE s.seq = $1::bigint AND s.route = ciphermq_outbox_stream.route"
+        " AND s.next_number > since",
+        row.seq,
+    )
+    yield Sql("DELETE FROM ciphermq_outbox_sealed WHERE seq = $1::bigint", row.seq)
+
+
+def _fail_sealed(row: SealedRow, error: CipherMQError, now: int) -> Operation[None]:
+    """Record what was never sent, without the messages themselves. Rows that ask for a receipt
+    stay, and are sent again or fail as if the broker had lost them."""
+    yield from _drop_sealed(row)
+    if row.kept:
+        yield from fail_where(_without_receipts(row.kept), error, now)
+        return
+    yield Sql(
+        "INSERT INTO ciphermq_outbox_failed (route, count, code, detail, at_ms)"
+        " VALUES ($1::bigint, $2::bigint, $3::text, $4::text, $5::bigint)",
+        *(row.route, row.count, error.code, str(error), now),
+    )

@@ -18,7 +18,7 @@ from ciphermq.client.receiving.gaps import GAP_TIMEOUT, GapOptions, MessageGap
 from ciphermq.client.receiving.inbox import Inbox
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.sending.bulk import Progress
-from ciphermq.client.sending.outbox import Outbox
+from ciphermq.client.sending.outbox_base import OutboxBase
 from ciphermq.client.sync.administration import BlockingAdministration
 from ciphermq.client.sync.groups import Groups
 from ciphermq.client.sync.loop import Loop, called, result_of, running_loop
@@ -241,17 +241,24 @@ class Client(BlockingAdministration):
         )
 
     def relay(
-        self, outbox: Outbox, *, patient: bool = True, progress: Progress | None = None
+        self,
+        outbox: OutboxBase,
+        *,
+        patient: bool = True,
+        standby: bool = False,
+        progress: Progress | None = None,
     ) -> Relay:
         """Make a relay, which sends the messages of an Outbox while its block runs.
 
         `progress` is called in the client's own thread.
 
         Args:
-            outbox: The Outbox.
+            outbox: An `Outbox` or a `PostgresOutbox`.
             patient: Whether to log and retry forever a message that can't be sent now, such as one
                 for an unknown receiver. Otherwise the error ends the relay, and `Relay.drained`
                 raises it. Either way the message stays in the Outbox.
+            standby: Whether to wait while another relay of an Outbox in SQLite is active, instead
+                of raising `StoreError`. In PostgreSQL, a relay always waits.
             progress: Called with the number of messages confirmed so far.
 
         Returns:
@@ -261,19 +268,19 @@ class Client(BlockingAdministration):
             UsageError: The Outbox is in memory only.
         """
         relay = self._loop.run(
-            called(self._client.relay, outbox, patient=patient, progress=progress)
+            called(self._client.relay, outbox, patient=patient, standby=standby, progress=progress)
         )
         return Relay(self._loop, relay)
 
     def drain(
-        self, outbox: Outbox, *, limit: Seconds | None = None, progress: Progress | None = None
+        self, outbox: OutboxBase, *, limit: Seconds | None = None, progress: Progress | None = None
     ) -> int:
-        """Send all messages of an Outbox, and wait until they are confirmed.
+        """Send all messages of an Outbox, and wait until they are confirmed or have their receipts.
 
         `progress` is called in the client's own thread.
 
         Args:
-            outbox: The Outbox.
+            outbox: An `Outbox` or a `PostgresOutbox`.
             limit: How long to wait. None: forever.
             progress: Called with the number of messages confirmed so far.
 
@@ -284,7 +291,9 @@ class Client(BlockingAdministration):
             KeyRecordError: A receiver's key can't be trusted.
             Refused: The broker refuses a message.
             WaitTimeout: `limit` has passed.
-            StoreError: The Outbox can't be used, or has a relay already.
+            StoreError: The Outbox can't be used, or is in SQLite and has a relay already.
+            NoReceipt: A message has used up its attempts.
+            RowForged: A row of an encrypted Outbox doesn't verify.
 
         Cancellation:
             Waits up to `close_timeout` for the batches in flight. Unconfirmed messages stay in the

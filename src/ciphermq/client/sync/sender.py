@@ -321,7 +321,8 @@ class Relay:
     stays in the Outbox. An error that has ended the relay is raised there.
 
     Raises:
-        StoreError: On entering the block, if the Outbox can't be used or has a relay already.
+        StoreError: On entering the block, if the Outbox can't be used, or is in SQLite and has a
+            relay already.
         UsageError: On entering the block, if the Outbox has unconfirmed batches that another client
             has sealed.
     """
@@ -336,6 +337,16 @@ class Relay:
         return self._relay.confirmed
 
     @property
+    def active(self) -> bool:
+        """Whether this is the relay that sends. Otherwise it waits for the active one to end."""
+        return self._relay.active
+
+    @property
+    def ignored_receipts(self) -> int:
+        """The number of receipts that were forged, or not their signer's to give."""
+        return self._relay.ignored_receipts
+
+    @property
     def refusal(self) -> Refused | None:
         """The broker's temporary refusal that holds messages back, such as `QueueFull`.
 
@@ -345,6 +356,8 @@ class Relay:
 
     def drained(self, limit: Seconds | None = None) -> None:
         """Wait until every stored message is confirmed, or is in `Outbox.failed`.
+
+        With receipts, it waits for these instead of confirmations.
 
         Args:
             limit: How long to wait. None: forever.

@@ -1,0 +1,168 @@
+"""Returns receipts to the senders that ask for them.
+
+Nothing here is stored or retried. A sender that gets no receipt sends the message again, and the
+duplicate gets another receipt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, NamedTuple
+
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
+from ciphermq.client.context import ClientContext
+from ciphermq.client.receiving.acks import DeliveryInfo
+from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
+from ciphermq.client.sending.sealing import Route, Sealer
+from ciphermq.crypto import receipts
+from ciphermq.errors import CipherMQError
+from ciphermq.protocol import ids
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.body import Body
+from ciphermq.protocol.receipt import MAX_RECEIPT_RANGES, SettledRange, ranges_of
+
+RECEIPT_LINGER: Final = 0.05  # limit
+"""How long a receiver collects settled messages for one receipt, which costs two signatures."""
+
+_WARNING_INTERVAL: Final = 60.0
+
+_log = get_logger("client")
+
+
+class ReceiptAddress(NamedTuple):
+    """What all messages of one receipt have in common."""
+
+    sender: str
+    token: str
+    """Tells the sender's Outboxes apart. The sender can name no queue but one of its own."""
+    receiver: str
+    queue: str
+
+
+@dataclass(slots=True)
+class _Owed:
+    bits: dict[tuple[bytes, bool], Bitmap] = field(default_factory=dict)
+    """The messages, by their base id and by whether they are done."""
+    reached_ms: int = 0
+
+
+class ReceiptSender:
+    """Signs and sends the receipts of one client."""
+
+    def __init__(self, context: ClientContext, publisher: OrderedPublisher, sealer: Sealer) -> None:
+        self._context = context
+        self._publisher = publisher
+        self._sealer = sealer
+        self._loop = asyncio.get_running_loop()
+        self._lock = threading.Lock()
+        self._owed: dict[ReceiptAddress, _Owed] = {}
+        self._tasks: dict[ReceiptAddress, asyncio.Task[None]] = {}
+        """One for each address, so that a sender's full queue holds up no other sender."""
+        self._closed = False
+        self._quiet_until = 0.0
+
+    def note(self, origin: DeliveryInfo, bits: Bitmap, rejected: bool) -> None:
+        """Send a receipt for these messages soon. Any thread may call this."""
+        if origin.sender is None or not origin.receipts or not bits:
+            return
+        # A queue's dead letters count as that queue's, as they do for the Inbox.
+        queue = origin.queue.removeprefix(ids.DEAD_PREFIX)
+        address = ReceiptAddress(origin.sender, origin.receipts, origin.receiver, queue)
+        which = origin.batch_id, not rejected
+        with self._lock:
+            begins = address not in self._owed
+            owed = self._owed.setdefault(address, _Owed())
+            owed.bits[which] = owed.bits.get(which, 0) | bits
+            owed.reached_ms = max(owed.reached_ms, origin.created_ms)
+        if begins:
+            with suppress(RuntimeError):  # the event loop has ended
+                self._loop.call_soon_threadsafe(self._start, address)
+
+    async def close(self, limit: float) -> None:
+        """Wait up to `limit` seconds for the receipts that are owed."""
+        with self._lock:
+            addresses = list(self._owed)
+        for address in addresses:
+            self._start(address)
+        self._closed = True
+        tasks = list(self._tasks.values())
+        try:
+            if tasks and self._context.connection.current is not None:
+                await asyncio.wait(tasks, timeout=limit)
+        finally:
+            for task in tasks:
+                task.cancel()
+
+    def _start(self, address: ReceiptAddress) -> None:
+        if address not in self._tasks and not self._closed:
+            task = self._loop.create_task(self._send_all(address), name="ciphermq receipts")
+            self._tasks[address] = task
+            task.add_done_callback(lambda _: self._ended(address))
+
+    def _ended(self, address: ReceiptAddress) -> None:
+        if self._tasks.pop(address).cancelled():
+            with self._lock:  # the next `note` must begin a new task
+                self._owed.pop(address, None)
+        elif address in self._owed:  # `note` was called after the task's last look
+            self._start(address)
+
+    async def _send_all(self, address: ReceiptAddress) -> None:
+        while address in self._owed:
+            await asyncio.sleep(RECEIPT_LINGER)
+            with self._lock:
+                owed = self._owed.pop(address)
+            ranges = [
+                each
+                for (base_id, done), bits in owed.bits.items()
+                for each in ranges_of(base_id, bits, done=done)
+            ]
+            try:
+                for at in range(0, len(ranges), MAX_RECEIPT_RANGES):
+                    await self._send(address, ranges[at : at + MAX_RECEIPT_RANGES], owed.reached_ms)
+            except CipherMQError as error:
+                self._warn(address, error)
+
+    async def _send(
+        self, address: ReceiptAddress, ranges: list[SettledRange], reached_ms: int
+    ) -> None:
+        route = Route(address.sender, "", ids.receipt_queue(address.sender, address.token))
+        keys = await self._sealer.keys(route.to)
+        signer = self._context.identity.signer
+        make = partial(
+            receipts.make,
+            signer,
+            sender=address.sender,
+            receiver=address.receiver,
+            queue=address.queue,
+            ranges=ranges,
+            reached_ms=reached_ms,
+            now_ms=now_ms(),
+        )
+        receipt = await in_thread(make) if signer.blocking else make()
+        sealed = await self._sealer.seal(Body.of_payloads([receipt], now_ms()), route, keys)
+        answer: asyncio.Future[BaseException | None] = self._loop.create_future()
+        self._publisher.send(
+            PublishStream(1),
+            sealed.data,
+            answer.set_result,
+            timeout=self._context.timeouts.send,
+            what="the receipt",
+        )
+        if (error := await asyncio.shield(answer)) is not None:
+            raise error
+
+    def _warn(self, address: ReceiptAddress, error: CipherMQError) -> None:
+        if self._loop.time() >= self._quiet_until:
+            self._quiet_until = self._loop.time() + _WARNING_INTERVAL
+            _log.warning(
+                "a receipt can't be returned, so its messages will be sent again",
+                sender=address.sender,
+                code=error.code,
+                reason=str(error),
+            )

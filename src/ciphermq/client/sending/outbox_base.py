@@ -1,0 +1,413 @@
+"""What the Outboxes in SQLite and in PostgreSQL have in common for an application: making rows,
+the bound on messages without a receipt, and looking at messages."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator
+from datetime import datetime
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
+
+from ciphermq._common import clock, limits
+from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq.client.database.operations import Operation, Sql, query
+from ciphermq.client.sending import outbox_states
+from ciphermq.client.sending.outbox_states import FailedMessages, MessageState
+from ciphermq.client.sending.outgoing import due_ms, expiry_ms
+from ciphermq.client.sending.resending import Receipts
+from ciphermq.client.sending.sealing import Route
+from ciphermq.client.sending.splitting import bodies
+from ciphermq.crypto.pki import dates
+from ciphermq.crypto.sealing.rows import RowClaims, RowKey
+from ciphermq.errors import OutboxFull, UsageError, WaitTimeout
+from ciphermq.protocol import bitmap, ids
+from ciphermq.protocol.message import OutgoingMessage, Payload
+
+if TYPE_CHECKING:
+    from ciphermq.client.sending.outbox_keys import AddingKey
+
+T = TypeVar("T")
+
+STATE_POLL: Final = 0.5  # limit
+"""The longest time between two looks of `Outbox.wait`. It looks more often at first."""
+
+_COUNT_AFTER_MS: Final = 5000
+_COUNT_PARTS: Final = 16
+"""Counting reads all rows of a route. So a process counts again only when it has used this part of
+the capacity that it last saw, or after `_COUNT_AFTER_MS`."""
+_PENDING: Final = ("waiting", "sent")
+
+
+class RelayDatabase(Protocol):
+    """A relay's own connection to an Outbox. One thread uses it, and each call may block.
+
+    Failures raise `StoreError`.
+    """
+
+    place: str
+    """Names the database in messages."""
+    deposed: bool
+    """Whether the last failure was only that another relay may have taken over."""
+
+    @property
+    def active(self) -> bool:
+        """Whether this relay may send. A failure can end that: then it reads the tables anew."""
+
+    def open(self) -> None:
+        """Connect, and check the tables."""
+
+    def acquire(self) -> bool:
+        """Become the active relay, unless another is."""
+
+    def renew(self) -> None:
+        """Stay the active relay. It is called often."""
+
+    def read(self, operation: Operation[T]) -> T:
+        """Perform an operation that changes nothing."""
+
+    def write(self, operation: Operation[T]) -> T:
+        """Perform an operation in one transaction, if this is still the active relay."""
+
+    def wipe_log(self) -> bool:
+        """Remove deleted rows from the database's log, where that is possible; False: not now."""
+
+    def close(self) -> None:
+        """Let another relay take over, and disconnect."""
+
+
+class Addition(NamedTuple):
+    """The checked arguments of one `add_many`."""
+
+    routes: list[Route]
+    expires_ms: int
+    due_ms: int
+
+
+class OutboxBase(ABC):
+    """The part of an Outbox that doesn't depend on its database."""
+
+    def __init__(
+        self, keys: AddingKey | None, receipts: bool | Receipts, now: Callable[[], float]
+    ) -> None:
+        if not isinstance(receipts, bool | Receipts):
+            raise UsageError(f"receipts is True, False or a Receipts object, not {receipts!r}")
+        if receipts and keys is None:
+            raise UsageError(
+                "an Outbox with receipts keeps messages for long, so it must encrypt them: give it "
+                "the sender's `identity`"
+            )
+        self._keys = keys
+        self._receipts = Receipts() if receipts is True else receipts or None
+        self._clock = now
+        self._allowed: dict[int, tuple[int, int]] = {}
+        """By route: how many messages may be added before it is counted again, and the time."""
+
+    @abstractmethod
+    def _read(self, operation: Operation[T]) -> T: ...
+
+    @abstractmethod
+    async def _read_async(self, operation: Operation[T]) -> T: ...
+
+    @abstractmethod
+    def _write(self, operation: Operation[T]) -> T: ...
+
+    @abstractmethod
+    def _route_number(self, route: Route, key: RowKey | None) -> Operation[int]:
+        """Store the route and the key unless they are there. Nothing of that may be cached: the
+        transaction that stored them may be rolled back."""
+
+    @abstractmethod
+    def _relay_database(self, *, standby: bool) -> RelayDatabase: ...
+
+    def for_relay(self, *, standby: bool) -> tuple[RelayDatabase, Receipts | None, bool]:
+        """Give a relay what it needs.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            standby: Whether the relay waits while another is active.
+
+        Returns:
+            Its connection, not yet open; the settings of receipts; and whether all rows must be
+            encrypted.
+        """
+        database = self._relay_database(standby=standby)
+        return database, self._receipts, self._keys is not None
+
+    # --- adding -----------------------------------------------------------------------------
+
+    def _addition(
+        self,
+        to: str | Iterable[str],
+        queue: str | None,
+        exchange: str,
+        routing_key: str,
+        ttl: Seconds | None,
+        delay: Seconds | None,
+        at: datetime | None,
+    ) -> Addition:
+        route = Route.of(to, queue=queue, exchange=exchange, routing_key=routing_key)
+        if self._receipts and route.exchange:
+            raise UsageError(
+                "a sender can't know who owes a receipt for a message through an exchange: send "
+                "it to inboxes or a queue, or through an Outbox without receipts"
+            )
+        now = int(self._clock() * 1000)
+        expires_ms = expiry_ms(now, ttl)
+        # Each inbox gets a row of its own, so that one receiver's absence concerns no other.
+        apart = self._receipts and not route.routing_key
+        routes = [Route(name) for name in route.to] if apart else [route]
+        return Addition(routes, expires_ms, due_ms(now, delay, at, expires_ms))
+
+    def _add(
+        self,
+        messages: Iterable[Payload | OutgoingMessage],
+        addition: Addition,
+        key: RowKey | None,
+        source: str | None = None,
+        position: int = 0,
+    ) -> Operation[list[tuple[bytes | None, int]]]:
+        """Returns each row's id and its number of messages."""
+        routes, expires_ms, due = addition
+        numbers = []
+        for route in routes:
+            numbers.append((yield from self._route_number(route, key)))
+            yield from self._check_capacity(numbers[-1], route)
+        added = []
+        # Any broker takes it: a message that is refused later would hold up those behind it.
+        for body in bodies(messages, most=limits.COMMON_PLAINTEXT):
+            base_id, data, asks = None, body.data, self._receipts is not None
+            if key is not None:
+                base_id = ids.new_batch_id(int(self._clock() * 1000))
+            for number, route in zip(numbers, routes, strict=True):
+                if key is not None and base_id is not None:
+                    where = route.to, route.exchange, route.routing_key
+                    claims = RowClaims(base_id, body.count, expires_ms, due, asks, *where)
+                    data = key.encrypt(body.data, claims)
+                yield Sql(
+                    "INSERT INTO ciphermq_outbox_waiting"
+                    " (route, count, expires_ms, due_ms, body, id, data_key, receipts, unsettled)"
+                    " VALUES ($1::bigint, $2::bigint, $3::bigint, $4::bigint, $5::bytea, $6::bytea,"
+                    " $7::bytea, $8::bigint, $9::bytea)",
+                    *(number, body.count, expires_ms, due, data, base_id),
+                    None if key is None else key.id,
+                    int(asks),
+                    bitmap.full(body.count).to_bytes((body.count + 7) // 8, "little")
+                    if key is not None
+                    else b"",
+                )
+                if (allowed := self._allowed.get(number)) is not None:
+                    self._allowed[number] = allowed[0] - body.count, allowed[1]
+            added.append((base_id, body.count))
+        if source is not None:
+            yield Sql(
+                "INSERT INTO ciphermq_outbox_source VALUES ($1::text, $2::bigint)"
+                " ON CONFLICT (source) DO UPDATE SET position = excluded.position",
+                source,
+                position,
+            )
+        return added
+
+    @staticmethod
+    def _counted(added: list[tuple[bytes | None, int]], message_ids: list[str] | None) -> int:
+        """The result of `add_many`."""
+        for base_id, count in added:
+            if message_ids is not None and base_id is not None:
+                message_ids += (ids.message_id(base_id, index) for index in range(count))
+        return sum(count for _, count in added)
+
+    def _check_capacity(self, number: int, route: Route) -> Operation[None]:
+        if self._receipts is None:
+            return
+        now = int(self._clock() * 1000)
+        allowed, counted_ms = self._allowed.get(number, (0, 0))
+        if allowed > 0 and 0 <= now - counted_ms < _COUNT_AFTER_MS:
+            return
+        ((count, sent, attempts, oldest),) = yield Sql(
+            "SELECT coalesce(sum(count - settled), 0)::bigint,"
+            " sum(CASE WHEN attempts > 0 THEN count - settled ELSE 0 END)::bigint, max(attempts),"
+            " (SELECT id FROM ciphermq_outbox_waiting WHERE route = $1::bigint"
+            "  ORDER BY seq LIMIT 1)"
+            " FROM ciphermq_outbox_waiting WHERE route = $1::bigint",
+            number,
+        )
+        most = self._receipts.max_messages
+        self._allowed[number] = (most - count) // _COUNT_PARTS, now
+        if count < most:
+            return
+        why = (
+            f"{sent} of them were sent, up to {attempts} times. Is a receiver running, with an "
+            "Inbox and the right to publish receipts?"
+            if sent
+            else "None of them was sent. Is a relay running, and what does it log?"
+        )
+        since = dates.to_text(int.from_bytes((oldest or b"")[:6], "big"))
+        raise OutboxFull(
+            f"the outbox holds {count} messages without a receipt for "
+            f"{route.routing_key or route.to[0]!r}, the oldest of {since}; max_messages is {most}. "
+            f"{why}"
+        )
+
+    # --- looking ----------------------------------------------------------------------------
+
+    def position(self, source: str) -> int:
+        """Look up how far a source has been added.
+
+        Args:
+            source: The name that was given to `add_many`.
+
+        Returns:
+            The last stored position, or 0.
+
+        Raises:
+            StoreError: The Outbox can't be read.
+        """
+        return self._read(
+            _number("SELECT position FROM ciphermq_outbox_source WHERE source = $1::text", source)
+        )
+
+    @property
+    def promised(self) -> int:
+        """The number of messages that were added and are not known to be confirmed or failed.
+
+        With receipts, it is the number of receipts that are owed.
+        """
+        return self._read(
+            _number(
+                "SELECT ((SELECT coalesce(sum(count - settled), 0) FROM ciphermq_outbox_waiting)"
+                " + (SELECT coalesce(sum(count), 0) FROM ciphermq_outbox_sealed"
+                " WHERE kept = ''))::bigint"
+            )
+        )
+
+    def failed(self) -> list[FailedMessages]:
+        """List the messages that will not be sent any more, for example because they have expired.
+
+        An earlier attempt may have delivered them all the same. If their receipt comes later, they
+        leave this list.
+
+        Returns:
+            A `FailedMessages` for each batch or row, oldest first. The payloads are not kept.
+
+        Raises:
+            StoreError: The Outbox can't be read.
+        """
+        return self._read(outbox_states.failed())
+
+    def forget_failed(self, until_ms: int) -> None:
+        """Remove entries from `failed`, once the application has dealt with them.
+
+        Args:
+            until_ms: The `at_ms` of the last one to remove. All that failed until then go.
+
+        Raises:
+            StoreError: The Outbox can't be written.
+        """
+        self._write(
+            query("DELETE FROM ciphermq_outbox_failed WHERE at_ms <= $1::bigint", int(until_ms))
+        )
+
+    def state(self, message_id: str) -> MessageState:
+        """Look up what has become of a message.
+
+        Args:
+            message_id: What `add` has returned.
+
+        Returns:
+            Its state, with the receipts that have come.
+
+        Raises:
+            UsageError: The Outbox has no receipts, or this is no message id.
+            StoreError: The Outbox can't be read.
+        """
+        return self._read(self._state(message_id))
+
+    def wait(self, message_id: str, limit: Seconds | None = None) -> MessageState:
+        """Block until no receipt is owed for a message. A relay must be running, in any process.
+
+        Args:
+            message_id: What `add` has returned. Commit its transaction first.
+            limit: How long to wait. None: forever.
+
+        Returns:
+            Its state: `done`, `rejected`, `failed` or `unknown`.
+
+        Raises:
+            WaitTimeout: `limit` has passed.
+            UsageError: The Outbox has no receipts, or this is no message id.
+            StoreError: The Outbox can't be read.
+        """
+        pauses = _pauses(to_seconds(limit))
+        while (found := self.state(message_id)).status in _PENDING:
+            clock.source.sleep(_next_pause(pauses, found))
+        return found
+
+    async def wait_async(self, message_id: str, limit: Seconds | None = None) -> MessageState:
+        """Wait until no receipt is owed for a message. A relay must be running, in any process.
+
+        Args:
+            message_id: What `add` has returned. Commit its transaction first.
+            limit: How long to wait. None: forever.
+
+        Returns:
+            Its state: `done`, `rejected`, `failed` or `unknown`.
+
+        Raises:
+            WaitTimeout: `limit` has passed.
+            UsageError: The Outbox has no receipts, or this is no message id.
+            StoreError: The Outbox can't be read.
+
+        Cancellation:
+            Ends only the wait.
+        """
+        pauses, read = _pauses(to_seconds(limit)), self._read_async
+        while (found := await read(self._state(message_id))).status in _PENDING:  # noqa: ASYNC110
+            await asyncio.sleep(_next_pause(pauses, found))
+        return found
+
+    def cancel(self, *message_ids: str) -> int:
+        """Stop sending messages, and move them to `failed`.
+
+        This recalls nothing: an attempt that was made or has begun may still be delivered.
+
+        Args:
+            *message_ids: What `add` has returned.
+
+        Returns:
+            How many of them were still in the Outbox.
+
+        Raises:
+            UsageError: One of them is no message id.
+            StoreError: The Outbox can't be written.
+        """
+        return self._write(outbox_states.cancel(message_ids, int(self._clock() * 1000)))
+
+    def _state(self, message_id: str) -> Operation[MessageState]:
+        if self._receipts is None:
+            raise UsageError(
+                "only an Outbox with receipts follows single messages: make it with receipts=True"
+            )
+        return outbox_states.state(message_id)
+
+
+def _number(statement: str, *values: str) -> Operation[int]:
+    rows = yield Sql(statement, *values)
+    return int(rows[0][0]) if rows else 0
+
+
+def _pauses(limit: float | None) -> Iterator[float]:
+    """Growing pauses, until `limit` seconds after the first."""
+    pause, begun = 0.01, clock.source.monotonic()
+    while limit is None or (left := begun + limit - clock.source.monotonic()) > 0:
+        yield pause if limit is None else min(pause, left)
+        pause = min(pause * 1.5, STATE_POLL)
+
+
+def _next_pause(pauses: Iterator[float], found: MessageState) -> float:
+    if (pause := next(pauses, None)) is None:
+        sent = f"it was sent {found.attempts} times" if found.attempts else "no relay has sent it"
+        raise WaitTimeout(
+            f"message {found.message_id} has no receipt of {', '.join(found.owing)} yet: {sent}"
+        )
+    return pause

@@ -1,0 +1,219 @@
+"""An Outbox's tables in PostgreSQL, and the lease that makes one relay the active one.
+
+Applications' transactions only insert, and into no unique index but that of a sequence. So none
+waits for another or for the relay, and a route or a key that two of them store is there twice.
+
+The lease is a row, because a pooler in transaction mode keeps no session's lock. Its time only
+decides when another relay may take over. What keeps two relays apart is the fence: each transaction
+of a relay begins by raising the row's counter from the value that the relay has left there. That
+also fails after a failover or a restore which has lost the relay's last commits.
+"""
+
+from __future__ import annotations
+
+from typing import Final, TypeVar
+
+from ciphermq._common import chance, clock
+from ciphermq.client.database.connection import OwnConnection
+from ciphermq.client.database.operations import Operation, Sql, query
+from ciphermq.client.database.schema import TableSet
+from ciphermq.errors import StoreError
+
+# ruff: noqa: S608 - only constants are put into statements
+
+OUTBOX_LEASE: Final = 15.0  # limit
+"""How long after the active relay's last sign of life another takes over, in PostgreSQL. A relay
+that ends in order hands over at once."""
+
+T = TypeVar("T")
+
+_FIRST: Final = """
+    CREATE TABLE ciphermq_outbox_route (
+        id bigint NOT NULL,
+        receivers text NOT NULL,
+        exchange text NOT NULL,
+        routing_key text NOT NULL,
+        seq bigint GENERATED ALWAYS AS IDENTITY,
+        PRIMARY KEY (id, seq)
+    );
+    CREATE TABLE ciphermq_outbox_key (
+        id bytea NOT NULL,
+        sealed bytea NOT NULL,
+        made_ms bigint NOT NULL,
+        seq bigint GENERATED ALWAYS AS IDENTITY,
+        PRIMARY KEY (id, seq)
+    );
+    CREATE TABLE ciphermq_outbox_waiting (
+        seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+        route bigint NOT NULL,
+        expires_ms bigint NOT NULL,
+        due_ms bigint NOT NULL,
+        first_number bigint NOT NULL DEFAULT 0,
+        sent_ms bigint NOT NULL DEFAULT 0,
+        again_ms bigint NOT NULL DEFAULT 0,
+        count integer NOT NULL,
+        settled integer NOT NULL DEFAULT 0,
+        attempts integer NOT NULL DEFAULT 0,
+        receipts integer NOT NULL,
+        id bytea NOT NULL,
+        data_key bytea NOT NULL,
+        unsettled bytea NOT NULL,
+        body bytea NOT NULL
+    );
+    ALTER TABLE ciphermq_outbox_waiting ALTER body SET STORAGE EXTERNAL;
+    CREATE INDEX ciphermq_outbox_waiting_by_route ON ciphermq_outbox_waiting (route, seq);
+    CREATE INDEX ciphermq_outbox_waiting_to_send ON ciphermq_outbox_waiting (route, seq)
+        WHERE again_ms = 0;
+    CREATE INDEX ciphermq_outbox_waiting_sent ON ciphermq_outbox_waiting (route, sent_ms)
+        WHERE again_ms > 0;
+    CREATE INDEX ciphermq_outbox_waiting_expiring ON ciphermq_outbox_waiting (route, expires_ms)
+        WHERE expires_ms > 0;
+    CREATE INDEX ciphermq_outbox_waiting_by_id ON ciphermq_outbox_waiting (id);
+    CREATE TABLE ciphermq_outbox_sealed (
+        seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+        route bigint NOT NULL,
+        due_ms bigint NOT NULL,
+        sealed_ms bigint NOT NULL,
+        first_number bigint NOT NULL,
+        next_number bigint NOT NULL,
+        count integer NOT NULL,
+        kept text NOT NULL,
+        sealed bytea NOT NULL
+    );
+    ALTER TABLE ciphermq_outbox_sealed ALTER sealed SET STORAGE EXTERNAL;
+    CREATE TABLE ciphermq_outbox_failed (
+        seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+        route bigint NOT NULL,
+        at_ms bigint NOT NULL,
+        count integer NOT NULL,
+        code text NOT NULL,
+        detail text NOT NULL,
+        id bytea,
+        bits bytea NOT NULL DEFAULT ''
+    );
+    CREATE INDEX ciphermq_outbox_failed_by_id ON ciphermq_outbox_failed (id);
+    CREATE TABLE ciphermq_outbox_stream (
+        route bigint PRIMARY KEY,
+        stream bytea NOT NULL,
+        since bigint NOT NULL,
+        next_number bigint NOT NULL
+    );
+    CREATE TABLE ciphermq_outbox_outcome (
+        seq bigint GENERATED ALWAYS AS IDENTITY,
+        at_ms bigint NOT NULL,
+        done integer NOT NULL,
+        id bytea NOT NULL,
+        bits bytea NOT NULL,
+        receipt bytea NOT NULL,
+        PRIMARY KEY (id, seq)
+    );
+    CREATE INDEX ciphermq_outbox_outcome_by_time ON ciphermq_outbox_outcome (at_ms);
+    CREATE TABLE ciphermq_outbox_receipt (
+        id bytea PRIMARY KEY,
+        at_ms bigint NOT NULL,
+        data bytea NOT NULL
+    );
+    CREATE INDEX ciphermq_outbox_receipt_by_time ON ciphermq_outbox_receipt (at_ms);
+    CREATE TABLE ciphermq_outbox_source (source text PRIMARY KEY, position bigint NOT NULL);
+    CREATE TABLE ciphermq_outbox_sender (name text PRIMARY KEY);
+    CREATE TABLE ciphermq_outbox_relay (
+        one boolean PRIMARY KEY DEFAULT true CHECK (one),
+        token text NOT NULL DEFAULT '',
+        store text NOT NULL DEFAULT '',
+        holder text NOT NULL DEFAULT '',
+        fence bigint NOT NULL DEFAULT 0,
+        until_ms bigint NOT NULL DEFAULT 0
+    );
+    INSERT INTO ciphermq_outbox_relay DEFAULT VALUES;
+"""
+TABLES: Final = TableSet("outbox", (_FIRST,), failure=StoreError)
+"""`outbox_tables` explains the columns. Each table has a primary key, which logical replication
+needs. Ciphertext doesn't compress, so PostgreSQL need not try."""
+
+_NOW_MS: Final = "(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
+
+
+class PostgresRelayDatabase:
+    """An `outbox_base.RelayDatabase`."""
+
+    def __init__(self, connection: OwnConnection) -> None:
+        self.place = connection.place
+        self.active = False
+        self.deposed = False
+        self._connection = connection
+        self._holder = chance.ids.randbytes(16).hex()
+        self._fence = 0
+        self._renewed_at = 0.0
+
+    def open(self) -> None:
+        """Nothing to do: the first operation connects, and checks the tables."""
+
+    def acquire(self) -> bool:
+        self.active = self.deposed = False
+        # The last condition: after a failover, a time far ahead is that of another clock. The row
+        # is inserted if a tool has emptied the tables, as Django's tests do.
+        rows = self._connection.run(
+            query(
+                "INSERT INTO ciphermq_outbox_relay AS r (holder, until_ms)"
+                f" VALUES ($1::text, {_NOW_MS} + $2::bigint) ON CONFLICT (one) DO UPDATE"
+                " SET holder = excluded.holder, fence = r.fence + 1, until_ms = excluded.until_ms"
+                f" WHERE r.holder = excluded.holder OR r.until_ms < {_NOW_MS}"
+                " OR r.until_ms > excluded.until_ms + $2::bigint RETURNING fence",
+                self._holder,
+                round(OUTBOX_LEASE * 1000),
+            )
+        )
+        if rows:
+            self.active, self._fence = True, rows[0][0]
+            self._renewed_at = clock.source.monotonic()
+        return self.active
+
+    def renew(self) -> None:
+        if clock.source.monotonic() - self._renewed_at > OUTBOX_LEASE / 4:
+            self.write(query("SELECT 1"))
+
+    def read(self, operation: Operation[T]) -> T:
+        self.deposed = False
+        return self._connection.run(operation)
+
+    def write(self, operation: Operation[T]) -> T:
+        try:
+            result = self.read(self._fenced(operation))
+        except StoreError:
+            self.active = False  # the commit may have happened
+            raise
+        self._fence += 1
+        self._renewed_at = clock.source.monotonic()
+        return result
+
+    def _fenced(self, operation: Operation[T]) -> Operation[T]:
+        held = yield Sql(
+            f"UPDATE ciphermq_outbox_relay SET fence = fence + 1, until_ms = {_NOW_MS} + $3::bigint"
+            " WHERE holder = $1::text AND fence = $2::bigint RETURNING 1",
+            *(self._holder, self._fence, round(OUTBOX_LEASE * 1000)),
+        )
+        if not held:
+            self.deposed = True
+            raise StoreError(
+                f"another relay has taken over the outbox in {self.place}, or the database has "
+                "lost this relay's last commits"
+            )
+        return (yield from operation)
+
+    def wipe_log(self) -> bool:
+        """Nothing to do: the log has no plaintext."""
+        return True
+
+    def close(self) -> None:
+        try:
+            if self.active:
+                self.active = False
+                self._connection.run(
+                    query(
+                        "UPDATE ciphermq_outbox_relay SET holder = '', until_ms = 0"
+                        " WHERE holder = $1::text",
+                        self._holder,
+                    )
+                )
+        finally:
+            self._connection.close()

@@ -1,0 +1,306 @@
+"""Reads an Outbox's rows for its relay: verifies and decrypts them, and groups them into batches.
+
+Nothing that a batch is made of comes from the database unverified, if the Outbox is encrypted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq.client.database.operations import Operation, Sql, query
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.sending.batching import BatchGroup, BatchItem
+from ciphermq.client.sending.outbox_base import RelayDatabase
+from ciphermq.client.sending.outbox_keys import OpenedKeys
+from ciphermq.client.sending.outbox_states import numbers
+from ciphermq.client.sending.sealing import Route
+from ciphermq.crypto.sealing.rows import RowClaims, RowKey
+from ciphermq.errors import CipherMQError, RowForged, SenderRevoked, StoreError, UsageError
+from ciphermq.protocol import bitmap, body, ids
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.body import Body
+from ciphermq.protocol.message import OutgoingMessage
+from ciphermq.protocol.numbering import MAX_RUNS
+
+# ruff: noqa: S608 - only numbers are put into statements
+
+UNUSED_KEY_KEPT: Final = 7 * limits.DAY  # limit
+"""How long an Outbox keeps a data key without rows: an open transaction may have some."""
+
+_COLUMNS: Final = (
+    "seq, route, count, expires_ms, due_ms, id, data_key, receipts, unsettled, first_number,"
+    " attempts, length(body)"
+)
+_FIRST_PAGE: Final = 64
+_REWRITTEN_TOGETHER: Final = 32
+
+
+class StoredRow(BatchItem):
+    """Messages that were added together."""
+
+    __slots__ = ("attempts", "data", "first", "id", "key_id", "receipts", "route", "seq", "skip")
+
+    def __init__(self, columns: Sequence[Any]) -> None:
+        """`columns`: `_COLUMNS`, and perhaps the body."""
+        seq, route, count, expires_ms, due_ms, base_id, key_id, receipts, *rest = columns
+        unsettled, first, attempts, size, *data = rest
+        super().__init__(size - body.HEAD_SIZE, expires_ms, count, due_ms)
+        self.seq: int = seq
+        self.route: int = route
+        self.id: bytes = base_id or b""
+        self.key_id: bytes | None = key_id
+        """None: the row is plaintext."""
+        self.receipts = bool(receipts)
+        self.first: int = first
+        self.attempts: int = attempts
+        self.data: bytes = data[0] if data else b""
+        self.skip: Bitmap = 0
+        """Its messages that are not to be sent any more."""
+        if key_id is not None and 0 < count <= limits.MAX_BATCH_MESSAGES:
+            self.skip = bitmap.full(count) & ~int.from_bytes(unsettled, "little")
+
+    @property
+    def kind(self) -> tuple[bool, bool, bool]:
+        """What the rows of a batch have in common: they are encrypted, ask for receipts, and are
+        not sent whole for the first time."""
+        return self.key_id is not None, self.receipts, bool(self.attempts or self.skip)
+
+
+class WaitingMessages(NamedTuple):
+    """Rows that will share a batch, or that can't be read because of `error`."""
+
+    route: int
+    rows: Sequence[StoredRow]
+    expires_ms: int = 0
+    due_ms: int = 0
+    is_last: bool = False
+    """No row of the route waits behind them."""
+    error: CipherMQError | None = None
+
+    @property
+    def encrypted(self) -> bool:
+        """Whether the rows were encrypted, and so have ids."""
+        return self.rows[0].key_id is not None
+
+    @property
+    def messages(self) -> int:
+        """How many are to be delivered."""
+        return sum(row.count - row.skip.bit_count() for row in self.rows)
+
+    def body(self) -> Body:
+        """The batch's plaintext. A skipped message only holds its place."""
+        if len(self.rows) == 1 and not self.rows[0].skip:
+            return Body(self.rows[0].data)
+        return Body.of(
+            [
+                OutgoingMessage(b"")
+                if row.skip >> index & 1
+                else OutgoingMessage(payload, properties.headers, properties.content_type, sent_ms)
+                for row in self.rows
+                for index, (payload, properties, sent_ms) in enumerate(body.decode(row.data))
+            ]
+        )
+
+
+class RowReader:
+    """One relay's access to rows and their keys."""
+
+    def __init__(
+        self,
+        database: RelayDatabase,
+        identity: Identity,
+        routes: dict[int, Route],
+        *,
+        encrypted: bool,
+    ) -> None:
+        """`routes` is filled here. `encrypted`: whether a row of plaintext is refused."""
+        self._database = database
+        self._keys = OpenedKeys(identity)
+        self._routes = routes
+        self._encrypted = encrypted
+
+    def read_routes(self, number: int | None = None) -> None:
+        """Read one route, or all."""
+        which = "" if number is None else f" WHERE id = {number:d}"
+        for found, to, exchange, key in self._database.read(
+            query(f"SELECT id, receivers, exchange, routing_key FROM ciphermq_outbox_route{which}")
+        ):
+            with suppress(UsageError):  # its rows don't verify
+                self._routes[found] = Route(to.split(","), exchange, key)
+
+    def next_batches(self, route: int, batches: int) -> list[WaitingMessages]:
+        """A route's oldest rows that are to be sealed, for up to `batches` batches."""
+        if route not in self._routes:
+            self.read_routes(route)
+        rows, are_all = self._database.read(_oldest(route, batches))
+        opened: list[StoredRow] = []
+        refused: list[WaitingMessages] = []
+        for row in rows:
+            try:
+                row.data = self._plaintext(row)
+                opened.append(row)
+            except StoreError:
+                raise
+            except (RowForged, SenderRevoked) as error:
+                refused.append(WaitingMessages(route, [row], error=error))
+            except CipherMQError as error:
+                # It may open later, and no later row may overtake it.
+                refused.append(WaitingMessages(route, [row], error=_held(row, error)))
+                are_all = False
+                break
+        # Grouped anew: what was read first, without the bodies, is not verified.
+        groups = _grouped(opened, batches)
+        found = [
+            WaitingMessages(route, each.items, each.expires_ms, each.due_ms) for each in groups
+        ]
+        if found and are_all:
+            found[-1] = found[-1]._replace(is_last=True)
+        return found + refused
+
+    def _plaintext(self, row: StoredRow) -> bytes:
+        if row.key_id is not None:
+            return self._key(row.key_id).decrypt(row.data, self._claims(row))
+        if self._encrypted:
+            raise UsageError(
+                "it is not encrypted, so anybody who can write to the database may have added it. "
+                "If it is from before the Outbox got its identity, relay it once without one"
+            )
+        row.receipts = False
+        return row.data
+
+    def _claims(self, row: StoredRow) -> RowClaims:
+        if (route := self._routes.get(row.route)) is None:
+            raise RowForged("the row's route was changed in the database")
+        where = route.to, route.exchange, route.routing_key
+        return RowClaims(row.id, row.count, row.expires_ms, row.due_ms, row.receipts, *where)
+
+    def _key(self, key_id: bytes) -> RowKey:
+        if (key := self._keys.known(key_id)) is not None:
+            return key
+        rows = self._database.read(
+            query("SELECT sealed FROM ciphermq_outbox_key WHERE id = $1::bytea LIMIT 1", key_id)
+        )
+        if not rows:
+            raise RowForged("the row's data key is not in the database")
+        return self._keys.open(key_id, rows[0][0])
+
+    # --- new keys -----------------------------------------------------------------------------
+
+    def outdated_keys(self) -> list[bytes]:
+        """The data keys whose rows would be lost with a former sealing key or certificate.
+
+        It also deletes the keys that have had no rows for long.
+        """
+        outdated = []
+        for key_id in self._database.write(_used_keys()):
+            try:
+                if self._keys.is_outdated(self._key(key_id)):
+                    outdated.append(key_id)
+            except StoreError:
+                raise
+            except CipherMQError:
+                continue  # it is reported when one of its rows is to be sent
+        return outdated
+
+    def rewrite(self, key_id: bytes, after: int) -> int | None:
+        """Encrypt the next rows of that key under a present one. Returns the last one's `seq`, or
+        None if there was none after `after`."""
+        found = self._database.read(
+            query(
+                f"SELECT {_COLUMNS}, body FROM ciphermq_outbox_waiting WHERE seq > $1::bigint"
+                f" AND data_key = $2::bytea ORDER BY seq LIMIT {_REWRITTEN_TOGETHER}",
+                after,
+                key_id,
+            )
+        )
+        if not found:
+            return None
+        key, bodies = self._keys.own.get(), {}
+        for row in map(StoredRow, found):
+            if row.route not in self._routes:
+                self.read_routes(row.route)
+            with suppress(RowForged):
+                bodies[row.seq] = key.encrypt(self._plaintext(row), self._claims(row))
+        self._database.write(_replace_bodies(key, bodies))
+        return int(found[-1][0])
+
+
+def _held(row: StoredRow, error: CipherMQError) -> CipherMQError:
+    """`error`, with the id that `Outbox.cancel` takes."""
+    which = f"with message {ids.message_id(row.id, 0)}" if row.id else f"number {row.seq}"
+    return type(error)(f"the outbox's row {which} can't be sent: {error}")
+
+
+def _oldest(route: int, batches: int) -> Operation[tuple[list[StoredRow], bool]]:
+    """The rows, and whether they are all. Their sizes are read first, since one may have 1 MiB."""
+    page = _FIRST_PAGE
+    while True:
+        heads = yield Sql(
+            f"SELECT {_COLUMNS} FROM ciphermq_outbox_waiting"
+            f" WHERE route = $1::bigint AND again_ms = 0 ORDER BY seq LIMIT {page:d}",
+            route,
+        )
+        seqs = [
+            row.seq for group in _grouped(map(StoredRow, heads), batches) for row in group.items
+        ]
+        if len(seqs) < page:
+            break
+        page *= 6
+    if not seqs:
+        return [], True
+    rows = yield Sql(
+        f"SELECT {_COLUMNS}, body FROM ciphermq_outbox_waiting WHERE seq IN ({numbers(seqs)})"
+        " AND route = $1::bigint ORDER BY seq",
+        route,
+    )
+    return list(map(StoredRow, rows)), len(seqs) == len(heads)
+
+
+def _grouped(rows: Iterable[StoredRow], batches: int) -> list[BatchGroup[StoredRow]]:
+    groups: list[BatchGroup[StoredRow]] = []
+    taken: set[bytes] = set()
+    for row in rows:
+        # A row that was copied in the database goes into another batch: receivers refuse one that
+        # has an id twice.
+        if not (
+            groups
+            and groups[-1].items[0].kind == row.kind
+            and not (row.id and (row.id in taken or len(taken) == MAX_RUNS))
+            and groups[-1].add(row, limits.SEND_BATCH, limits.MAX_BATCH_MESSAGES)
+        ):
+            if len(groups) == batches:
+                break
+            groups.append(BatchGroup(row))
+            taken.clear()
+        taken.add(row.id)
+    return groups
+
+
+def _used_keys() -> Operation[list[bytes]]:
+    used = "FROM ciphermq_outbox_waiting WHERE data_key IS NOT NULL"
+    yield Sql(
+        "DELETE FROM ciphermq_outbox_key WHERE made_ms < $1::bigint"
+        f" AND id NOT IN (SELECT DISTINCT data_key {used})",
+        now_ms() - UNUSED_KEY_KEPT * 1000,
+    )
+    rows = yield Sql(f"SELECT data_key {used} GROUP BY data_key ORDER BY min(seq)")
+    return [row[0] for row in rows]
+
+
+def _replace_bodies(key: RowKey, bodies: dict[int, bytes]) -> Operation[None]:
+    yield Sql(
+        "INSERT INTO ciphermq_outbox_key (id, sealed, made_ms)"
+        " SELECT $1::bytea, $2::bytea, $3::bigint"
+        " WHERE NOT EXISTS (SELECT 1 FROM ciphermq_outbox_key WHERE id = $1::bytea)",
+        *(key.id, key.sealed, now_ms()),
+    )
+    for seq, data in bodies.items():
+        yield Sql(
+            "UPDATE ciphermq_outbox_waiting SET data_key = $1::bytea, body = $2::bytea"
+            " WHERE seq = $3::bigint",
+            *(key.id, data, seq),
+        )

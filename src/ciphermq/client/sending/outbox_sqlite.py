@@ -1,0 +1,199 @@
+"""An Outbox's tables in SQLite, and a relay's connection to them."""
+
+from __future__ import annotations
+
+import os
+import re
+from functools import lru_cache
+from pathlib import Path
+from typing import Final, TypeVar
+
+from ciphermq._common import disk
+from ciphermq.client.database.operations import Operation, Rows, Sql, perform
+from ciphermq.client.sqlite import SqliteStore
+from ciphermq.errors import StoreError, StoreNotWritten
+
+T = TypeVar("T")
+
+_TABLES: Final = """
+    CREATE TABLE ciphermq_outbox_route (
+        id INTEGER PRIMARY KEY,
+        receivers TEXT NOT NULL,
+        exchange TEXT NOT NULL,
+        routing_key TEXT NOT NULL,
+        UNIQUE (receivers, exchange, routing_key)
+    );
+    CREATE TABLE ciphermq_outbox_waiting (
+        seq INTEGER PRIMARY KEY AUTOINCREMENT,
+        route INTEGER NOT NULL,
+        count INTEGER NOT NULL,
+        expires_ms INTEGER NOT NULL,
+        body BLOB NOT NULL
+    );
+    CREATE INDEX ciphermq_outbox_waiting_by_route ON ciphermq_outbox_waiting (route, seq);
+    CREATE TABLE ciphermq_outbox_sealed (
+        seq INTEGER PRIMARY KEY AUTOINCREMENT,
+        route INTEGER NOT NULL,
+        count INTEGER NOT NULL,
+        sealed BLOB NOT NULL
+    );
+    CREATE TABLE ciphermq_outbox_failed (
+        seq INTEGER PRIMARY KEY AUTOINCREMENT,
+        route INTEGER NOT NULL,
+        count INTEGER NOT NULL,
+        code TEXT NOT NULL,
+        detail TEXT NOT NULL,
+        at_ms INTEGER NOT NULL
+    );
+    CREATE TABLE ciphermq_outbox_source (
+        source TEXT PRIMARY KEY,
+        position INTEGER NOT NULL
+    );
+    CREATE TABLE ciphermq_outbox_sender (name TEXT NOT NULL)
+"""
+_DELAYS: Final = """
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN due_ms INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_sealed ADD COLUMN due_ms INTEGER NOT NULL DEFAULT 0
+"""
+_RECEIPTS: Final = """
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN id BLOB;
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN data_key BLOB;
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN receipts INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN unsettled BLOB NOT NULL DEFAULT x'';
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN settled INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN first_number INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN attempts INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN sent_ms INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN again_ms INTEGER NOT NULL DEFAULT 0;
+    CREATE INDEX ciphermq_outbox_waiting_to_send ON ciphermq_outbox_waiting (route, seq)
+        WHERE again_ms = 0;
+    CREATE INDEX ciphermq_outbox_waiting_sent ON ciphermq_outbox_waiting (route, sent_ms)
+        WHERE again_ms > 0;
+    CREATE INDEX ciphermq_outbox_waiting_expiring ON ciphermq_outbox_waiting (route, expires_ms)
+        WHERE expires_ms > 0;
+    CREATE INDEX ciphermq_outbox_waiting_by_id ON ciphermq_outbox_waiting (id) WHERE id IS NOT NULL;
+    ALTER TABLE ciphermq_outbox_sealed ADD COLUMN kept TEXT NOT NULL DEFAULT '';
+    ALTER TABLE ciphermq_outbox_sealed ADD COLUMN sealed_ms INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_sealed ADD COLUMN first_number INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_sealed ADD COLUMN next_number INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_failed ADD COLUMN id BLOB;
+    ALTER TABLE ciphermq_outbox_failed ADD COLUMN bits BLOB NOT NULL DEFAULT x'';
+    CREATE INDEX ciphermq_outbox_failed_by_id ON ciphermq_outbox_failed (id);
+    CREATE TABLE ciphermq_outbox_key (
+        id BLOB PRIMARY KEY,
+        sealed BLOB NOT NULL,
+        made_ms INTEGER NOT NULL
+    );
+    CREATE TABLE ciphermq_outbox_stream (
+        route INTEGER PRIMARY KEY,
+        stream BLOB NOT NULL,
+        since INTEGER NOT NULL,
+        next_number INTEGER NOT NULL
+    );
+    CREATE TABLE ciphermq_outbox_outcome (
+        id BLOB NOT NULL,
+        bits BLOB NOT NULL,
+        done INTEGER NOT NULL,
+        receipt BLOB NOT NULL,
+        at_ms INTEGER NOT NULL
+    );
+    CREATE INDEX ciphermq_outbox_outcome_by_id ON ciphermq_outbox_outcome (id);
+    CREATE INDEX ciphermq_outbox_outcome_by_time ON ciphermq_outbox_outcome (at_ms);
+    CREATE TABLE ciphermq_outbox_receipt (
+        id BLOB PRIMARY KEY,
+        at_ms INTEGER NOT NULL,
+        data BLOB NOT NULL
+    );
+    CREATE INDEX ciphermq_outbox_receipt_by_time ON ciphermq_outbox_receipt (at_ms);
+    CREATE TABLE ciphermq_outbox_relay (token TEXT NOT NULL, store TEXT NOT NULL);
+    INSERT INTO ciphermq_outbox_relay VALUES ('', '')
+"""
+SCHEMA: Final = (_TABLES, _DELAYS, _RECEIPTS)
+"""A script for each version. `outbox_tables` explains the columns."""
+
+_CAST: Final = re.compile(r"::\w+")
+_PARAMETER: Final = re.compile(r"\$(\d+)")
+
+
+@lru_cache(maxsize=64)
+def _for_sqlite(statement: str) -> tuple[str, list[int]]:
+    """The statement, and which value each ``?`` takes. Some Pythons warn of ``?1``."""
+    order = [int(number) - 1 for number in _PARAMETER.findall(statement)]
+    return _PARAMETER.sub("?", _CAST.sub("", statement)), order
+
+
+def perform_on(store: SqliteStore, operation: Operation[T]) -> T:
+    """Perform an operation that is written for PostgreSQL: without its casts, it suits SQLite."""
+
+    def execute(statement: Sql) -> Rows:
+        text, order = _for_sqlite(statement.text)
+        values = [statement.values[index] for index in order]
+        if text.startswith(("SELECT", "WITH RECURSIVE")):
+            return store.ask(text, values)
+        store.run(text, values)
+        return []
+
+    return perform(operation, execute)
+
+
+class SqliteRelayDatabase:
+    """An `outbox_base.RelayDatabase`. The active relay is the one that has a lock on a file, which
+    ends with its process: so it needs neither a lease nor fencing."""
+
+    deposed = False
+
+    def __init__(self, path: Path, *, standby: bool) -> None:
+        """`standby`: whether another active relay is a reason to wait, or an error."""
+        self.place = str(path)
+        self._path = path
+        self._standby = standby
+        self._store: SqliteStore
+        self._opened = False
+        self._lock: int | None = None
+
+    @property
+    def active(self) -> bool:
+        return self._lock is not None
+
+    def open(self) -> None:
+        self._store = SqliteStore(
+            self._path, name="outbox", schema=SCHEMA, failure=StoreError, guest=True
+        )
+        self._opened = True
+
+    def acquire(self) -> bool:
+        path = self._path
+        try:
+            if self._lock is None:
+                self._lock = disk.claim(path.with_name(path.name + ".relay"))
+        except BlockingIOError as error:
+            if not self._standby:
+                raise StoreError(
+                    f"the outbox {path} is being relayed already, by this process or another: one "
+                    "at a time, or its messages would lose their order"
+                ) from error
+        except OSError as error:
+            failure = StoreNotWritten(f"the outbox {path} can't be locked: {error.strerror}")
+            failure.errno = error.errno
+            raise failure from error
+        return self.active
+
+    def renew(self) -> None:
+        """Nothing to do: the lock stays."""
+
+    def read(self, operation: Operation[T]) -> T:
+        return perform_on(self._store, operation)
+
+    def write(self, operation: Operation[T]) -> T:
+        with self._store.transaction():
+            return self.read(operation)
+
+    def wipe_log(self) -> bool:
+        return self._store.wipe_log()
+
+    def close(self) -> None:
+        if self._opened:
+            self._store.close()
+        if self._lock is not None:
+            os.close(self._lock)
+            self._lock = None

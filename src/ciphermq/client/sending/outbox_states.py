@@ -1,0 +1,370 @@
+"""What becomes of an Outbox's messages: receipts, failures, cancellations, and their states.
+
+These are operations for both databases. A row of `ciphermq_outbox_waiting` that asks for receipts
+stays until each of its messages has a row in `ciphermq_outbox_outcome` or `ciphermq_outbox_failed`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, Literal
+
+import msgspec
+
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.sending.resending import Evidence, Receipts, all_attempts_ms, destinations
+from ciphermq.client.sending.sealing import Route
+from ciphermq.crypto.receipts import VerifiedReceipt
+from ciphermq.errors import BatchExpired, CipherMQError, NoReceipt
+from ciphermq.protocol import bitmap, ids
+from ciphermq.protocol.bitmap import Bitmap
+
+# ruff: noqa: S608 - only numbers and placeholders are put into statements
+
+_PRUNED_TOGETHER: Final = 10_000
+_LOCK: Final = "UPDATE ciphermq_outbox_relay SET token = token"
+"""Each transaction of a relay changes this row too, so the two don't overlap."""
+
+
+class FailedMessages(msgspec.Struct, frozen=True):
+    """Messages of an Outbox that will not be sent any more.
+
+    Attributes:
+        receivers: The clients and groups that they were for.
+        exchange: Their exchange; empty for the default exchange.
+        routing_key: Their routing key or queue; empty for inbox queues.
+        count: The number of messages.
+        code: The `code` of the error, or `cancelled`.
+        detail: The text of the error.
+        at_ms: When they failed, in milliseconds since 1970.
+        message_ids: Their ids. An Outbox with receipts always knows them; otherwise they may be
+            missing.
+    """
+
+    receivers: tuple[str, ...]
+    exchange: str
+    routing_key: str
+    count: int
+    code: str
+    detail: str
+    at_ms: int
+    message_ids: tuple[str, ...] = ()
+
+
+class MessageState(msgspec.Struct, frozen=True):
+    """What an Outbox with receipts knows of one message.
+
+    Attributes:
+        message_id: The message's id.
+        status: `waiting` to be sent, or `sent`, while a receipt is owed. Then `failed` if a
+            receipt never came, else `rejected` if a receiver has rejected it, else `done`.
+            `unknown`: its transaction is not committed, or its receipts are no longer kept.
+        attempts: How often it has been sent, while a receipt is owed.
+        owing: The clients and groups whose receipt is missing.
+        receipts: The signed receipts that have come, for `verify_receipt`.
+        code: Why it has failed, as in `FailedMessages`; otherwise empty.
+    """
+
+    message_id: str
+    status: Literal["waiting", "sent", "done", "rejected", "failed", "unknown"]
+    attempts: int = 0
+    owing: tuple[str, ...] = ()
+    receipts: tuple[bytes, ...] = ()
+    code: str = ""
+
+
+def numbers(values: Iterable[int]) -> str:
+    """Numbers as a list in a statement. SQLite has no arrays."""
+    return ", ".join(str(int(each)) for each in values)
+
+
+def _places(first: int, count: int, kind: str) -> str:
+    return ", ".join(f"${number}::{kind}" for number in range(first, first + count))
+
+
+def _values(rows: Sequence[Sequence[Any]], *kinds: str) -> tuple[str, list[Any]]:
+    """The text after VALUES, and its parameters."""
+    text = ", ".join(
+        "(" + ", ".join(f"${at + n}::{kind}" for n, kind in enumerate(kinds, 1)) + ")"
+        for at in range(0, len(rows) * len(kinds), len(kinds))
+    )
+    return text, [value for row in rows for value in row]
+
+
+def _explicit(bits: Bitmap) -> bytes:
+    """A bitmap that can be read without the number of its row's messages."""
+    return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
+
+
+def _bits(data: bytes) -> Bitmap:
+    return int.from_bytes(data, "little")
+
+
+def routes_where(condition: str) -> Operation[list[int]]:
+    """The routes that have such a row, the one with the oldest row first. It steps from route to
+    route in an index, so a backlog costs nothing."""
+    rows = yield Sql(
+        "WITH RECURSIVE found (route) AS ("
+        f" SELECT min(route) FROM ciphermq_outbox_waiting WHERE {condition} UNION ALL"
+        " SELECT (SELECT min(w.route) FROM ciphermq_outbox_waiting w"
+        f"  WHERE {condition} AND w.route > found.route) FROM found WHERE route IS NOT NULL)"
+        " SELECT route FROM found WHERE route IS NOT NULL ORDER BY (SELECT min(seq)"
+        f" FROM ciphermq_outbox_waiting w WHERE {condition} AND w.route = found.route)"
+    )
+    return [row[0] for row in rows]
+
+
+# --- failing ------------------------------------------------------------------------------------
+
+
+def fail_where(condition: str, error: CipherMQError, now_ms: int) -> Operation[int]:
+    """Move such rows to the failed ones, without their payloads. Returns how many messages."""
+    ((count,),) = yield Sql(
+        f"SELECT sum(count - settled)::bigint FROM ciphermq_outbox_waiting WHERE {condition}"
+    )
+    if count is None:
+        return 0
+    yield Sql(
+        "INSERT INTO ciphermq_outbox_failed (route, count, code, detail, at_ms, id, bits)"
+        " SELECT route, sum(count - settled), $1::text, $2::text, $3::bigint, id, unsettled"
+        f" FROM ciphermq_outbox_waiting WHERE {condition}"
+        " GROUP BY route, id, unsettled ORDER BY min(seq)",
+        error.code,
+        str(error).replace("\0", " "),  # it may quote the broker, and PostgreSQL takes no NUL
+        now_ms,
+    )
+    yield Sql(f"DELETE FROM ciphermq_outbox_waiting WHERE {condition}")
+    return int(count)
+
+
+def failed() -> Operation[list[FailedMessages]]:
+    """See `Outbox.failed`."""
+    rows = yield Sql(
+        "SELECT DISTINCT f.seq, receivers, exchange, routing_key, count, code, detail, at_ms,"
+        " f.id, bits FROM ciphermq_outbox_failed f"
+        " LEFT JOIN ciphermq_outbox_route r ON r.id = f.route ORDER BY f.seq"
+    )
+    return [
+        FailedMessages(
+            tuple(to.split(",")) if to else (),
+            exchange or "",
+            key or "",
+            count,
+            code,
+            detail,
+            at_ms,
+            tuple(ids.message_id(base, each) for each in bitmap.indices(_bits(bits)) if base),
+        )
+        for _, to, exchange, key, count, code, detail, at_ms, base, bits in rows
+    ]
+
+
+def cancel(message_ids: Iterable[str], now_ms: int) -> Operation[int]:
+    """See `Outbox.cancel`."""
+    asked: defaultdict[bytes, Bitmap] = defaultdict(int)
+    for base, index in map(ids.parse_message_id, message_ids):
+        asked[base] |= 1 << index
+    yield Sql(_LOCK)
+    cancelled = 0
+    for base, wanted in asked.items():
+        rows = yield Sql(
+            "SELECT seq, route, count, unsettled FROM ciphermq_outbox_waiting"
+            " WHERE id = $1::bytea ORDER BY seq",
+            base,
+        )
+        found = 0
+        for seq, route, count, unsettled in rows:
+            if bits := wanted & _bits(unsettled):
+                found |= bits
+                yield from _leave(seq, count, _bits(unsettled) & ~bits)
+                yield Sql(
+                    "INSERT INTO ciphermq_outbox_failed"
+                    " (route, count, code, detail, at_ms, id, bits) VALUES ($1::bigint, $2::bigint,"
+                    " 'cancelled', 'the application cancelled it', $3::bigint, $4::bytea,"
+                    " $5::bytea)",
+                    route,
+                    bits.bit_count(),
+                    now_ms,
+                    base,
+                    _explicit(bits),
+                )
+        cancelled += found.bit_count()
+    return cancelled
+
+
+def _leave(seq: int, count: int, bits: Bitmap) -> Operation[None]:
+    """Only these messages of a row are still unsettled."""
+    if not bits:
+        yield Sql("DELETE FROM ciphermq_outbox_waiting WHERE seq = $1::bigint", seq)
+        return
+    yield Sql(
+        "UPDATE ciphermq_outbox_waiting SET unsettled = $1::bytea, settled = $2::bigint"
+        " WHERE seq = $3::bigint",
+        # The length stays, so that SQLite need not write the row's body again.
+        bits.to_bytes((count + 7) // 8, "little"),
+        count - bits.bit_count(),
+        seq,
+    )
+
+
+# --- receipts -----------------------------------------------------------------------------------
+
+
+def settle(receipt: VerifiedReceipt, routes: Mapping[int, Route], now_ms: int) -> Operation[int]:
+    """Settle the messages that a receipt names and whose receipt its receiver owes, also those
+    that have failed meanwhile. Returns how many."""
+    said = receipt.said
+    named: dict[bytes, list[Bitmap]] = {}
+    for each in said.ranges:
+        named.setdefault(each.base_id, [0, 0])[each.done] |= each.bits
+    among = _places(1, len(named), "bytea")
+    rows = yield Sql(
+        f"SELECT 0, seq, route, id, count, unsettled FROM ciphermq_outbox_waiting"
+        f" WHERE id IN ({among}) UNION ALL"
+        f" SELECT 1, seq, route, id, count, bits FROM ciphermq_outbox_failed WHERE id IN ({among})",
+        *named,
+    )
+    receipt_id = hashlib.sha256(receipt.data).digest()[:16]
+    outcomes: list[tuple[bytes, bytes, int, bytes, int]] = []
+    finished, settled = [], 0
+    for has_failed, seq, number, base, count, unsettled in rows:
+        rejected, done = named[base]
+        bits, route = _bits(unsettled) & (rejected | done), routes.get(number)
+        # A receipt for another queue shows only that the broker has misrouted the message.
+        if not bits or route is None or (said.queue, said.receiver) not in destinations(route):
+            continue
+        settled += bits.bit_count()
+        for is_done, those in enumerate((bits & ~done, bits & done)):
+            if those:
+                outcomes.append((base, _explicit(those), is_done, receipt_id, now_ms))
+        left = _bits(unsettled) & ~bits
+        if has_failed:
+            yield from _leave_failed(seq, left)
+        elif left:
+            yield from _leave(seq, count, left)
+        else:
+            finished.append(seq)
+    if finished:
+        yield Sql(f"DELETE FROM ciphermq_outbox_waiting WHERE seq IN ({numbers(finished)})")
+    if outcomes:
+        text, values = _values(outcomes, "bytea", "bytea", "bigint", "bytea", "bigint")
+        yield Sql(
+            f"INSERT INTO ciphermq_outbox_outcome (id, bits, done, receipt, at_ms) VALUES {text}",
+            *values,
+        )
+        yield Sql(
+            "INSERT INTO ciphermq_outbox_receipt (id, data, at_ms)"
+            " VALUES ($1::bytea, $2::bytea, $3::bigint)"
+            " ON CONFLICT (id) DO UPDATE SET at_ms = excluded.at_ms",
+            receipt_id,
+            receipt.data,
+            now_ms,
+        )
+    return settled
+
+
+def _leave_failed(seq: int, bits: Bitmap) -> Operation[None]:
+    yield Sql(
+        "UPDATE ciphermq_outbox_failed SET bits = $1::bytea, count = $2::bigint"
+        " WHERE seq = $3::bigint",
+        _explicit(bits),
+        bits.bit_count(),
+        seq,
+    )
+    yield Sql("DELETE FROM ciphermq_outbox_failed WHERE seq = $1::bigint AND count = 0", seq)
+
+
+def state(message_id: str) -> Operation[MessageState]:
+    """See `Outbox.state`."""
+    base, index = ids.parse_message_id(message_id)
+    # One statement: a relay may be moving the message from one table to another.
+    rows = yield Sql(
+        "SELECT 'owed', unsettled, attempts, receivers, NULL::bytea FROM ciphermq_outbox_waiting w"
+        " JOIN ciphermq_outbox_route r ON r.id = w.route WHERE w.id = $1::bytea"
+        " UNION SELECT 'failed', bits, 0, code, NULL::bytea FROM ciphermq_outbox_failed"
+        " WHERE id = $1::bytea"
+        " UNION SELECT 'settled', bits, done, '', data FROM ciphermq_outbox_outcome o"
+        " JOIN ciphermq_outbox_receipt r ON r.id = o.receipt WHERE o.id = $1::bytea",
+        base,
+    )
+    found: defaultdict[str, list[tuple[int, str, bytes]]] = defaultdict(list)
+    for kind, bits, number, text, data in rows:
+        if _bits(bits) >> index & 1:
+            found[kind].append((number, text, data))
+    receipts = tuple(dict.fromkeys(data for _, _, data in found["settled"]))
+    message_id = ids.message_id(base, index)
+    if owed := found["owed"]:
+        attempts = max(number for number, _, _ in owed)
+        owing = tuple(sorted({name for _, names, _ in owed for name in names.split(",")}))
+        return MessageState(
+            message_id, "sent" if attempts else "waiting", attempts, owing, receipts
+        )
+    if found["failed"]:
+        return MessageState(message_id, "failed", receipts=receipts, code=found["failed"][0][1])
+    if not receipts:
+        return MessageState(message_id, "unknown")
+    all_done = all(done for done, _, _ in found["settled"])
+    return MessageState(message_id, "done" if all_done else "rejected", receipts=receipts)
+
+
+def prune(before_ms: int) -> Operation[bool]:
+    """Delete some receipts from before that time. Returns whether none is left."""
+    rows = yield Sql(
+        "SELECT at_ms FROM ciphermq_outbox_outcome WHERE at_ms < $1::bigint"
+        f" ORDER BY at_ms LIMIT 1 OFFSET {_PRUNED_TOGETHER}",
+        before_ms,
+    )
+    for table in ("ciphermq_outbox_outcome", "ciphermq_outbox_receipt"):
+        yield Sql(
+            f"DELETE FROM {table} WHERE at_ms < $1::bigint", rows[0][0] + 1 if rows else before_ms
+        )
+    return not rows
+
+
+# --- sending again ------------------------------------------------------------------------------
+
+
+def review(
+    route: int, evidence: Evidence, policy: Receipts, now_ms: int
+) -> Operation[list[tuple[int, CipherMQError]]]:
+    """Mark a route's overdue rows to be sent again, as `resending` explains, and fail those that
+    are at their end. Returns how many messages have failed, and why."""
+    sent = f"route = {route:d} AND again_ms > 0"
+    reached_ms = max(1, evidence.reached_ms)  # rows of a lost store count as sent at 0
+    lost = f"{sent} AND sent_ms < {reached_ms:d} AND again_ms <= {now_ms:d}"
+    expired: CipherMQError = BatchExpired("the time to live ended before a receipt came")
+    exhausted = NoReceipt(f"no receipt came after {policy.max_attempts} attempts")
+    endings = [
+        (f"{sent} AND expires_ms > 0 AND expires_ms <= {now_ms:d}", expired),
+        (f"{lost} AND attempts >= {policy.max_attempts:d}", exhausted),
+    ]
+    if evidence.silent:
+        waiting = f"sent_ms >= {reached_ms:d} AND sent_ms <="
+        rows = yield Sql(
+            "SELECT seq, attempts, again_ms FROM ciphermq_outbox_waiting"
+            f" WHERE route = {route:d} AND {waiting} {now_ms:d} ORDER BY seq LIMIT 1"
+        )
+        for seq, attempts, again_ms in rows:
+            if 0 < again_ms <= now_ms and attempts < policy.max_attempts:
+                yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE seq = {seq:d}")
+            elif 0 < again_ms <= now_ms:
+                silence = NoReceipt(
+                    f"no receipt came while the oldest message was sent {attempts} times"
+                )
+                as_long = f"{sent} AND {waiting} {now_ms - all_attempts_ms(policy):d}"
+                endings += (f"seq = {seq:d}", exhausted), (as_long, silence)
+    failures = []
+    for condition, error in endings:
+        if count := (yield from fail_where(condition, error, now_ms)):
+            failures.append((count, error))
+    yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE {lost}")
+    return failures
+
+
+def use_store(store_id: str, *, lost: bool) -> Operation[None]:
+    """Note the broker's store. `lost`: what was sent to the former one goes again at once."""
+    yield Sql("UPDATE ciphermq_outbox_relay SET store = $1::text", store_id)
+    if lost:
+        yield Sql("UPDATE ciphermq_outbox_waiting SET sent_ms = 0, again_ms = 1 WHERE again_ms > 0")

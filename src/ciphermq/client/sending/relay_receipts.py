@@ -1,0 +1,242 @@
+"""A relay's part in receipts: reads them from the Outbox's own queue, and has overdue messages sent
+again.
+
+A task verifies receipts as they arrive. The relay's own loop commits them, and only then are they
+acked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from ciphermq._common.clock import now_ms
+from ciphermq._common.quantities import to_seconds
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.connection.backoff import Backoff
+from ciphermq.client.context import ClientContext
+from ciphermq.client.database.operations import Operation
+from ciphermq.client.sending import outbox_states
+from ciphermq.client.sending.outbox_tables import OutboxTables, RelayState
+from ciphermq.client.sending.resending import Evidence, Receipts, ResendSchedule, destinations
+from ciphermq.crypto import receipts
+from ciphermq.crypto.receipts import VerifiedReceipt
+from ciphermq.errors import CipherMQError, NotFound, ReceiptInvalid
+from ciphermq.protocol import ids
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.receipt import MAX_RECEIPT
+
+if TYPE_CHECKING:
+    from ciphermq.client.receiving.messages import Message
+    from ciphermq.client.receiving.receiver import Receiver
+
+_PREFETCH: Final = 64
+_PRUNE_INTERVAL: Final = 60.0
+
+_log = get_logger("client")
+
+
+class RelayClient(NamedTuple):
+    """What a relay uses of its client, besides sealing and publishing."""
+
+    context: ClientContext
+    receiver: Callable[..., Receiver]
+    """`Client.receiver`."""
+    speaks_for: Callable[[str, str], Awaitable[bool]]
+    """That of the client's `KeyCache`."""
+
+
+class ReceiptTracker:
+    """Follows the messages that await a receipt, for as long as one relay is active."""
+
+    def __init__(
+        self,
+        client: RelayClient,
+        tables: OutboxTables,
+        in_thread: Callable[..., Awaitable[Any]],
+        policy: Receipts,
+        state: RelayState,
+        wake: Callable[[], None],
+    ) -> None:
+        """`in_thread` calls a function in the tables' thread. `wake`: there is work for `work`."""
+        self.token = state.token
+        self.ignored = 0
+        """Receipts that were not valid."""
+        self._client = client
+        self._context = client.context
+        self._tables = tables
+        self._in_thread = in_thread
+        self._policy = policy
+        self._store = state.store
+        self._wake = wake
+        self._queue = ids.receipt_queue(client.context.name, state.token)
+        self._loop = asyncio.get_running_loop()
+        self._schedule = ResendSchedule(policy, self._loop.time())
+        self._arrived: list[tuple[VerifiedReceipt, Message]] = []
+        self._task: asyncio.Task[None] | None = None
+        self._declared = False
+        self._review_at = self._prune_at = 0.0
+
+    @property
+    def started(self) -> bool:
+        """Whether the Outbox is known to use receipts."""
+        return self._task is not None
+
+    def start(self) -> None:
+        """Begin to read receipts, unless that was done."""
+        if self._task is None:
+            self._task = self._loop.create_task(self._read(), name="ciphermq receipt reader")
+
+    async def prepare(self) -> None:
+        """Make sure that receivers can return receipts, before a message asks for one."""
+        self.start()
+        if not self._declared:
+            await self._context.be_registered()  # a receipt is sealed to the registered key
+            await self._context.request(frames.Declare, again=True, queue={"name": self._queue})
+            self._declared = True
+
+    async def close(self) -> None:
+        """Stop reading. Receipts that were not committed stay in their queue."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+
+    # --- in the relay's loop --------------------------------------------------------------------
+
+    async def notice_loss(self) -> bool:
+        """If the broker has another store, have all that awaits a receipt sent again, and return
+        True."""
+        connection = self._context.connection.current
+        store = connection.hello.store_id.encode().hex() if connection is not None else ""
+        if not self.started or store in ("", self._store):
+            return False
+        lost = bool(self._store)
+        if lost and not self._schedule.accepts_loss(self._loop.time()):
+            return False
+        await self._write(outbox_states.use_store(store, lost=lost))
+        self._store, self._review_at = store, 0.0
+        if lost:
+            self._declared = False
+            _log.warning("the broker has another store: messages without a receipt are sent again")
+        return lost
+
+    async def save(self) -> None:
+        """Commit the receipts that have arrived."""
+        if not (arrived := self._arrived.copy()):
+            return
+        counts = await self._write(self._settle([receipt for receipt, _ in arrived]))
+        del self._arrived[: len(arrived)]
+        for ((said, _, _), message), count in zip(arrived, counts, strict=True):
+            message.ack()
+            # A receiver's word for the future must not make every later message look lost.
+            if said.reached_ms <= now_ms() or count:
+                self._schedule.receipt(
+                    (said.queue, said.receiver),
+                    min(said.reached_ms, now_ms()),
+                    settles=bool(count),
+                    now=self._loop.time(),
+                )
+
+    async def review(self, is_held: Callable[[int], bool]) -> list[tuple[int, int, CipherMQError]]:
+        """Have overdue messages sent again, if it is time to look. `is_held`: whether the broker
+        refuses a route's batches. Returns the routes with messages that have failed, how many, and
+        why."""
+        now = self._loop.time()
+        if self._task is None or now < self._review_at:
+            return []
+        if self._task.done():
+            self._task.result()
+        self._review_at = now + self._schedule.interval
+        if self._context.connection.current is None or not self._declared:
+            self._schedule.not_listening(now)
+        if now >= self._prune_at:
+            before_ms = now_ms() - round(to_seconds(self._policy.keep) * 1000)
+            if await self._write(outbox_states.prune(before_ms)):
+                self._prune_at = now + _PRUNE_INTERVAL
+        evidence = {}
+        awaiting = outbox_states.routes_where("again_ms > 0")
+        for number in await self._in_thread(self._tables.database.read, awaiting):
+            route = self._tables.routes.get(number)
+            found = Evidence(0, True) if route is None else self._schedule.evidence(route, now)
+            evidence[number] = found._replace(silent=False) if is_held(number) else found
+        failures: list[tuple[int, int, CipherMQError]] = (
+            await self._write(self._review(evidence)) if evidence else []
+        )
+        return failures
+
+    def _write(self, operation: Operation[Any]) -> Awaitable[Any]:
+        return self._in_thread(self._tables.database.write, operation)
+
+    def _settle(self, arrived: list[VerifiedReceipt]) -> Operation[list[int]]:
+        counts = []
+        for receipt in arrived:
+            count = yield from outbox_states.settle(receipt, self._tables.routes, now_ms())
+            counts.append(count)
+        return counts
+
+    def _review(
+        self, evidence: dict[int, Evidence]
+    ) -> Operation[list[tuple[int, int, CipherMQError]]]:
+        failures = []
+        for route, found in evidence.items():
+            ended = yield from outbox_states.review(route, found, self._policy, now_ms())
+            failures += [(route, count, error) for count, error in ended]
+        return failures
+
+    # --- reading --------------------------------------------------------------------------------
+
+    async def _read(self) -> None:
+        backoff = Backoff()
+        while True:
+            try:
+                await self.prepare()
+                async with self._client.receiver(
+                    self._queue,
+                    name="relay",  # it replaces that of a relay which has frozen
+                    prefetch=_PREFETCH,
+                    routes=[f"queue:{self._queue}"],
+                    max_size=MAX_RECEIPT,
+                ) as receiver:
+                    while (message := await receiver.next()) is not None:
+                        self._declared = True
+                        backoff.reset()
+                        await self._take(message)
+                return  # the client is being closed
+            except NotFound:
+                _log.info("the queue for receipts is gone, and is declared again")
+            except CipherMQError as error:
+                _log.warning("receipts can't be read now", code=error.code, reason=str(error))
+            self._declared = False
+            await asyncio.sleep(backoff.next())
+
+    async def _take(self, message: Message) -> None:
+        try:
+            receipt = await self._verified(message.payload)
+        except ReceiptInvalid as error:
+            self.ignored += 1
+            _log.warning("a receipt is ignored", sender=message.sender, reason=str(error))
+            message.ack()
+        else:
+            self._arrived.append((receipt, message))
+            self._wake()
+
+    async def _verified(self, data: bytes) -> VerifiedReceipt:
+        receipt = receipts.verify(data, self._context.identity.verifier, now_ms())
+        said = receipt.said
+        # A sender chooses its ids, so another could have got a genuine receipt for ours.
+        if said.sender != self._context.name:
+            raise ReceiptInvalid(f"it is for messages of {said.sender!r}")
+        # Checked before the group: a stranger must not make this client fetch records.
+        where = said.queue, said.receiver
+        if not any(where in destinations(each) for each in list(self._tables.routes.values())):
+            raise ReceiptInvalid(f"nothing was sent to {said.receiver!r} in {said.queue!r}")
+        try:
+            is_member = await self._client.speaks_for(receipt.signer, said.receiver)
+        except CipherMQError as error:
+            raise ReceiptInvalid(
+                f"the members of {said.receiver!r} are unknown: {error}"
+            ) from error
+        if not is_member:
+            raise ReceiptInvalid(f"{receipt.signer!r} is no member of {said.receiver!r}")
+        return receipt

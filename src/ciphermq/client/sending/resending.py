@@ -1,0 +1,171 @@
+"""Decides when messages without a receipt are sent again, without a clock or a database.
+
+A sender can't see its receiver's queue, so a missing receipt alone says nothing: the queue may be
+long. As in TCP, only evidence counts, and a message's back-off must have passed as well:
+
+* Receipts have come for batches that were sealed later. A queue keeps the order, so the message is
+  lost, and goes again. Workers finish out of order, so such a receipt counts only after a while.
+* No receipt has brought news for a while. Then only the destination's oldest row goes again, as a
+  probe. Its receipt is the evidence for all others. If the probe uses up its attempts, all messages
+  that have waited as long fail with it.
+* The broker has another store. Then all that was sent is lost.
+
+A receipt that settles nothing and reaches no further is no news. Otherwise a broker could replay
+one to keep a sender waiting forever.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from ciphermq._common import limits
+from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq.client.sending.sealing import Route
+from ciphermq.errors import UsageError
+
+RESEND_AFTER: Final = 60.0  # limit
+"""How long an Outbox waits for a receipt before it may send a message again, by default."""
+
+RESEND_ATTEMPTS: Final = 30  # limit
+"""How often an Outbox sends a message at most, by default. That takes about 27 hours."""
+
+OUTBOX_MESSAGES: Final = 1_000_000  # limit
+"""Messages without a receipt that an Outbox holds for one destination, by default."""
+
+RECEIPTS_KEPT: Final = 7 * limits.DAY  # limit
+"""How long an Outbox keeps a receipt, by default."""
+
+_DOUBLINGS: Final = 6
+_BACKLOG_READ: Final = 5.0
+"""Seconds in which a relay that has just connected reads the receipts that wait for it."""
+
+Destination = tuple[str, str]
+"""A queue, and the client or group that signs receipts for it."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Receipts:
+    """The settings of an Outbox that keeps each message until its receiver returns a receipt.
+
+    Args:
+        resend_after: How long to wait for a receipt at least. The wait doubles with each attempt,
+            up to 64 times this.
+        max_attempts: How often a message is sent at most. Then it is in `Outbox.failed`.
+        max_messages: How many messages for one destination may lack a receipt. Then `add` raises
+            `OutboxFull`.
+        keep: How long receipts are kept for `Outbox.state`.
+
+    Raises:
+        UsageError: A value is not above 0.
+    """
+
+    resend_after: Seconds = RESEND_AFTER
+    max_attempts: int = RESEND_ATTEMPTS
+    max_messages: int = OUTBOX_MESSAGES
+    keep: Seconds = RECEIPTS_KEPT
+
+    def __post_init__(self) -> None:
+        for name in ("resend_after", "keep"):
+            seconds = to_seconds(getattr(self, name))
+            if type(seconds) not in (int, float) or not 0 < seconds <= limits.CA_LIFETIME:
+                raise UsageError(
+                    f"{name} is a number of seconds above 0 and up to {limits.CA_LIFETIME}, not "
+                    f"{getattr(self, name)!r}"
+                )
+        for name in ("max_attempts", "max_messages"):
+            if type(count := getattr(self, name)) is not int or not 0 < count < 1 << 31:
+                raise UsageError(f"{name} is a whole number above 0, not {count!r}")
+
+
+def backoff_ms(policy: Receipts, attempt: int) -> int:
+    """How long to wait for a receipt after attempt number `attempt`, from 1."""
+    return math.ceil(to_seconds(policy.resend_after) * 1000) << min(attempt - 1, _DOUBLINGS)
+
+
+def all_attempts_ms(policy: Receipts) -> int:
+    """How long all attempts take together."""
+    growing = min(policy.max_attempts, _DOUBLINGS)
+    rest = (policy.max_attempts - growing) * backoff_ms(policy, _DOUBLINGS + 1)
+    return sum(backoff_ms(policy, attempt + 1) for attempt in range(growing)) + rest
+
+
+def destinations(route: Route) -> list[Destination]:
+    """Whose receipts settle a row. In a named queue, only one of its receivers gets a message."""
+    return [(route.routing_key or name, name) for name in route.to]
+
+
+class Evidence(NamedTuple):
+    """What a route's receipts show."""
+
+    reached_ms: int
+    """Messages that were sent before this time have been overtaken."""
+    silent: bool
+    """There has been no news for a while."""
+
+
+@dataclass(slots=True)
+class _Heard:
+    news_at: float = -math.inf
+    newest_ms: int = 0
+    reached_ms: int = 0
+    recent: deque[tuple[float, int]] = field(default_factory=deque)
+    """When a greater `reached_ms` begins to count."""
+
+
+class ResendSchedule:
+    """What one relay has heard from its receivers. `now` is the time on a monotonic clock."""
+
+    def __init__(self, policy: Receipts, now: float) -> None:
+        self._policy = policy
+        self._after = to_seconds(policy.resend_after)
+        self._heard: dict[Destination, _Heard] = {}
+        self._listening_since = now
+        self._losses = 0
+        self._loss_at = -math.inf
+        self.interval = min(1.0, self._after / 4)
+        """Seconds between two looks for overdue messages."""
+
+    def not_listening(self, now: float) -> None:
+        """Receipts can't arrive now, so their absence shows nothing."""
+        self._listening_since = now
+
+    def receipt(self, where: Destination, reached_ms: int, *, settles: bool, now: float) -> None:
+        """A genuine receipt has come. `settles`: it was the first for some message."""
+        heard = self._heard.setdefault(where, _Heard())
+        if reached_ms > heard.newest_ms:
+            heard.newest_ms = reached_ms
+            heard.recent.append((now + self._after, reached_ms))
+        elif not settles:
+            return
+        heard.news_at = now
+        self._mature(heard, now)
+
+    def evidence(self, route: Route, now: float) -> Evidence:
+        """What is known of a route's messages now."""
+        heard = [self._heard[each] for each in destinations(route) if each in self._heard]
+        for each in heard:
+            self._mature(each, now)
+        return Evidence(
+            max((each.reached_ms for each in heard), default=0),
+            now - self._listening_since >= min(self._after, _BACKLOG_READ)
+            and all(now - each.news_at >= self._after for each in heard),
+        )
+
+    def accepts_loss(self, now: float) -> bool:
+        """Whether to act now on another store id. A hostile broker can show a new one at each
+        connection, so these have the same back-off as a message."""
+        since_ms = (now - self._loss_at) * 1000
+        if self._losses and since_ms < backoff_ms(self._policy, self._losses):
+            return False
+        if since_ms > 2 * backoff_ms(self._policy, _DOUBLINGS + 1):
+            self._losses = 0
+        self._losses, self._loss_at = self._losses + 1, now
+        return True
+
+    @staticmethod
+    def _mature(heard: _Heard, now: float) -> None:
+        while heard.recent and heard.recent[0][0] <= now:
+            heard.reached_ms = heard.recent.popleft()[1]

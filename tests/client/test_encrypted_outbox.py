@@ -1,0 +1,318 @@
+"""An encrypted Outbox and its identity's keys; several relays; PostgreSQL that fails.
+
+What its database's administrator can't do is in ``tests/system/adversaries``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import sqlite3
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from ciphermq import Client, Identity, Inbox, Outbox, PostgresOutbox, Receipts
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq.client.database.operations import query
+from ciphermq.client.identity import enrol
+from ciphermq.client.sending import outbox as outboxes
+from ciphermq.client.sending import outbox_postgres, relay
+from ciphermq.errors import (
+    CertificateError,
+    IdentityError,
+    KeyMissing,
+    StoreError,
+    Unroutable,
+    UsageError,
+)
+from ciphermq.protocol.body import Body
+from support.broker import TIMEOUT, Broker
+from support.clients import Join
+from support.databases import Database, url_of
+from support.deployment import Deployment
+from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox, until
+from support.postgres import Standby, database_link, pgbouncer
+
+__all__ = ["make_outbox"]
+
+LONG_AFTER = now_ms() + 1000 * 1000 * limits.DAY
+
+
+@pytest.fixture(autouse=True)
+def short_standby(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(relay, "OUTBOX_STANDBY", 0.05)
+
+
+async def received(client: Client, count: int) -> list[tuple[str, bytes]]:
+    async with client.receiver(limit=count, timeout=TIMEOUT) as messages:
+        return [(each.id, each.payload) async for each in messages]
+
+
+# --- the identity's keys ------------------------------------------------------------------------
+
+
+async def test_single_messages_share_batches_and_keep_their_ids(
+    broker: Broker, alice: Client, bob: Client, make_outbox: MakeOutbox
+) -> None:
+    stored = make_outbox()
+    sent = [(stored.add(b"%d" % number), b"%d" % number) for number in range(300)]
+    assert stored.outbox.promised == 300
+    assert await alice.drain(stored.outbox) == 300
+    assert (stored.outbox.promised, broker.counter("publishes")) == (0, 2)
+    assert await received(bob, 300) == sent
+
+
+async def test_another_copy_relays_and_the_passphrase_opens_it(
+    monkeypatch: pytest.MonkeyPatch,
+    broker: Broker,
+    deployment: Deployment,
+    bob: Client,
+    tmp_path: Path,
+) -> None:
+    from ciphermq import connect
+
+    path = deployment.add("carol", passphrase="a long passphrase")
+    copy = shutil.copytree(path, tmp_path / "copy")
+    monkeypatch.setenv("CIPHERMQ_PASSPHRASE", "a long passphrase")
+    with Outbox(tmp_path / "outbox.db", identity=path) as outbox:
+        sent = outbox.add(b"x", to="bob")
+    with Outbox(tmp_path / "outbox.db") as outbox:
+        async with connect(broker.url, identity=copy) as carol:
+            await carol.drain(outbox)
+    assert await received(bob, 1) == [(sent, b"x")]
+
+
+async def test_rows_that_this_machine_cant_open_stay(
+    deployment: Deployment,
+    alice: Client,
+    bob: Client,
+    join: Join,
+    make_outbox: MakeOutbox,
+    tmp_path: Path,
+) -> None:
+    newer = Identity.load(shutil.copytree(deployment.identity("alice"), tmp_path / "copy"))
+    newer.rotate_key(now_ms())
+    stored = make_outbox(newer)
+    first = stored.add(b"first")
+    make_outbox().add(b"behind it")
+    with pytest.raises(IdentityError, match="'bob'"):
+        await bob.drain(stored.outbox)
+    with pytest.raises(KeyMissing, match=first):
+        await alice.drain(stored.outbox)
+    assert (stored.outbox.promised, stored.codes()) == (2, [])
+    shutil.copytree(newer.path / "sealing", alice.identity.path / "sealing", dirs_exist_ok=True)
+    assert await alice.drain(stored.outbox) == 2
+    assert [payload for _, payload in await received(bob, 2)] == [b"first", b"behind it"]
+
+
+async def test_waiting_rows_outlive_a_new_certificate_key_and_the_former_keys(
+    deployment: Deployment, bob: Client, join: Join, make_outbox: MakeOutbox
+) -> None:
+    stored, old = make_outbox(), deployment.load("alice").certificate.serial_number
+    sent = [(stored.add(b"%d" % n, queue="later"), b"%d" % n) for n in range(40)]
+    path = deployment.identity("alice")
+    enrol.renew_with_new_key(path, authority=deployment.authority, now_ms=now_ms(), passphrase=None)
+    alice = await join("alice")
+    with pytest.raises(Unroutable):
+        await alice.drain(stored.outbox)
+    stored.sql("DELETE FROM @sealed")
+    stored.sql("UPDATE @waiting SET again_ms = 0")
+    assert alice.identity.keys.prune(LONG_AFTER)
+    alice.identity.install_crl(deployment.authority.issue_crl(now_ms=now_ms(), revoke=[old]).der)
+    await bob.declare_queue("later")
+    await alice.drain(stored.outbox)
+    async with bob.receiver("later", limit=40, timeout=TIMEOUT) as messages:
+        assert [(each.id, each.payload) async for each in messages] == sent
+
+
+async def test_rows_of_a_revoked_certificate_are_reported_and_not_sent(
+    deployment: Deployment, bob: Client, join: Join, make_outbox: MakeOutbox
+) -> None:
+    stolen = deployment.load("alice")
+    stored = make_outbox(stolen)
+    stored.add(b"by the thief")
+    path = deployment.identity("alice")
+    enrol.renew_with_new_key(path, authority=deployment.authority, now_ms=now_ms(), passphrase=None)
+    revoke = [stolen.certificate.serial_number]
+    alice = await join("alice")
+    alice.identity.install_crl(deployment.authority.issue_crl(now_ms=now_ms(), revoke=revoke).der)
+    async with alice.relay(stored.outbox) as running:
+        await running.drained(TIMEOUT)
+    assert (running.confirmed, stored.codes()) == (0, ["sender-revoked"])
+
+
+def test_an_expired_certificate_adds_nothing(deployment: Deployment, tmp_path: Path) -> None:
+    path = deployment.add("carol", lifetime=-60)
+    with pytest.raises(CertificateError):
+        Outbox(tmp_path / "outbox.db", identity=path)
+
+
+async def test_an_old_sealed_batch_is_sealed_again_to_the_present_key(
+    bob: Client, join: Join, make_outbox: MakeOutbox
+) -> None:
+    stored = make_outbox()
+    sent = stored.add(b"x", queue="later")
+    with pytest.raises(Unroutable):
+        await (await join("alice")).drain(stored.outbox)
+    stored.sql("UPDATE @sealed SET sealed_ms = sealed_ms - 86400001")
+    await bob.rotate_key()
+    assert bob.identity.keys.prune(LONG_AFTER)
+    await bob.declare_queue("later")
+    await (await join("alice")).drain(stored.outbox)
+    assert [(each.id, each.payload) for each in await bob.fetch("later")] == [(sent, b"x")]
+
+
+async def test_a_released_outbox_is_migrated_with_its_messages(
+    monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, tmp_path: Path
+) -> None:
+    path = tmp_path / "outbox.db"
+    with monkeypatch.context() as older:
+        older.setattr(outboxes, "SCHEMA", outboxes.SCHEMA[:2])
+        Outbox(path).close()
+    with closing(sqlite3.connect(path)) as database, database:
+        database.execute("INSERT INTO ciphermq_outbox_route VALUES (1, 'bob', '', '')")
+        database.execute(
+            "INSERT INTO ciphermq_outbox_waiting VALUES (1, 1, 2, 0, ?, 0)",
+            (Body.of_payloads([b"a", b"b"], 1).data,),
+        )
+        database.execute("INSERT INTO ciphermq_outbox_failed VALUES (1, 1, 3, 'code', 'why', 4)")
+    with Outbox(path, identity=alice.identity) as outbox:
+        outbox.add(b"c", to="bob")
+        assert outbox.promised == 3
+        assert [(each.count, each.message_ids) for each in outbox.failed()] == [(3, ())]
+        with pytest.raises(UsageError, match="not encrypted"):
+            await alice.drain(outbox)
+    with Outbox(path) as outbox:
+        assert await alice.drain(outbox) == 3
+    assert [payload for _, payload in await received(bob, 3)] == [b"a", b"b", b"c"]
+
+
+# --- several relays -----------------------------------------------------------------------------
+
+
+async def test_one_relay_is_active_and_the_next_takes_over(
+    alice: Client, bob: Client, join: Join, make_outbox: MakeOutbox
+) -> None:
+    stored, other = make_outbox(), await join("alice")
+    second = other.relay(stored.outbox, standby=True)
+    async with alice.relay(stored.outbox) as first:
+        await second.__aenter__()
+        stored.add(b"1")
+        await second.drained(TIMEOUT)
+        assert (first.active, first.confirmed, second.active) == (True, 1, False)
+    stored.add(b"2")
+    await second.drained(TIMEOUT)
+    assert (second.active, second.confirmed) == (True, 1)
+    await second.__aexit__(None, None, None)
+    assert [payload for _, payload in await received(bob, 2)] == [b"1", b"2"]
+
+
+def test_a_relay_whose_lease_was_taken_commits_nothing(
+    deployment: Deployment, database: Database
+) -> None:
+    with PostgresOutbox(database.url, identity=deployment.load("alice")) as outbox:
+        outbox.create_tables()
+        frozen, other = (outbox.for_relay(standby=True)[0] for _ in range(2))
+    with closing(frozen), closing(other):
+        database.execute("UPDATE ciphermq_outbox_relay SET holder = ''")
+        assert frozen.acquire()
+        database.execute("UPDATE ciphermq_outbox_relay SET until_ms = 0")
+        assert other.acquire()
+        with pytest.raises(StoreError):
+            frozen.write(query("INSERT INTO ciphermq_outbox_sender VALUES ('frozen')"))
+        assert (frozen.deposed, frozen.active) == (True, False)
+        other.write(query("SELECT 1"))
+        database.execute("UPDATE ciphermq_outbox_relay SET fence = fence - 1")  # a lost commit
+        with pytest.raises(StoreError):
+            other.write(query("INSERT INTO ciphermq_outbox_sender VALUES ('other')"))
+        assert other.acquire()
+    assert database.rows("SELECT * FROM ciphermq_outbox_sender") == []
+
+
+async def test_relays_that_keep_deposing_each_other_send_each_message_once_and_in_order(
+    monkeypatch: pytest.MonkeyPatch,
+    broker: Broker,
+    alice: Client,
+    bob: Client,
+    join: Join,
+    database: Database,
+) -> None:
+    """Behind PgBouncer in transaction mode."""
+    monkeypatch.setattr(outbox_postgres, "OUTBOX_LEASE", 3600)
+    with pgbouncer(database.server, "transaction") as port, ExitStack() as stack:
+        stored = AnyOutbox(stack, database.url, alice.identity)
+        pooled = stack.enter_context(
+            PostgresOutbox(url_of(database.name, port), identity=alice.identity)
+        )
+        other, sent = await join("alice"), []
+        async with alice.relay(pooled) as first, other.relay(pooled) as second:
+            for _ in range(4):
+                stored.sql("UPDATE @relay SET until_ms = 0")
+                await until(lambda: first.active and second.active)  # one doesn't know yet
+                sent += stored.add_many([b"x"] * 10)
+                while first.active and second.active:
+                    sent += stored.add_many([b"x"] * 10)
+                    await asyncio.sleep(0.05)
+                await first.drained(TIMEOUT)
+            assert min(first.confirmed, second.confirmed) > 0
+    await broker.holds("bob", len(sent), 0)
+    assert [message_id for message_id, _ in await received(bob, len(sent))] == sent
+
+
+async def test_a_transaction_that_commits_late_is_not_skipped(
+    alice: Client, bob: Client, database: Database
+) -> None:
+    """Nor does it hold up another that adds the same new route and key."""
+    with ExitStack() as stack, psycopg.connect(database.url) as slow:
+        stored = AnyOutbox(stack, database.url, alice.identity)
+        async with alice.relay(stored.outbox) as running:
+            late = stored.outbox.add(slow, b"late", to="bob")
+            early = stored.add(b"early")
+            await running.drained(TIMEOUT)
+            slow.commit()
+            await running.drained(TIMEOUT)
+    assert await received(bob, 2) == [(early, b"early"), (late, b"late")]
+
+
+@pytest.mark.long
+async def test_a_failover_that_loses_the_relays_commits_repeats_no_effect(
+    monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, database: Database, tmp_path: Path
+) -> None:
+    """The standby has the rows, and doesn't know that they were sent."""
+    monkeypatch.setattr(outbox_postgres, "OUTBOX_LEASE", 1)
+    policy = Receipts(resend_after=0.5, max_attempts=1000)
+    with ExitStack() as stack, Inbox(tmp_path / "inbox.db") as inbox:
+        stored = AnyOutbox(stack, database.url, alice.identity, receipts=policy)
+        sent = [stored.add(b"%d" % number) for number in range(20)]
+        standby = stack.enter_context(Standby(database.server))
+        await standby.catch_up()
+        await standby.promote()
+        async with database_link(database.server.port) as link, Worker(bob, inbox) as worker:
+            url = url_of(database.name, link.port)
+            outbox = PostgresOutbox(url, identity=alice.identity, receipts=policy)
+            async with alice.relay(outbox) as running:
+                await running.drained(TIMEOUT)
+                link.switch(None)
+                await until(lambda: not running.active)
+                link.switch(standby.port)
+                moved = AnyOutbox(
+                    stack, url_of(database.name, standby.port), alice.identity, receipts=policy
+                )
+                sent.append(moved.add(b"after"))
+                await running.drained(TIMEOUT)
+        assert [message_id for message_id, _ in worker.handled] == sent
+        assert inbox.duplicates >= 20
+
+
+async def test_a_database_that_is_down_or_has_no_tables_is_a_clear_error(
+    alice: Client, database: Database, free_port: int
+) -> None:
+    for url, temporary in ((url_of("orders", free_port), True), (database.url, False)):
+        with PostgresOutbox(url, identity=alice.identity) as outbox:
+            with pytest.raises(StoreError) as raised:
+                await alice.drain(outbox)
+            assert raised.value.temporary is temporary
