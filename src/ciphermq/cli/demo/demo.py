@@ -29,6 +29,15 @@ if TYPE_CHECKING:
 
 _MESSAGES: Final = 100_000
 _SECONDS: Final = 45
+_OPTIONS: Final = {
+    "messages": ("--messages", ("", "--lose-broker")),
+    "kill": ("--kill/--no-kill", ("",)),
+    "softhsm": ("--softhsm", ("",)),
+    "seconds": ("--seconds", ("--cluster",)),
+    "lose_broker": ("--lose-broker", ("--lose-broker",)),
+    "postgres": ("--postgres", ("--lose-broker",)),
+}
+"""For each parameter, its option and the demos that have it."""
 
 
 class ClusterDemo(Protocol):
@@ -83,6 +92,21 @@ def demo(
             help="With --cluster: the time for kills. A server and a node are killed in any case.",
         ),
     ] = _SECONDS,
+    lose_broker: Annotated[
+        bool,
+        typer.Option(
+            "--lose-broker",
+            help="Send from an Outbox to three workers with one Inbox, kill every process, and "
+            "delete the broker's data twice.",
+        ),
+    ] = False,
+    postgres: Annotated[
+        bool,
+        typer.Option(
+            "--postgres",
+            help="With --lose-broker: Outbox and Inbox in a PostgreSQL that it starts, not SQLite.",
+        ),
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Send real lines through a broker that is killed on the way, and count what comes out.
@@ -95,12 +119,18 @@ def demo(
     """
     from rich.console import Console
 
-    _check_options(context, cluster=cluster)
+    _check_options(context, "--cluster" if cluster else "--lose-broker" if lose_broker else "")
     if cluster:
         found = CLUSTER_DEMOS.get(
             "cluster", needed_by="ciphermq demo --cluster", extension="cluster"
         )
         run_demo = partial(found, seconds=seconds)
+    elif lose_broker:
+        from ciphermq.cli.demo.lost_broker import MIN_MESSAGES, run_lost_broker_demo
+
+        if messages < MIN_MESSAGES:
+            raise UsageError(f"--messages must be at least {MIN_MESSAGES} with --lose-broker")
+        run_demo = partial(run_lost_broker_demo, messages=messages, in_postgres=postgres)
     else:
         from ciphermq.cli.demo.run import run_broker_demo
 
@@ -112,17 +142,13 @@ def demo(
         raise typer.Exit(1)
 
 
-def _check_options(context: typer.Context, *, cluster: bool) -> None:
-    """Refuse an option that the chosen demo doesn't have."""
-    others = {"seconds": "--seconds"}
-    if cluster:
-        others = {"messages": "--messages", "kill": "--kill/--no-kill", "softhsm": "--softhsm"}
-    for name, option in others.items():
+def _check_options(context: typer.Context, chosen: str) -> None:
+    """Refuse an option that the chosen demo doesn't have; "" is the usual one."""
+    for name, (option, demos) in _OPTIONS.items():
         source = context.get_parameter_source(name)
-        if source is not None and source.name == "COMMANDLINE":
-            raise UsageError(
-                f"{option} is for the demo {'without' if cluster else 'with'} --cluster"
-            )
+        if source is not None and source.name == "COMMANDLINE" and chosen not in demos:
+            which = f"without {chosen}" if chosen else f"with {demos[0]}"
+            raise UsageError(f"{option} is for the demo {which}")
 
 
 @contextmanager

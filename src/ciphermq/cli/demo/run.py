@@ -149,7 +149,7 @@ class DemoRun:
         self._receiver = self._start_receiver(deployment)
         began = time.monotonic()
         sender = self._start_sender(deployment)
-        with self._progress() as progress:
+        with progress_bar(self._console) as progress:
             bar = progress.add_task("received", total=len(lines))
             for share in self._shares(sender):
                 progress.update(bar, completed=int(share * len(lines)))
@@ -232,17 +232,14 @@ class DemoRun:
             messages_per_second=round(len(received) / took),
         )
 
-    def _progress(self) -> Progress:
-        return Progress(
-            TextColumn("{task.description}"),
-            BarColumn(),
-            MofNCompleteColumn(),
-            TimeElapsedColumn(),
-            console=self._console,
-        )
-
     def _say(self, sentence: str) -> None:
         self._console.print(f"[dim]·[/dim] {sentence}", highlight=False)
+
+
+def progress_bar(console: Console) -> Progress:
+    """Make the bar that shows how many messages have arrived."""
+    columns = (BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
+    return Progress(TextColumn("{task.description}"), *columns, console=console)
 
 
 def _checksum(data: bytes) -> str:

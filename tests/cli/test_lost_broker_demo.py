@@ -1,0 +1,84 @@
+"""``ciphermq demo --lose-broker``: every effect happens once, though the broker loses all twice."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from ciphermq.cli.demo.lost_broker import check_payments
+from ciphermq.cli.main import run
+from support.demo import processes_in, start
+from support.postgres import required_binaries
+
+pytestmark = pytest.mark.crash
+
+
+@pytest.fixture
+def directory() -> Iterator[Path]:
+    """Unlike `tmp_path`, it lets in the user that PostgreSQL runs as."""
+    with tempfile.TemporaryDirectory() as name:
+        Path(name).chmod(0o711)
+        yield Path(name)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("database", ["sqlite", "postgres"])
+def test_every_effect_happens_once(database: str, directory: Path) -> None:
+    kept, more = directory / "kept", []
+    if database == "postgres":
+        required_binaries()
+        more = ["--postgres"]
+    process = start(directory, "--lose-broker", "--json", "--keep", str(kept), *more)
+    output, errors = process.communicate(timeout=850)
+    assert (process.returncode, errors) == (0, "")
+    found = json.loads(output)
+    assert found["sent"] == found["payments"] == 100_000
+    assert [found[each] for each in ("lost", "twice", "wrong", "without_receipt")] == [0] * 4
+    assert (found["kills"], found["deletions"]) == (11, 2)
+    assert found["deleted_messages"] >= 20_000
+    assert "store id has changed" in (kept / "run" / "worker-1.log").read_text()
+    assert processes_in(directory) == []
+    if database == "sqlite":  # not by the demo's own comparison
+        with closing(sqlite3.connect(kept / "billing.sqlite")) as db:
+            paid = [line for (line,) in db.execute("SELECT line FROM payments ORDER BY number")]
+        assert b"".join(paid) == (kept / "sent.txt").read_bytes()
+
+
+@pytest.mark.parametrize(
+    ("paid", "faults"),
+    [
+        ("1b 0a 2c", (0, 0, 0)),
+        ("0a 2c", (1, 0, 0)),
+        ("0a 1b 1b 1b 2c", (0, 2, 0)),
+        ("0a 1x 2c 3d", (1, 0, 2)),
+        ("", (3, 0, 0)),
+    ],
+)
+def test_lost_repeated_and_changed_payments_are_noticed(paid: str, faults: tuple[int, ...]) -> None:
+    rows = [(int(each[0]), each[1].encode(), "worker") for each in paid.split()]
+    check = check_payments([b"a", b"b", b"c"], rows)
+    assert (check.lost, check.twice, check.wrong) == faults
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["--postgres"],
+        ["--lose-broker", "--no-kill"],
+        ["--lose-broker", "--softhsm"],
+        ["--cluster", "--lose-broker"],
+        ["--lose-broker", "--messages=99"],
+    ],
+)
+def test_an_option_that_does_not_fit_is_refused(
+    words: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run(["demo", *words]) == 2
+    assert words[-1].partition("=")[0] in capsys.readouterr().err
