@@ -119,6 +119,18 @@ async def test_a_client_that_runs_for_a_moment_finds_its_answer_after_a_restart(
     assert is_fresh(certificate_of(made, "alice"))
 
 
+@pytest.mark.needs("amqp")
+async def test_a_sealing_proxys_source_of_records_renews_its_identity(tmp_path: Path) -> None:
+    from ciphermq.amqp.records import BrokerRecords
+
+    made = enrolled_deployment(tmp_path, ["alice"], days_ago=21)
+    identity = made.load("alice")
+    async with running_broker(made, on=taking_crls()) as broker, asyncio.timeout(120):
+        while not is_fresh(identity.certificate):
+            await run_once(made.authority, broker.url)
+            await asyncio.to_thread(BrokerRecords(broker.url, identity).revocation_lists)
+
+
 async def test_copies_and_a_mount_share_one_renewal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

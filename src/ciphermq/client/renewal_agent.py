@@ -44,8 +44,9 @@ MAX_RENEWAL_REQUESTS: Final = 20_000  # limit
 """The requests that one run of `ciphermq ca renew` takes from a server."""
 
 _MAX_PAGES: Final = 1_000
-_MAX_FORGED: Final = 20
-"""An honest broker passes on none. These few are logged, and then the server is left."""
+_MAX_SURPLUS: Final = 20
+"""An honest broker passes on no forged request, and one for each holder. After so many others the
+server is left: with its own key it could sign enough to fill the log."""
 
 
 @dataclass
@@ -128,18 +129,24 @@ async def _serve(authority: Authority, connection: ShortConnection, run: Renewal
             "this server says that it has a CRL with a higher number than the CA's. If the CA was "
             "restored from a backup, give it the server's CRL as its crl.pem"
         )
-    forged = 0
-    for request in await _requests(connection):
-        if request in run.outcomes:
-            continue  # servers share their catalog
-        outcome = run.outcomes[request] = renewing.decide(authority, request, now_ms())
-        # Those that aren't enrolled ask for months, and `decide` has logged a renewal.
-        if outcome.result not in {RenewalResult.RENEWED, RenewalResult.NOT_ENROLLED}:
-            renewing.log(authority, outcome, request, now_ms())
+    holders: set[str] = set()
+    for count, request in enumerate(await _requests(connection), 1):
+        if request not in run.outcomes:  # servers share their catalog
+            run.outcomes[request] = _decide(authority, request)
+        outcome = run.outcomes[request]
         if outcome.holder:
+            holders.add(outcome.holder)
             await _publish(connection, outcome)
-        elif (forged := forged + 1) >= _MAX_FORGED:
-            raise CertificateError(f"this server has passed on {forged} forged requests")
+        if count - len(holders) >= _MAX_SURPLUS:
+            raise CertificateError(f"this server has sent {_MAX_SURPLUS} forged or old requests")
+
+
+def _decide(authority: Authority, request: bytes) -> RenewalOutcome:
+    outcome = renewing.decide(authority, request, now_ms())
+    # Those that aren't enrolled ask for months, and `decide` has logged a renewal.
+    if outcome.result not in {RenewalResult.RENEWED, RenewalResult.NOT_ENROLLED}:
+        renewing.log(authority, outcome, request, now_ms())
+    return outcome
 
 
 async def _publish(connection: ShortConnection, outcome: RenewalOutcome) -> None:

@@ -80,8 +80,8 @@ class SelfRenewing(Feature):
     def _pass(self, days: int) -> None:
         world = self.world
         world.happened("days pass", str(days))
-        for each in (world.operator, *world.programs.values()):
-            each.machine.slept += days * DAY
+        for machine in (world.operator.machine, *(one.machine for one in world.programs.values())):
+            machine.slept += days * DAY
 
     async def _until_renewed(self) -> None:
         """Run the timer until the broker has a fresh CRL, and no certificate is due."""

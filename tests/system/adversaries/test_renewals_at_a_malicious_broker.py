@@ -34,7 +34,9 @@ async def test_cant_have_a_certificate_issued(
         renewal_request.make(own_key, [bob], now_ms()): "forged",
         renewal_request.make(own_key, [server, bob], now_ms()): "forged",
     }
-    pages = iter([RenewalPage(tuple(requests)), RenewalPage(tuple(map(bytes, range(500))))])
+    signed = [renewal_request.make(own_key, [server], ago(days)) for days in range(10, 60)]
+    floods = [map(bytes, range(500)), signed]
+    pages = (RenewalPage(tuple(each)) for each in (requests, *floods))
 
     async def waiting(_after: str) -> RenewalPage:
         return next(pages, RenewalPage((), "for ever"))
@@ -46,9 +48,9 @@ async def test_cant_have_a_certificate_issued(
         run = await run_once(made.authority, broker.url)
         assert {each: outcome.result for each, outcome in run.outcomes.items()} == requests
         # Neither a flood nor a list without an end keeps the CA busy, or fills its log.
-        for _ in range(2):
+        for _ in range(3):
             run = await run_once(made.authority, broker.url)
-            assert (len(run.outcomes) <= 20, list(run.failures)) == (True, [broker.url])
+            assert (len(run.outcomes) <= 21, list(run.failures)) == (True, [broker.url])
     assert len(made.authority.issued()) == issued
 
 

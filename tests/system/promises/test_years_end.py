@@ -100,6 +100,8 @@ def test_a_released_client_works_beside_it(tmp_path: Path, each_release: Path) -
     with TemporaryDeployment(tmp_path / "stage", ["bob"], port=free_port()) as stage:
         enrol(stage)
         home = str(stage.deployment.home)
+        for words in (["ca", "usage", "old"], ["identity", "renew", "bob"]):  # for 2.0.0a1
+            assert run([*words, "--home", home]) == 0
         stage.broker()
         assert run(["ca", "renew", "--home", home]) == 0
         stage.register("bob")
@@ -114,6 +116,7 @@ def test_a_released_server_serves_a_client_that_is_due(
     tmp_path: Path, latest_release: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     made = enrolled_deployment(tmp_path, ["bob"], days_ago=21)
+    made.config.write_text("[storage]\nreserve_mb = 1.0\n")
     port = free_port()
     url, settings = f"cmq://localhost:{port}", {"CIPHERMQ_SERVER__ADDRESS": f"127.0.0.1:{port}"}
     server = CommandProcess(
