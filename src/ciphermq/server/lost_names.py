@@ -279,8 +279,9 @@ def _needs(wanted: Header | frames.Request) -> Iterator[tuple[Kind, str, bool]]:
             yield from _route(wanted.exchange, wanted.routing_key, receivers)
         case frames.Declare(route=frames.MessageRoute() as route):
             yield from _route(route.exchange, route.routing_key, route.receivers)
-        case frames.Declare(queue={"dead_letter_exchange": str(exchange)} as members):
-            yield from _route(exchange, str(members.get("dead_letter_key") or ""), ())
+        case frames.Declare(queue=dict(members)):
+            if isinstance(exchange := members.get("dead_letter_exchange"), str):
+                yield from _route(exchange, str(members.get("dead_letter_key") or ""), ())
         case frames.KeyGet(awaited=True):
             yield "queue", wanted.client, True
         case frames.Consume() | frames.Fetch() | frames.Update():

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
+from pathlib import Path
 
 import pytest
 
 from ciphermq.client import Client
 from ciphermq.errors import AccessRefused, BadRequest
 from ciphermq.protocol.cmq2 import frames
+from ciphermq.server.storage.names import begin_recovery, write_names
 from support.adversary_kit import (
     FROM_ALICE,
     SECRET,
@@ -39,6 +42,21 @@ async def test_cant_read_anothers_inbox(
             await mallory.peek(queue)
     with pytest.raises(AccessRefused):  # it would get a copy of all that goes to Bob
         await mallory.bind("", "mallory", "bob")
+
+
+async def test_cant_take_anothers_names_after_a_start_from_nothing(
+    broker: Broker, bob: Client, mallory: Client, tmp_path: Path
+) -> None:
+    await bob.declare_queue("jobs")
+    await bob.close()
+    write_names([tmp_path / "names"], broker.server.context.lost_names.all_names())
+    await broker.crash()
+    shutil.rmtree(broker.settings.storage.directory)
+    begin_recovery(broker.settings.storage.directory, [tmp_path / "names"])
+    await broker.start()
+    for name in ("bob", "jobs"):
+        with pytest.raises(AccessRefused):
+            await mallory.declare_queue(name)
 
 
 async def test_cant_take_messages_out_of_anothers_inbox(

@@ -157,6 +157,19 @@ async def test_cant_give_out_an_old_key(
     assert await refusal_of(broker, await join("alice"), "bob", old) is KeyRecordRolledBack
 
 
+async def test_cant_make_a_client_forget_what_it_has_seen(
+    broker: Broker, alice: Client, bob: Client
+) -> None:
+    old = await bob.register_key()
+    await bob.rotate_key()
+    await alice.key_record("bob")
+    await bob.close()
+    broker.server.context.lost_names.store_id = "another"
+    broker.cut()
+    await broker.until(lambda _: alice.connections == 2)
+    assert await refusal_of(broker, alice, "bob", old) is KeyRecordRolledBack
+
+
 async def test_cant_make_an_expired_batch_count(broker: Broker, alice: Client, bob: Client) -> None:
     def made_a_minute_ago(ttl_ms: int) -> bytes:
         created_ms = now_ms() - 60_000
