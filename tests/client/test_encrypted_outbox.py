@@ -14,7 +14,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from ciphermq import Client, Identity, Inbox, Outbox, PostgresOutbox, Receipts
+from ciphermq import Client, Identity, Inbox, Outbox, PostgresOutbox, Receipts, connect
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import query
@@ -30,12 +30,14 @@ from ciphermq.errors import (
     UsageError,
 )
 from ciphermq.protocol.body import Body
+from support.adversary_kit import add_with_token
 from support.broker import TIMEOUT, Broker
 from support.clients import Join
 from support.databases import Database, url_of
 from support.deployment import Deployment
 from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox, until
 from support.postgres import Standby, database_link, pgbouncer
+from support.softhsm import PIN, make_softhsm
 
 __all__ = ["make_outbox"]
 
@@ -73,8 +75,6 @@ async def test_another_copy_relays_and_the_passphrase_opens_it(
     bob: Client,
     tmp_path: Path,
 ) -> None:
-    from ciphermq import connect
-
     path = deployment.add("carol", passphrase="a long passphrase")
     copy = shutil.copytree(path, tmp_path / "copy")
     monkeypatch.setenv("CIPHERMQ_PASSPHRASE", "a long passphrase")
@@ -84,6 +84,20 @@ async def test_another_copy_relays_and_the_passphrase_opens_it(
         async with connect(broker.url, identity=copy) as carol:
             await carol.drain(outbox)
     assert await received(bob, 1) == [(sent, b"x")]
+
+
+async def test_a_token_is_asked_once_for_many_rows(
+    monkeypatch: pytest.MonkeyPatch, deployment: Deployment, bob: Client, join: Join, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("CIPHERMQ_PIN", PIN)
+    add_with_token(deployment, "carol", make_softhsm(tmp_path / "hsm", monkeypatch))
+    carol = await join("carol")
+    with Outbox(tmp_path / "outbox.db", identity=carol.identity) as outbox:
+        with monkeypatch.context() as unplugged:
+            unplugged.setattr(type(carol.identity.signer), "sign", None)
+            sent = [(outbox.add(b"x", to="bob"), b"x") for _ in range(3)]
+        await carol.drain(outbox)
+    assert await received(bob, 3) == sent
 
 
 async def test_rows_that_this_machine_cant_open_stay(

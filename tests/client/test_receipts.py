@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import sys
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
@@ -33,6 +34,7 @@ from support.clients import Join
 from support.deployment import Deployment
 from support.engines import client_only
 from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox, until
+from support.released import TODAY, environment
 
 __all__ = ["make_outbox"]
 
@@ -182,6 +184,41 @@ async def test_a_message_at_the_limits_keeps_its_id(
                 await alice.drain(outbox, limit=TIMEOUT)
                 await until(lambda: len(worker.handled) == 3)
         assert [message_id for message_id, _ in worker.handled] == sent
+
+
+@client_only
+@pytest.mark.parametrize("is_released", [False, True])
+async def test_the_receive_command_answers_and_a_released_one_repeats_nothing(
+    request: pytest.FixtureRequest,
+    broker: Broker,
+    deployment: Deployment,
+    alice: Client,
+    bob: Client,
+    tmp_path: Path,
+    is_released: bool,
+) -> None:
+    """A released receiver returns no receipts, and must not take a later attempt for new."""
+    source = request.getfixturevalue("latest_release") if is_released else TODAY
+    output = tmp_path / "received.txt"
+    with Outbox(tmp_path / "outbox.db", identity=alice.identity, receipts=EAGER) as outbox:
+        sent = outbox.add(b"once", to="bob") or ""
+        receiver = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "ciphermq", "receive", "-i", deployment.identity("bob")),
+            *("--url", broker.url, "--inbox", tmp_path / "inbox.db", "--raw", "--to", output),
+            env=environment(source),
+        )
+        try:
+            async with alice.relay(outbox):
+                if is_released:
+                    await broker.until(lambda _: broker.queue("dead.bob")[0] > 0)
+                else:
+                    await outbox.wait_async(sent, TIMEOUT)
+                await until(lambda: output.exists() and output.read_bytes())
+        finally:
+            receiver.terminate()
+            await receiver.wait()
+        assert outbox.state(sent).status == ("sent" if is_released else "done")
+    assert output.read_bytes().count(b"once") == 1
 
 
 # --- sending again ------------------------------------------------------------------------------
@@ -401,7 +438,6 @@ async def test_a_removed_members_receipt_is_ignored(
 
 @client_only
 async def test_a_proof_verifies_offline(
-    monkeypatch: pytest.MonkeyPatch,
     broker: Broker,
     deployment: Deployment,
     alice: Client,

@@ -41,13 +41,14 @@ from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.client.connecting import load_identity
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.sending.outbox_base import OutboxBase, RelayDatabase
+from ciphermq.client.sending.outbox_base import OutboxBase, RelayDatabase, note_position
 from ciphermq.client.sending.outbox_keys import AddingKey
 from ciphermq.client.sending.outbox_sqlite import SCHEMA, SqliteRelayDatabase, perform_on
 from ciphermq.client.sending.outbox_states import FailedMessages
 from ciphermq.client.sending.outgoing import outgoing_message
 from ciphermq.client.sending.resending import Receipts
 from ciphermq.client.sending.sealing import Route
+from ciphermq.client.sending.splitting import bodies
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.crypto.sealing.rows import RowKey
 from ciphermq.errors import StoreError, UsageError
@@ -239,9 +240,22 @@ class Outbox(OutboxBase):
             CertificateError: The certificate of the Outbox's `identity` is not valid.
         """
         addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at)
-        key = None if self._keys is None else self._keys.get()
-        added = self._write(self._add(messages, addition, key, source, position))
-        return self._counted(added, message_ids)
+        if self._keys is not None:
+            rows = self._write(self._add(messages, addition, self._keys.get(), source, position))
+            return self._counted(rows, message_ids)
+        added = 0
+        with self._store.joined():
+            number = self._route(addition.routes[0])
+            for body in bodies(messages, most=limits.COMMON_PLAINTEXT):
+                self._store.run(
+                    "INSERT INTO ciphermq_outbox_waiting (route, count, expires_ms, body, due_ms)"
+                    " VALUES (?, ?, ?, ?, ?)",
+                    (number, body.count, addition.expires_ms, body.data, addition.due_ms),
+                )
+                added += body.count
+            if source is not None:
+                perform_on(self._store, note_position(source, position))
+        return added
 
     @property
     def path(self) -> Path:
@@ -266,22 +280,25 @@ class Outbox(OutboxBase):
         with self._store.joined():
             return self._read(operation)
 
-    def _route_number(self, route: Route, key: RowKey | None) -> Operation[int]:
-        if key is not None:
-            yield Sql(
-                "INSERT OR IGNORE INTO ciphermq_outbox_key VALUES ($1, $2, $3)",
-                *(key.id, key.sealed, now_ms()),
-            )
-        names = ",".join(route.to), route.exchange, route.routing_key
+    def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
         yield Sql(
-            "INSERT OR IGNORE INTO ciphermq_outbox_route (receivers, exchange, routing_key)"
-            " VALUES ($1, $2, $3)",
-            *names,
+            "INSERT OR IGNORE INTO ciphermq_outbox_key VALUES ($1, $2, $3)",
+            *(key.id, key.sealed, now_ms()),
         )
-        rows = yield Sql(
+        return self._route(route)
+
+    def _route(self, route: Route) -> int:
+        names = ",".join(route.to), route.exchange, route.routing_key
+        # The write comes first: a transaction that has read can't wait for SQLite's lock.
+        self._store.run(
+            "INSERT OR IGNORE INTO ciphermq_outbox_route (receivers, exchange, routing_key)"
+            " VALUES (?, ?, ?)",
+            names,
+        )
+        rows = self._store.ask(
             "SELECT id FROM ciphermq_outbox_route"
-            " WHERE receivers = $1 AND exchange = $2 AND routing_key = $3",
-            *names,
+            " WHERE receivers = ? AND exchange = ? AND routing_key = ?",
+            names,
         )
         return int(rows[0][0])
 

@@ -113,7 +113,7 @@ class OutboxBase(ABC):
     def _write(self, operation: Operation[T]) -> T: ...
 
     @abstractmethod
-    def _route_number(self, route: Route, key: RowKey | None) -> Operation[int]:
+    def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
         """Store the route and the key unless they are there. Nothing of that may be cached: the
         transaction that stored them may be rolled back."""
 
@@ -164,62 +164,49 @@ class OutboxBase(ABC):
         self,
         messages: Iterable[Payload | OutgoingMessage],
         addition: Addition,
-        key: RowKey | None,
+        key: RowKey,
         source: str | None = None,
         position: int = 0,
-    ) -> Operation[list[tuple[bytes | None, int]]]:
-        """Returns each row's id and its number of messages."""
+    ) -> Operation[list[tuple[bytes, int]]]:
+        """Store encrypted rows. Returns each row's id and its number of messages."""
         routes, expires_ms, due = addition
         numbers = []
         for route in routes:
             numbers.append((yield from self._route_number(route, key)))
-            yield from self._check_capacity(numbers[-1], route)
+            if self._receipts is not None:
+                yield from self._check_capacity(numbers[-1], route, self._receipts.max_messages)
         added = []
         # Any broker takes it: a message that is refused later would hold up those behind it.
         for body in bodies(messages, most=limits.COMMON_PLAINTEXT):
-            base_id, data, asks = None, body.data, self._receipts is not None
-            if key is not None:
-                base_id = ids.new_batch_id(int(self._clock() * 1000))
+            base_id, asks = ids.new_batch_id(int(self._clock() * 1000)), self._receipts is not None
+            everything = bitmap.full(body.count).to_bytes((body.count + 7) // 8, "little")
             for number, route in zip(numbers, routes, strict=True):
-                if key is not None and base_id is not None:
-                    where = route.to, route.exchange, route.routing_key
-                    claims = RowClaims(base_id, body.count, expires_ms, due, asks, *where)
-                    data = key.encrypt(body.data, claims)
+                where = route.to, route.exchange, route.routing_key
+                claims = RowClaims(base_id, body.count, expires_ms, due, asks, *where)
                 yield Sql(
                     "INSERT INTO ciphermq_outbox_waiting"
                     " (route, count, expires_ms, due_ms, body, id, data_key, receipts, unsettled)"
                     " VALUES ($1::bigint, $2::bigint, $3::bigint, $4::bigint, $5::bytea, $6::bytea,"
                     " $7::bytea, $8::bigint, $9::bytea)",
-                    *(number, body.count, expires_ms, due, data, base_id),
-                    None if key is None else key.id,
-                    int(asks),
-                    bitmap.full(body.count).to_bytes((body.count + 7) // 8, "little")
-                    if key is not None
-                    else b"",
+                    *(number, body.count, expires_ms, due, key.encrypt(body.data, claims)),
+                    *(base_id, key.id, int(asks), everything),
                 )
                 if (allowed := self._allowed.get(number)) is not None:
                     self._allowed[number] = allowed[0] - body.count, allowed[1]
             added.append((base_id, body.count))
         if source is not None:
-            yield Sql(
-                "INSERT INTO ciphermq_outbox_source VALUES ($1::text, $2::bigint)"
-                " ON CONFLICT (source) DO UPDATE SET position = excluded.position",
-                source,
-                position,
-            )
+            yield from note_position(source, position)
         return added
 
     @staticmethod
-    def _counted(added: list[tuple[bytes | None, int]], message_ids: list[str] | None) -> int:
+    def _counted(added: list[tuple[bytes, int]], message_ids: list[str] | None) -> int:
         """The result of `add_many`."""
-        for base_id, count in added:
-            if message_ids is not None and base_id is not None:
+        if message_ids is not None:
+            for base_id, count in added:
                 message_ids += (ids.message_id(base_id, index) for index in range(count))
         return sum(count for _, count in added)
 
-    def _check_capacity(self, number: int, route: Route) -> Operation[None]:
-        if self._receipts is None:
-            return
+    def _check_capacity(self, number: int, route: Route, most: int) -> Operation[None]:
         now = int(self._clock() * 1000)
         allowed, counted_ms = self._allowed.get(number, (0, 0))
         if allowed > 0 and 0 <= now - counted_ms < _COUNT_AFTER_MS:
@@ -227,12 +214,11 @@ class OutboxBase(ABC):
         ((count, sent, attempts, oldest),) = yield Sql(
             "SELECT coalesce(sum(count - settled), 0)::bigint,"
             " sum(CASE WHEN attempts > 0 THEN count - settled ELSE 0 END)::bigint, max(attempts),"
-            " (SELECT id FROM ciphermq_outbox_waiting WHERE route = $1::bigint"
+            " (SELECT id FROM ciphermq_outbox_waiting WHERE route = $1::bigint AND receipts = 1"
             "  ORDER BY seq LIMIT 1)"
-            " FROM ciphermq_outbox_waiting WHERE route = $1::bigint",
+            " FROM ciphermq_outbox_waiting WHERE route = $1::bigint AND receipts = 1",
             number,
         )
-        most = self._receipts.max_messages
         self._allowed[number] = (most - count) // _COUNT_PARTS, now
         if count < most:
             return
@@ -389,6 +375,16 @@ class OutboxBase(ABC):
                 "only an Outbox with receipts follows single messages: make it with receipts=True"
             )
         return outbox_states.state(message_id)
+
+
+def note_position(source: str, position: int) -> Operation[None]:
+    """Store how far a source has been read."""
+    yield Sql(
+        "INSERT INTO ciphermq_outbox_source VALUES ($1::text, $2::bigint)"
+        " ON CONFLICT (source) DO UPDATE SET position = excluded.position",
+        source,
+        position,
+    )
 
 
 def _number(statement: str, *values: str) -> Operation[int]:

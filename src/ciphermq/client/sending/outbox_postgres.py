@@ -61,7 +61,8 @@ _FIRST: Final = """
         body bytea NOT NULL
     );
     ALTER TABLE ciphermq_outbox_waiting ALTER body SET STORAGE EXTERNAL;
-    CREATE INDEX ciphermq_outbox_waiting_by_route ON ciphermq_outbox_waiting (route, seq);
+    CREATE INDEX ciphermq_outbox_waiting_owed ON ciphermq_outbox_waiting (route, seq)
+        WHERE receipts = 1;
     CREATE INDEX ciphermq_outbox_waiting_to_send ON ciphermq_outbox_waiting (route, seq)
         WHERE again_ms = 0;
     CREATE INDEX ciphermq_outbox_waiting_sent ON ciphermq_outbox_waiting (route, sent_ms)

@@ -65,6 +65,9 @@ _RECEIPTS: Final = """
     ALTER TABLE ciphermq_outbox_waiting ADD COLUMN attempts INTEGER NOT NULL DEFAULT 0;
     ALTER TABLE ciphermq_outbox_waiting ADD COLUMN sent_ms INTEGER NOT NULL DEFAULT 0;
     ALTER TABLE ciphermq_outbox_waiting ADD COLUMN again_ms INTEGER NOT NULL DEFAULT 0;
+    DROP INDEX ciphermq_outbox_waiting_by_route;
+    CREATE INDEX ciphermq_outbox_waiting_owed ON ciphermq_outbox_waiting (route, seq)
+        WHERE receipts = 1;
     CREATE INDEX ciphermq_outbox_waiting_to_send ON ciphermq_outbox_waiting (route, seq)
         WHERE again_ms = 0;
     CREATE INDEX ciphermq_outbox_waiting_sent ON ciphermq_outbox_waiting (route, sent_ms)

@@ -170,7 +170,7 @@ class PostgresOutbox(OutboxBase):
         addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at)
         key = self._adding.get()
         added = self._application.run(connection, self._add([message], addition, key))
-        return ids.message_id(added[0][0] or b"", 0)
+        return ids.message_id(added[0][0], 0)
 
     def add_many(
         self,
@@ -279,7 +279,7 @@ class PostgresOutbox(OutboxBase):
         addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at)
         key = self._adding.ready() or await in_thread(self._adding.get)
         added = await self._application.run_async(connection, self._add([message], addition, key))
-        return ids.message_id(added[0][0] or b"", 0)
+        return ids.message_id(added[0][0], 0)
 
     async def add_many_async(
         self,
@@ -353,8 +353,7 @@ class PostgresOutbox(OutboxBase):
     def _write(self, operation: Operation[T]) -> T:
         return self._own.run(operation)
 
-    def _route_number(self, route: Route, key: RowKey | None) -> Operation[int]:
-        assert key is not None  # noqa: S101 - this Outbox always has an identity
+    def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
         names = ",".join(route.to), route.exchange, route.routing_key
         if any("\0" in name for name in names):
             raise UsageError("PostgreSQL can't store a route with a NUL character in its names")

@@ -15,8 +15,9 @@ from ciphermq.protocol.receipt import parse
 
 
 class DeliveryProof(msgspec.Struct, frozen=True):
-    """What a verified receipt says of one message. It names the message by sender and id, and says
-    nothing of its content.
+    """What a verified receipt says of one message.
+
+    It names the message by sender and id, and says nothing of its content.
 
     Attributes:
         message_id: The message's id.

@@ -155,7 +155,7 @@ class ReceiptTracker:
             if await self._write(outbox_states.prune(before_ms)):
                 self._prune_at = now + _PRUNE_INTERVAL
         evidence = {}
-        awaiting = outbox_states.routes_where("again_ms > 0")
+        awaiting = outbox_states.routes_where("again_ms > 0 AND receipts = 1")
         for number in await self._in_thread(self._tables.database.read, awaiting):
             route = self._tables.routes.get(number)
             found = Evidence(0, True) if route is None else self._schedule.evidence(route, now)
