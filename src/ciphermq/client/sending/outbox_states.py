@@ -344,7 +344,8 @@ def review(
         waiting = f"sent_ms >= {reached_ms:d} AND sent_ms <="
         rows = yield Sql(
             "SELECT seq, attempts, again_ms FROM ciphermq_outbox_waiting"
-            f" WHERE route = {route:d} AND receipts = 1 AND {waiting} {now_ms:d} ORDER BY seq LIMIT 1"
+            f" WHERE route = {route:d} AND receipts = 1 AND {waiting} {now_ms:d}"
+            " ORDER BY seq LIMIT 1"
         )
         for seq, attempts, again_ms in rows:
             if 0 < again_ms <= now_ms and attempts < policy.max_attempts:

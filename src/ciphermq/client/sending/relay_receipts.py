@@ -93,7 +93,9 @@ class ReceiptTracker:
         self.start()
         if not self._declared:
             await self._context.be_registered()  # a receipt is sealed to the registered key
-            await self._context.request(frames.Declare, again=True, queue={"name": self._queue})
+            queue = {"name": self._queue}
+            await self._context.request(frames.Declare, again=True, queue=queue)
+            self._context.store.declared(frames.Declare, queue=queue)
             self._declared = True
 
     async def close(self) -> None:
