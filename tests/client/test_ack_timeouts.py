@@ -13,6 +13,7 @@ from ciphermq.protocol import envelope, ids
 from ciphermq.protocol.cmq2.frames import DeliverFrame
 from ciphermq.protocol.envelope import Header, ReceiverRef
 from ciphermq.protocol.suites import Suite
+from ciphermq.server.broker.deliveries import Deliveries
 from support.broker import Broker
 
 
@@ -143,3 +144,22 @@ def test_an_old_broker_gets_a_renewal_for_each_delivery(
     consumer.held[1].ack(1)
     consumer.renew()
     assert session.renewed == tags
+
+
+async def test_a_late_nack_loses_nothing_at_a_broker_that_ignores_it(
+    broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A broker of 2.0.0b1 does, and took the last ack for one of all three messages."""
+    monkeypatch.setattr(Deliveries, "forget_late", lambda *_: None)
+    await bob.declare_queue("hasty", ack_timeout_ms=100)
+    await alice.sender("bob", queue="hasty").send_many([b"1", b"2", b"3"])
+    first, second, third = await bob.fetch("hasty", 3)
+    async with asyncio.timeout(60):
+        while (await bob.queue_info("hasty"))["messages_unacked"]:
+            await asyncio.sleep(0.05)
+        first.nack()
+        second.ack()
+        third.ack()
+        while (ready := (await bob.queue_info("hasty"))["messages_ready"]) > 1:
+            await asyncio.sleep(0.05)
+    assert ready == 1

@@ -461,6 +461,18 @@ def test_a_late_ack_counts_for_what_was_fetched_too() -> None:
     assert rig.waiting() == []
 
 
+@pytest.mark.parametrize("requeue", [True, False])
+def test_a_late_ack_of_the_rest_leaves_what_was_nacked_late(requeue: bool) -> None:
+    rig = Rig()
+    rig.queue(ack_timeout_ms=1000)
+    rig.publish(count=3)
+    (held,) = rig.fetch(Connection())
+    rig.advance(1.1)
+    rig.nack(held, 0, requeue=requeue)
+    rig.ack(held)
+    assert rig.waiting() == [(1, 0b001)]
+
+
 def test_only_what_was_worked_on_counts_an_attempt_when_a_consumer_hangs() -> None:
     rig = Rig()
     rig.queue(max_tries=2)

@@ -195,10 +195,21 @@ class ConsumerDeliveries:
 class BrokerDelivery:
     """One unsettled delivery (a `messages.DeliveryHolder`)."""
 
-    __slots__ = ("_consumer", "batch", "count", "frame", "live", "reader", "receivers", "route")
+    __slots__ = (
+        "_consumer",
+        "_nacked",
+        "batch",
+        "count",
+        "frame",
+        "live",
+        "reader",
+        "receivers",
+        "route",
+    )
 
     def __init__(self, consumer: ConsumerDeliveries, frame: DeliverFrame) -> None:
         self._consumer = consumer
+        self._nacked = False
         self.frame = frame
         self.batch, self.count, self.receivers, self.route = _batch(frame)
         """The batch's key, empty if it can't be read, the number of messages in the whole batch,
@@ -244,7 +255,10 @@ class BrokerDelivery:
         if bits:
             self.live ^= bits
             consumer = self._consumer
-            consumer.connection.ack(self.tag, self._encoded(bits), linger=consumer.next_linger())
+            # A released broker ignores a nack after the ack timeout, and would take those messages
+            # for part of "all that is left".
+            named = bitmap.encode(bits, self.count) if self._nacked else self._encoded(bits)
+            consumer.connection.ack(self.tag, named, linger=consumer.next_linger())
             consumer.acked(self.batch, bits)
             consumer.settled(self, bits.bit_count())
 
@@ -253,6 +267,7 @@ class BrokerDelivery:
         bits &= self.live
         if bits:
             self.live ^= bits
+            self._nacked = True
             self._consumer.connection.nack(
                 self.tag, self._encoded(bits), requeue=requeue, reason=reason, detail=detail
             )
@@ -266,6 +281,7 @@ class BrokerDelivery:
         bits &= self.live
         if bits:
             self.live ^= bits
+            self._nacked = True
             self._consumer.connection.requeue_later(
                 self.tag,
                 self._encoded(bits),

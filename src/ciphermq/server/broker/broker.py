@@ -435,6 +435,7 @@ class Broker:
         """
         found = self._find(owner, tag, bits, now)
         if found is None:
+            self.state.deliveries.forget_late(owner, tag, bits)
             return
         held, bits = found
         if requeue and not tried:

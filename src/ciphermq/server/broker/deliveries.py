@@ -254,6 +254,13 @@ class Deliveries:
         if len(connection.late) > LATE_DELIVERIES:
             del connection.late[next(iter(connection.late))]
 
+    def forget_late(self, owner: object, tag: int, bits: Bitmap | None) -> None:
+        """Note a nack that came after the timeout, so that no later ack of "all that is left"
+        removes these messages."""
+        connection = self._connections.get(id(owner))
+        if connection is not None and (found := connection.late.get(tag)) is not None:
+            connection.late[tag] = (found[0], 0 if bits is None else found[1] & ~bits)
+
     def late(self, owner: object, tag: int) -> tuple[QueueEntry, Bitmap] | None:
         """Return the messages of the owner's timed-out delivery that were not redelivered since."""
         connection = self._connections.get(id(owner))
