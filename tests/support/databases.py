@@ -16,7 +16,7 @@ import secrets
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote, unquote, urlsplit
@@ -45,23 +45,32 @@ class Database:
         self.server = server
         self.name = name
         self.url = url_of(name, server.port)
+        self._connection: psycopg.Connection[Any] | None = None
 
     @classmethod
     def create(cls, server: Postgres) -> Database:
         """Make an empty one."""
         name = f"test_{secrets.token_hex(8)}"
-        cls(server, "postgres").execute(f"CREATE DATABASE {name}")
+        with psycopg.connect(url_of("postgres", server.port), autocommit=True) as connection:
+            connection.execute(f"CREATE DATABASE {name}")
         return cls(server, name)
 
     def execute(self, script: str) -> None:
         """Run statements, and commit them."""
-        with psycopg.connect(self.url, autocommit=True) as connection:
-            connection.execute(script)
+        self._connected().execute(script)
 
     def rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:
         """What `query` finds; its parameters are ``%s``."""
-        with psycopg.connect(self.url, autocommit=True) as connection:
-            return connection.execute(query, values or None).fetchall()
+        return self._connected().execute(query, values or None).fetchall()
+
+    def _connected(self) -> psycopg.Connection[Any]:
+        # It is kept, since tests poll. A test may have ended it, or restarted the server.
+        with suppress(psycopg.OperationalError):
+            if self._connection is not None:
+                self._connection.execute("RESET ALL")
+                return self._connection
+        self._connection = psycopg.connect(self.url, autocommit=True, prepare_threshold=None)
+        return self._connection
 
 
 _spare: list[Database] = []

@@ -27,9 +27,11 @@ def drained(connection: Connection, *queues: Queue, count: int, **options: Any) 
     return found
 
 
-def wait_until(condition: Callable[[], object], explain: Callable[[], str] = str) -> None:
+def wait_until(
+    condition: Callable[[], object], explain: Callable[[], str] = str, pause: float = 0.01
+) -> None:
     """Fail the test, with what `explain` returns, unless `condition` becomes true."""
     deadline = time.monotonic() + SOON
     while not condition():
         assert time.monotonic() < deadline, explain()
-        time.sleep(0.01)
+        time.sleep(pause)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import subprocess
 import sys
 from collections.abc import AsyncIterator
 
+import asyncpg
 import psycopg
 import pytest
 
 from ciphermq.client.database import failures
+from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.drivers import ApplicationSide
 from ciphermq.client.database.operations import query
 from ciphermq.client.database.schema import TableSet
@@ -182,12 +185,56 @@ def test_sqlalchemys_connection_and_scoped_session_join_and_its_engine_is_refuse
     assert notes(database) == [1, 2]
 
 
+async def test_a_connection_of_asyncpgs_pool_joins_and_the_pool_is_refused(
+    database: Database,
+) -> None:
+    database.execute(TABLES.sql())
+    side = ApplicationSide(TABLES)
+    async with asyncpg.create_pool(database.url, min_size=1) as pool:
+        async with pool.acquire() as connection, side.transaction_async(connection):
+            await side.run_async(connection, query(INSERT, 1))
+        with pytest.raises(UsageError, match="a Pool is not"):
+            await side.run_async(pool, query(INSERT, 2))
+    assert notes(database) == [1]
+
+
+async def test_sqlalchemys_asynchronous_connection_joins(database: Database) -> None:
+    from sqlalchemy.ext.asyncio import create_async_engine
+
+    database.execute(TABLES.sql())
+    side = ApplicationSide(TABLES)
+    engine = create_async_engine(database.url.replace(":", "+asyncpg:", 1))
+    async with engine.connect() as connection, side.transaction_async(connection):
+        await side.run_async(connection, query(INSERT, 1))
+    await engine.dispose()
+    assert OwnConnection(engine, TABLES).run(query("SELECT n FROM ciphermq_notes")) == [(1,)]
+
+
+@pytest.mark.parametrize("driver", ["django"])
+async def test_a_transaction_begins_inside_djangos_test_case(
+    app: Application, database: Database
+) -> None:
+    from django.test import TestCase
+
+    class Case(TestCase):
+        databases = frozenset({app.connection.alias})
+
+    side = ApplicationSide(TABLES)
+    atomics = await app.do(Case._enter_atomics)
+    async with begun(side, app):
+        await app.call(side, "run", query(INSERT, 1))
+    await app.do(Case._rollback_atomics, atomics)
+    assert notes(database) == []
+
+
 def test_a_program_without_postgresql_imports_none_of_it() -> None:
     program = (
         "import sys, ciphermq.sync\n"
         "from ciphermq import Inbox, Outbox, connect\n"
-        "wanted = 'asyncpg', 'psycopg', 'sqlalchemy', 'django', 'ciphermq.client.database.'\n"
-        "sys.exit(', '.join(name for name in sys.modules if name.startswith(wanted)) or 0)"
+        "print(*sys.modules)"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
-    assert (done.returncode, done.stderr) == (0, "")
+    assert done.returncode == 0, done.stderr
+    wanted = r"asyncpg|psycopg|sqlalchemy|django|ciphermq\.client\.(database\.|.*postgres)"
+    found = {name for name in done.stdout.split() if re.match(wanted, name)}
+    assert found <= {"ciphermq.client.database.operations"}  # SQLite's Outbox uses it too

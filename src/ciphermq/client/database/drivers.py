@@ -127,7 +127,7 @@ class ApplicationSide:
         except Exception as error:
             # The application catches its driver's classes: to repeat a transaction, and for a
             # deferred constraint or a hook of its own that fails at the commit.
-            theirs = isinstance(error, OSError) or library_of(error) is not None
+            theirs = isinstance(error, OSError) or _library(error) is not None
             conflict = failures.sqlstate(error) in failures.CONFLICTS
             if not theirs or conflict or (committing and not failures.is_temporary(error)):
                 raise
@@ -373,14 +373,14 @@ class _AsyncAlchemyDriver(_AsyncDriver):
 # --- which one ------------------------------------------------------------------------------------
 
 
-def library_of(instance: object) -> str | None:
+def _library(instance: object) -> str | None:
     """The library that defines its class, or a base class of it."""
     packages = (kind.__module__.partition(".")[0] for kind in type(instance).__mro__)
     return next((package for package in packages if package in _LIBRARIES), None)
 
 
 def _driver(connection: Any) -> _BlockingDriver | _AsyncDriver:
-    library = library_of(connection)
+    library = _library(connection)
     if library == "psycopg" and hasattr(connection, "transaction"):
         asynchronous = inspect.iscoroutinefunction(connection.commit)
         return _AsyncDriver(connection) if asynchronous else _BlockingDriver(connection)
