@@ -40,6 +40,7 @@ MODULES = {
     "ciphermq.testing.pytest": (),
     "ciphermq.amqp": (),
     "ciphermq.hsm": (),
+    "ciphermq.kombu.tasks": (),
     "ciphermq.zmq": (),
     "ciphermq.zmq.asyncio": (),
     "ciphermq.tables": (),

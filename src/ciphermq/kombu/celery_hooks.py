@@ -11,6 +11,9 @@ from kombu.common import Broadcast, oid_from
 
 _THREAD_ID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[35][0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
 
+ORIGIN: Final = "ciphermq_origin"
+"""The property in which a task finds its message's verified sender and id."""
+
 
 def install(driver_type: str) -> None:
     """Hook into the parts of Celery that are loaded. Idempotent."""
@@ -25,6 +28,11 @@ def at_pool_process_exit(receiver: Callable[..., None]) -> None:
     receiver is held weakly."""
     if (signals := sys.modules.get("celery.signals")) is not None:
         signals.worker_process_shutdown.connect(receiver)
+
+
+def has_transactional_tasks() -> bool:
+    """Whether this program may have a `TransactionalTask`."""
+    return "ciphermq.kombu.tasks" in sys.modules
 
 
 def _apps() -> list[Any]:

@@ -18,6 +18,7 @@ from ciphermq.client.client import Client
 from ciphermq.client.receiving.fetching import messages_of
 from ciphermq.client.receiving.inbox import UnsealedBatch
 from ciphermq.client.receiving.messages import Message
+from ciphermq.kombu import celery_hooks
 from ciphermq.kombu.admission import AdmittedMessage, MessageAdmission
 from ciphermq.kombu.prefetch import ChannelPrefetch
 from ciphermq.kombu.wakeup import Wakeup
@@ -34,6 +35,11 @@ _Key = tuple[str | None, str]
 def _key(message: Message) -> _Key:
     # A sender chooses its ids: without its name, its message could take the place of another's.
     return message.sender, message.id
+
+
+def _carrier(message: Message) -> bytes:
+    """The id of the batch that the broker has it in."""
+    return (message.origin.carrier or message.origin).batch_id
 
 
 class QueueConsumer:
@@ -93,9 +99,12 @@ class QueueConsumer:
         for message in messages_of(arrivals, self._client.requests.reply):
             key = _key(message)
             if key in self._held:
-                self._held[key] = message
+                former, self._held[key] = self._held[key], message
+                if _carrier(former) != _carrier(message):
+                    former.ack()  # an Outbox has sent it again, and the broker has both
             elif key in self._acked:
                 message.ack()
+                self._receipt(message, rejected=False)
             elif self.cancelled:
                 message.release()
             elif (accepted := self._admission.accept(message)) is not None:
@@ -117,6 +126,8 @@ class QueueConsumer:
         # First, or the source would give the freed credit to this queue, whichever is next.
         self._source.set_prefetch(self.unacked + self.credit)
         answer(message)
+        if answer in (Message.ack, Message.reject):
+            self._receipt(message, rejected=answer is Message.reject)
         if answer is Message.ack:
             self._acked[key] = None
             if len(self._acked) > _REMEMBERED:
@@ -124,6 +135,12 @@ class QueueConsumer:
         if self.cancelled:
             self._source.wake()
         self._wakeup.set()  # now the application may have another one
+
+    def _receipt(self, message: Message, *, rejected: bool) -> None:
+        """Return a receipt, where an Inbox stands between the message and its effect."""
+        note = self._source.on_settled
+        if message.origin.receipts and note is not None and celery_hooks.has_transactional_tasks():
+            note(message.origin, 1 << message.index, rejected)
 
     # --- prefetch.LimitedConsumer ---------------------------------------------------------------
 

@@ -8,8 +8,10 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
+import msgspec
 from kombu.utils.json import dumps, loads
 
+from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import MalformedBatch
 
@@ -44,6 +46,16 @@ def decode_body(message: Message) -> bytes:
     """The body of a message whose head could be decoded."""
     payload = message.payload if message.file is None else message.file.read_bytes()
     return payload.partition(b"\n")[2]
+
+
+def encode_origin(message: Message) -> str:
+    """What an Inbox knows a message by, as text: Celery passes it to another process."""
+    return msgspec.json.encode((message.origin, message.index)).decode()
+
+
+def decode_origin(text: str) -> tuple[DeliveryInfo, int]:
+    """The message's batch and its position there."""
+    return msgspec.json.decode(text, type=tuple[DeliveryInfo, int])
 
 
 def eta_of(head: dict[str, Any]) -> datetime | None:

@@ -42,8 +42,7 @@ async def _send(
     *,
     transient: bool,
 ) -> None:
-    payload, ttl = encode(message), _time_to_live(message)
-    due = _due(message) if ttl is None else None
+    payload, (ttl, due) = encode(message), timing(message)
     missing: Exception | None = None
     for place, place_key in await link.topology.destinations(exchange, key, transient=transient):
         sender = link.client.sender(
@@ -64,6 +63,12 @@ async def _send(
             missing = missing or error
     if missing is not None and not transient and await link.topology.needs_queue(exchange):
         raise missing
+
+
+def timing(message: dict[str, Any]) -> tuple[float | None, datetime | None]:
+    """A message's time to live in seconds, and when it is due."""
+    ttl = _time_to_live(message)
+    return ttl, _due(message) if ttl is None else None
 
 
 def _time_to_live(message: dict[str, Any]) -> float | None:

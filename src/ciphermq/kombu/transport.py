@@ -38,7 +38,7 @@ from ciphermq.kombu.arguments import warn_ignored
 from ciphermq.kombu.connection import check_one_url, read_settings
 from ciphermq.kombu.consumer import Answer, QueueConsumer
 from ciphermq.kombu.link import BrokerLink
-from ciphermq.kombu.payload import decode_body
+from ciphermq.kombu.payload import decode_body, encode_origin
 from ciphermq.kombu.prefetch import ChannelPrefetch
 from ciphermq.kombu.publishing import publish
 from ciphermq.kombu.topology import KombuTopology
@@ -264,6 +264,10 @@ class Channel(virtual.Channel):
             "consumer_tag": consumer_tag,
             "redelivered": message.redelivered,
         }
+        # Never the sender's own: it could mark another sender's task as done.
+        properties.pop(celery_hooks.ORIGIN, None)
+        if celery_hooks.has_transactional_tasks():
+            properties[celery_hooks.ORIGIN] = encode_origin(message)
         if no_ack:
             settle(Message.ack)
         else:
