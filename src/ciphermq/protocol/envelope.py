@@ -516,19 +516,23 @@ def _check_parts(head: Buffer, total: int) -> tuple[int, int, int, int, int]:
                 f"the batch's format is {magic!r}; this program knows {MAGIC!r}"
             )
         raise MalformedBatch("these bytes are not a sealed batch")
-    for part, size, most in (
-        ("header", len_p, limits.MAX_HEADER_P),
-        ("body", len_body, limits.MAX_PLAINTEXT + TAG_SIZE),
-        ("certificate chain", len_chain, limits.MAX_CHAIN),
-        ("signature", len_signature, limits.MAX_SIGNATURE),
-    ):
-        if size > most:
-            raise BatchTooLarge(f"the batch's {part} has {size} bytes; {most} at most")
+    if len_p > limits.MAX_HEADER_P:
+        raise _size_error("header", len_p, limits.MAX_HEADER_P)
+    if len_body > limits.MAX_PLAINTEXT + TAG_SIZE:
+        raise _size_error("body", len_body, limits.MAX_PLAINTEXT + TAG_SIZE)
+    if len_chain > limits.MAX_CHAIN:
+        raise _size_error("certificate chain", len_chain, limits.MAX_CHAIN)
+    if len_signature > limits.MAX_SIGNATURE:
+        raise _size_error("signature", len_signature, limits.MAX_SIGNATURE)
     if _HEAD.size + len_p + len_wraps + len_body + len_chain + len_signature != total:
         raise MalformedBatch(f"the batch's parts do not add up to its {total} bytes")
     if not len_chain or not len_signature:
         raise MalformedBatch("the batch has no certificate chain or no signature")
     return len_p, len_wraps, len_body, len_chain, len_signature
+
+
+def _size_error(part: str, size: int, most: int) -> BatchTooLarge:
+    return BatchTooLarge(f"the batch's {part} has {size} bytes; {most} at most")
 
 
 def _check_fit(header: Header, wraps_size: int, len_wraps: int, len_body: int) -> None:
