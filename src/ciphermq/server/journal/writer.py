@@ -4,6 +4,9 @@ Only one group at a time is written, synced and confirmed; meanwhile the next on
 queue. So at most one group on the disk can be torn, which allows recovery to distinguish a torn end
 from damage.
 
+Even a lone small group is written here, although the hand-offs cost half as much as a fast sync.
+Nothing tells beforehand that a sync will hang, and on the event loop it would stall every client.
+
 A failed sync is final. The kernel may have dropped the pages and marked them clean, so a second
 sync would succeed without having written them. After a failed sync nothing is written or confirmed
 any more.
