@@ -198,6 +198,8 @@ def test_a_cancelled_consumer_keeps_only_what_it_delivered(
     producer = Producer(connection)
     for number in range(100):
         producer.publish(number, routing_key="q")
+    listeners = connection.transport.link.client._context.connection._listeners
+    without_consumers = listeners.copy()
     held: list[Any] = []
     for _ in range(3):
         with Consumer(connection, [queue], on_message=held.append):
@@ -207,10 +209,8 @@ def test_a_cancelled_consumer_keeps_only_what_it_delivered(
     broker.run(broker.holds("cancelled.q", 0, 3))
     for message in held:
         message.ack()
-    link = connection.transport.link
-    listeners = link.client._context.connection._listeners
     broker.run(broker.reaches("cancelled.q", 0, 0))
-    wait_until(lambda: len(listeners) <= 1)
+    wait_until(lambda: listeners == without_consumers)
 
 
 def test_a_task_for_later_waits_at_the_broker(connect: Connect, broker: Broker) -> None:

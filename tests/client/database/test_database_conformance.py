@@ -112,8 +112,8 @@ class Shop:
         if self.driver == "sqlite3":
             outbox, inbox = [await app.do(kind, app.connection) for kind in (Outbox, Inbox)]
         else:
-            outbox = PostgresOutbox(own or url, identity=self.sender.identity)
-            inbox = PostgresInbox(own or url)
+            outbox = PostgresOutbox(own or url, identity=self.sender.identity, timeout=SOON)
+            inbox = PostgresInbox(own or url, timeout=SOON)
             self.stack.enter_context(outbox)
             self.stack.enter_context(inbox)
         return Service(self, app, outbox, inbox)

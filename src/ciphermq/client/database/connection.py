@@ -28,7 +28,7 @@ from ciphermq.client.database.operations import Operation, Rows, Sql, perform_as
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import KeyServiceFailed, UsageError
 
-DATABASE_CONNECT: Final = 5.0  # limit
+DATABASE_CONNECT: Final = 10.0  # limit
 """How long an Inbox or Outbox waits for a host of PostgreSQL to connect, before it tries the
 next."""
 
