@@ -2,8 +2,8 @@
 
 Most of a wrap's time goes into the KEM, which needs only the receiver's public key. A sender can do
 that while it waits for the broker. `cryptography` seals in one call only, so this module takes its
-ML-KEM and X25519, combines them as X-Wing does (the suite's KEM, `0x647A`), and
-goes on with `hpke.key_schedule`. The result is what `keys.wrap` gives, and `cryptography` opens it.
+ML-KEM and X25519, combines them as X-Wing does (the suite's KEM, `0x647A`), and goes on with
+`hpke.key_schedule`. The result is what `keys.wrap` gives, and `cryptography` opens it.
 
 The shared secret waits in memory, and opens only the wrap that is made with it later. If a fork or
 a snapshot copies it, the copies still derive different keys, since no two wraps have the same info.
