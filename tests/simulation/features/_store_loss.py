@@ -31,8 +31,10 @@ class StoreLosses:
     """When the broker's data was deleted, and what followed."""
 
     times: list[float] = field(default_factory=list)
-    faults: list[str] = field(default_factory=list)
-    """What has not come back, or has come back to another owner."""
+    taken: list[str] = field(default_factory=list)
+    """The reserved names that another client has declared."""
+    refused: list[str] = field(default_factory=list)
+    """The messages that were refused for good, although their receivers were to come back."""
 
 
 def lose_store(world: World, server: Server, *, with_list: bool) -> None:

@@ -35,6 +35,7 @@ from ciphermq.protocol.cmq2.frames import (
     KeyPut,
     Ok,
     PublishFrame,
+    Reconnect,
 )
 from simulation.applications import Application, idle
 from simulation.broker import TappedConnection
@@ -83,11 +84,12 @@ class KeyHistory:
     crl_numbers: list[int] = field(default_factory=list)
     """The number of the CRL that the witness used at each of its steps."""
     lost_heads: list[str] = field(default_factory=list)
+    forgotten: list[str] = field(default_factory=list)
 
 
 class ForgedRecords(Tricks):
     share = 0.4
-    faults = (*_OF_RECORDS, *("late-record", "old-crl") * 2, "false-audit-head")
+    faults = (*_OF_RECORDS, *("late-record", "old-crl") * 2, "false-audit-head", "false-loss")
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -156,6 +158,8 @@ class ForgedRecords(Tricks):
         if isinstance(frame, Hello):
             return (self._hello(frame),)
         asked = self.question(connection, frame)
+        if asked is not None and connection.open and self.plays("false-loss"):
+            return (frame, Reconnect())  # the next HELLO has another store id
         if isinstance(asked, CrlGet) and self.plays("old-crl"):
             ders = [each.der for each in self._crls]
             unsigned = ders[-1][:-1] + bytes([ders[-1][-1] ^ 1])
@@ -173,6 +177,9 @@ class ForgedRecords(Tricks):
 
     def _hello(self, frame: Hello) -> Hello:
         pick = self.choices.choice
+        if "false-loss" in self.tricks and self.world.busy:
+            store_id = self.choices.randbytes(4).hex()
+            frame = replace(frame, store_id=store_id, awaits_records=pick((False, True)))
         if self.plays("old-crl"):
             newest = self._crls[-1].number
             frame = replace(frame, crl_number=pick((0, newest, newest + 1, newest + 1)))
@@ -219,10 +226,13 @@ class RecordWitness(Application):
         super().__init__(world, name)
         self._history = world.ledger.record(KeyHistory)
         self._seen = {_OWNER: 0, _GROUP: 0}
+        self._pinned: dict[str, int] = {}
+        """The versions that its present client has had in its trust file."""
 
     async def work(self) -> None:
         while self.world.busy:
             async with self.connected() as client:
+                self._pinned.clear()
                 for _ in range(self.choices.choice((2, 5, 16))):
                     with suppress(CipherMQError):
                         await self._step(client, self.choices.choice((_OWNER, _GROUP, _GROUP)))
@@ -234,6 +244,10 @@ class RecordWitness(Application):
         history.crl_numbers.append(client.identity.verifier.crl_number)
         if (trusted := client.identity.trust.known(name)) is not None:
             seen[name] = max(seen[name], trusted.version)
+        version = trusted.version if trusted else 0
+        if version < self._pinned.get(name, 0):
+            history.forgotten.append(f"{self.name} has forgotten a version of {name}")
+        self._pinned[name] = version
         action = self.choices.choice(("send", "send", "send", "look", "receive", "receive"))
         if action == "send":
             known = Knowledge(seen[name], 0 < self.revoked_by <= max(history.crl_numbers))
@@ -309,6 +323,12 @@ def the_broker_cant_rewrite_the_audit_trail_unnoticed(ledger: Ledger) -> Iterato
     yield from ledger.record(KeyHistory).lost_heads
 
 
+@with_any_broker
+def the_broker_cant_make_a_client_forget_what_it_has_seen(ledger: Ledger) -> Iterator[str]:
+    """Pins and versions outlast another store id. CRL numbers and heads have their own checkers."""
+    yield from ledger.record(KeyHistory).forgotten
+
+
 # --- a run that breaks each ---------------------------------------------------------------------
 
 
@@ -347,6 +367,11 @@ def _an_older_crl(ledger: Ledger) -> None:
 @breach_of(clients_refuse_a_crl_that_is_older_than_one_they_have_seen)
 def _a_revoked_key(ledger: Ledger) -> None:
     _sealed_to_a_key(ledger).known[b"batch"] = Knowledge(0, revoked=True)
+
+
+@breach_of(the_broker_cant_make_a_client_forget_what_it_has_seen)
+def _a_forgotten_version(ledger: Ledger) -> None:
+    ledger.record(KeyHistory).forgotten.append("grace has forgotten a version of ivan")
 
 
 @breach_of(the_broker_cant_rewrite_the_audit_trail_unnoticed)

@@ -79,14 +79,14 @@ class LostBroker(Feature):
                     )
                     self.world.happened("took an inbox's name", name)
                     if self._with_list:
-                        self._record.faults.append(f"{_SQUATTER} has declared {name}")
+                        self._record.taken.append(name)
                 await asyncio.sleep(0.1)
 
     def posted(self, sent: Sent, answer: asyncio.Future[str]) -> None:
         def answered(_: object) -> None:
             error = None if answer.cancelled() else answer.exception()
             if isinstance(error, UnknownReceiver | Unroutable):
-                self._record.faults.append(f"{sent} did not wait: {error!r}")
+                self._record.refused.append(f"{sent} did not wait: {error!r}")
 
         answer.add_done_callback(answered)
 
@@ -115,11 +115,23 @@ def _queue(receiver: str) -> str:
 
 
 @with_an_honest_broker
-def names_stay_reserved_and_senders_wait(ledger: Ledger) -> Iterator[str]:
-    """That holds from a start from nothing until the names' owners are back."""
-    yield from ledger.record(StoreLosses).faults
+def a_client_cant_take_anothers_names_after_a_start_from_nothing(ledger: Ledger) -> Iterator[str]:
+    """That holds for the names in the broker's list."""
+    for name in ledger.record(StoreLosses).taken:
+        yield f"{_SQUATTER} has declared {name}"
 
 
-@breach_of(names_stay_reserved_and_senders_wait)
+@with_an_honest_broker
+def a_sender_waits_for_a_receiver_that_is_not_back(ledger: Ledger) -> Iterator[str]:
+    """It gets neither `UnknownReceiver` nor `Unroutable` after a start from nothing."""
+    yield from ledger.record(StoreLosses).refused
+
+
+@breach_of(a_client_cant_take_anothers_names_after_a_start_from_nothing)
 def _taken(ledger: Ledger) -> None:
-    ledger.record(StoreLosses).faults.append("mallory has declared bob")
+    ledger.record(StoreLosses).taken.append("bob")
+
+
+@breach_of(a_sender_waits_for_a_receiver_that_is_not_back)
+def _refused(ledger: Ledger) -> None:
+    ledger.record(StoreLosses).refused.append("message 0 did not wait")
