@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from ciphermq import Client, Inbox, MessageGap, PostgresInbox, Receiver, sync
+from ciphermq import Client, Inbox, MessageGap, Outbox, PostgresInbox, Receiver, sync
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.identity.files import IdentitySettings
@@ -267,6 +267,21 @@ async def test_messages_that_were_opened_and_not_handled_can_still_go_missing(
     await send(alice, "d")
     await receive(bob, 1, inbox=inbox, on_gap=gaps)
     assert gaps == [[2, 3]]
+
+
+async def test_an_outbox_continues_its_stream_from_one_relay_to_the_next(
+    bob: Client, join: Join, gaps: Reports, tmp_path: Path
+) -> None:
+    with Inbox(tmp_path / "inbox") as inbox:
+        for text in "123":
+            with Outbox(tmp_path / "outbox") as outbox:
+                outbox.add(text, to="bob")
+                await (await join("alice")).drain(outbox, limit=TIMEOUT)
+            if text == "2":
+                await bob.purge("bob")
+            else:
+                assert await receive(bob, 1, inbox=inbox, on_gap=gaps) == [text]
+    assert gaps == [[2]]
 
 
 async def test_a_purge_is_a_loss(alice: Client, bob: Client, gaps: Reports, tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ valid certificate would, so that mutations get behind the signature and the encr
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
@@ -20,7 +21,16 @@ from ciphermq.crypto.sealing import derivation, groups
 from ciphermq.crypto.sealing.open import open_batch
 from ciphermq.crypto.sealing.seal import assemble
 from ciphermq.errors import BatchError, KeyRecordError
-from ciphermq.protocol import bitmap, body, envelope, grouprecord, ids, keyrecord, payload
+from ciphermq.protocol import (
+    bitmap,
+    body,
+    envelope,
+    grouprecord,
+    ids,
+    keyrecord,
+    numbering,
+    payload,
+)
 from ciphermq.protocol.body import Body
 from ciphermq.protocol.grouprecord import GroupMember, GroupRecord, WrappedSecret
 from ciphermq.protocol.message import OutgoingMessage
@@ -212,6 +222,21 @@ def _bitmap(data: bytes) -> None:
     assert bitmap.lowest(bits, most) == bitmap.of(indices[:most])
 
 
+def _numbered(data: bytes) -> None:
+    """`data` is the numbering's bytes, in a batch of three messages that is sent again."""
+    value = base64.b64encode(data)
+    found = numbering.decode(value, 3, again=True)
+    with no_refusal():
+        assert numbering.encode(found, 3) == value
+        plain = Body.of_payloads([b"a", b"b", b""], NOW_MS)
+        marked = plain.with_numbering(_STREAM, found)
+        assert marked is not None
+        messages = body.decode(marked.data, _STREAM)
+        assert (messages.numbering, messages.plaintext) == (found, plain.data)
+
+
+_STREAM = bytes.fromhex("01900000000070008123456789abc000")
+
 _KINDS: tuple[Callable[[bytes], object], ...] = (
     _batch,
     _signed_batch,
@@ -223,6 +248,7 @@ _KINDS: tuple[Callable[[bytes], object], ...] = (
     lambda data: _group_record(_sign_group_record(data)),
     _bitmap,
     unseal._dead,
+    _numbered,
 )
 
 
@@ -257,6 +283,9 @@ def seeds() -> Iterator[bytes]:
     yield b"\7" + _group_seed()
     yield b"\x08\0\x20\2" + bitmap.encode(0b1011, 33)
     yield b"\x09" + DEAD
+    runs = (numbering.Run(_STREAM, 2, 9, 0b10), numbering.Run(_STREAM[:-2] + bytes(2), 1))
+    given = numbering.Numbering(_STREAM, runs, ((1, 4), (6, 9)), "ab" * 12, again=True)
+    yield b"\x0a" + base64.b64decode(numbering.encode(given, 3))
 
 
 def _group_seed() -> bytes:

@@ -13,6 +13,7 @@ import ciphermq
 from simulation.applications import Application
 from simulation.checkers import a_confirmed_message_is_not_lost, arrivals
 from simulation.features import Feature
+from simulation.features.competing import OtherWorker
 from simulation.ledger import Ledger, Sent
 from simulation.plan import DIRECT_SENDER, Plan
 from simulation.promises import breach_of, with_an_honest_broker
@@ -51,11 +52,16 @@ class WatchedGaps(Feature):
         self._record = self.world.ledger.record(Gaps)
         plain = not any(name in _NEED_EXCUSES for name in self.world.plan.features)
         self._whole_stream = True if plain and self.choices.random() < 0.5 else None
+        self._mixed = {"at-least-once", "competing"} <= set(self.world.plan.features)
+        """Workers share an Inbox, and the first receiver of their queue has none."""
 
     def receiver_options(
         self, application: Application, queue: str, options: dict[str, Any]
     ) -> None:
-        options |= {"on_gap": self._report, "whole_stream": self._whole_stream}
+        if self._mixed and isinstance(application, OtherWorker):
+            options["whole_stream"] = False  # as the guide says
+        else:
+            options |= {"on_gap": self._report, "whole_stream": self._whole_stream}
 
     def _report(self, gap: ciphermq.MessageGap) -> None:
         self.world.happened("reported a gap", f"{gap.queue}: {gap.numbers}")

@@ -24,7 +24,7 @@ from ciphermq.client.receiving.deliveries import (
     BrokerDelivery,
     ConsumerDeliveries,
 )
-from ciphermq.client.receiving.queue_counts import QueueCounts
+from ciphermq.client.receiving.queue_evidence import QueueEvidence
 from ciphermq.errors import (
     CipherMQError,
     ConnectionLost,
@@ -65,7 +65,7 @@ class QueueSubscription:
         """Set when something has happened that a waiting receiver must look at."""
         self.failure: Exception | None = None
         """Why no more deliveries will come."""
-        self.counts = QueueCounts(queue)
+        self.counts = QueueEvidence(queue)
         self._context = context
         self._credit = CreditWindow(prefetch)
         self._prefetch = prefetch

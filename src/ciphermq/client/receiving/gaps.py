@@ -28,7 +28,7 @@ from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.acks import DeliveryInfo, sightings_of
 from ciphermq.client.receiving.inbox_base import InboxBase
-from ciphermq.client.receiving.queue_counts import QueueCounts, QueueLook
+from ciphermq.client.receiving.queue_evidence import QueueEvidence, QueueLook
 from ciphermq.client.receiving.remote import BackgroundCommits, RemoteInbox
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.seen import Missing, SeenStreams, Sighting, still_missing
@@ -96,18 +96,20 @@ class GapOptions(NamedTuple):
         """Raises `UsageError` for an argument that would silently hide gaps."""
         if whole_stream is not None and not isinstance(whole_stream, bool):
             raise UsageError(f"whole_stream is True, False or None, not {whole_stream!r}")
-        if on_gap is not None and (not callable(on_gap) or _runs_later(on_gap)):
+        if on_gap is not None and not _is_plain_function(on_gap):
             raise UsageError("on_gap must be a plain function that takes a MessageGap")
         if on_gap is not None and whole_stream is False:
             raise UsageError("on_gap would never be called with whole_stream=False")
-        seconds = to_seconds(timeout)
+        seconds: object = to_seconds(timeout)
         if not (isinstance(seconds, int | float) and seconds > 0):
             raise UsageError(f"gap_timeout is a number of seconds above 0, not {timeout!r}")
         return cls(whole_stream, on_gap, seconds)
 
 
-def _runs_later(function: Callable[..., object]) -> bool:
-    return inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function)
+def _is_plain_function(given: object) -> bool:
+    """Whether a call runs its body."""
+    later = inspect.iscoroutinefunction(given) or inspect.isgeneratorfunction(given)
+    return callable(given) and not later
 
 
 class GapWatch:
@@ -115,7 +117,7 @@ class GapWatch:
 
     def __init__(
         self,
-        counts: QueueCounts,
+        counts: QueueEvidence,
         inbox: InboxBase | None,
         options: GapOptions,
         wake: Callable[[], None],

@@ -230,10 +230,6 @@ class Inbox(InboxBase):
     # --- the receiver's side ---------------------------------------------------------------
 
     def admit(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
-        """See `InboxBase.admit`.
-
-        Internal: for CipherMQ's own use.
-        """
         if not 0 <= self._clock() - self._pruned_at < STORE_PRUNE:
             self.prune()
         batches = []
@@ -250,10 +246,6 @@ class Inbox(InboxBase):
         return batches
 
     def knows(self, arrival: UnsealedBatch) -> bool:
-        """See `InboxBase.knows`.
-
-        Internal: for CipherMQ's own use.
-        """
         known = self._known(arrival.origin)
         return isinstance(known, BatchError) or not arrival.live & ~known
 
@@ -297,10 +289,6 @@ class Inbox(InboxBase):
     def finish(
         self, done: Sequence[tuple[BatchAcks, Bitmap]], sightings: Sequence[Sighting] = ()
     ) -> None:
-        """See `InboxBase.finish`.
-
-        Internal: for CipherMQ's own use.
-        """
         work = [(settling.origin, bits) for settling, bits in done]
         with self._store.transaction():
             for origin, bits in work:
@@ -313,32 +301,16 @@ class Inbox(InboxBase):
     def review(
         self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
     ) -> T:
-        """See `InboxBase.review`.
-
-        Internal: for CipherMQ's own use.
-        """
         return inbox_streams.review(self._store, queue, sightings, change)
 
     def next_due(self, queue: str) -> float | None:
-        """See `InboxBase.next_due`.
-
-        Internal: for CipherMQ's own use.
-        """
         at = self._kept.next_due(queue) if self.store_payloads else None
         return None if at is None else max(0.0, at - self._passing())
 
     def waiting(self, queue: str, wake: Callable[[], None]) -> AbstractContextManager[None]:
-        """See `InboxBase.waiting`.
-
-        Internal: for CipherMQ's own use.
-        """
         return self._kept.waiting(queue, wake)
 
     def take(self, queue: str, teller: AckFlusher) -> Batch | None:
-        """See `InboxBase.take`.
-
-        Internal: for CipherMQ's own use.
-        """
         return self._kept.take(queue, teller) if self.store_payloads else None
 
     def _mark(self, origin: DeliveryInfo, bits: Bitmap) -> int | None:

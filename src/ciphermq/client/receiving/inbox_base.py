@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -45,8 +46,14 @@ _log = get_logger("client")
 class InboxBase(ABC):
     """The side of an Inbox that its receivers use."""
 
-    store_payloads = False
-    duplicates = 0
+    store_payloads: bool
+    duplicates: int
+
+    def __init_subclass__(cls) -> None:
+        # A method is described once, where it is declared.
+        for name, method in vars(cls).items():
+            if inspect.isfunction(method) and method.__doc__ is None and not name.startswith("_"):
+                method.__doc__ = getattr(super(cls, cls), name).__doc__
 
     @abstractmethod
     def admit(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:

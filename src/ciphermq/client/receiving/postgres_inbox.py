@@ -63,7 +63,7 @@ class PostgresInbox(RemoteInbox):
             `transaction` gets.
         timeout: How long to wait for a statement of its own, and for a database that is down.
         remember: How long done messages are remembered, at least a day. Older batches become dead
-            letters, done or not. None: forever, in about 200 bytes a message.
+            letters, done or not. None: forever.
         clock: Returns the time in seconds since 1970.
 
     Attributes:
@@ -81,6 +81,7 @@ class PostgresInbox(RemoteInbox):
         remember: Seconds | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
+        self.store_payloads = False
         self.duplicates = 0
         self._timeout = to_seconds(timeout)
         self._remember = check_remember(to_seconds(remember))
@@ -235,10 +236,6 @@ class PostgresInbox(RemoteInbox):
     # --- the receiver's side ---------------------------------------------------------------
 
     def is_outage(self, error: BaseException) -> bool:
-        """See `RemoteInbox.is_outage`.
-
-        Internal: for CipherMQ's own use.
-        """
         if isinstance(error, InboxError):
             return error.temporary
         if state := failures.sqlstate(error):
@@ -248,20 +245,12 @@ class PostgresInbox(RemoteInbox):
         return kind.__module__.startswith("psycopg") and kind.__name__ in _DISCONNECTED
 
     def admit(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
-        """See `InboxBase.admit`.
-
-        Internal: for CipherMQ's own use.
-        """
         busy = [teller.unacked(each.origin) for each in arrivals]
         return self._filter_all(arrivals, self._run(partial(self._find, arrivals)), teller, busy)
 
     async def admit_async(
         self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher
     ) -> list[Batch]:
-        """See `InboxBase.admit`.
-
-        Internal: for CipherMQ's own use.
-        """
         busy = [teller.unacked(each.origin) for each in arrivals]
         known = await self._run_async(partial(self._find, arrivals))
         return self._filter_all(arrivals, known, teller, busy)
@@ -284,26 +273,14 @@ class PostgresInbox(RemoteInbox):
         ]
 
     def knows(self, arrival: UnsealedBatch) -> bool:
-        """See `InboxBase.knows`.
-
-        Internal: for CipherMQ's own use.
-        """
         return _nothing_new(arrival, *self._run(partial(self._find, [arrival])))
 
     async def knows_async(self, arrival: UnsealedBatch) -> bool:
-        """See `InboxBase.knows`.
-
-        Internal: for CipherMQ's own use.
-        """
         return _nothing_new(arrival, *await self._run_async(partial(self._find, [arrival])))
 
     def finish(
         self, done: Sequence[tuple[BatchAcks, Bitmap]], sightings: Sequence[Sighting] = ()
     ) -> None:
-        """See `InboxBase.finish`.
-
-        Internal: for CipherMQ's own use.
-        """
         if done and getattr(self._writing, "open", False):
             # It could wait for a row of this thread's own transaction.
             raise UsageError("messages are acked after the Inbox's transaction, not inside it")
@@ -312,10 +289,6 @@ class PostgresInbox(RemoteInbox):
     async def finish_async(
         self, done: Sequence[tuple[BatchAcks, Bitmap]], sightings: Sequence[Sighting] = ()
     ) -> None:
-        """See `InboxBase.finish`.
-
-        Internal: for CipherMQ's own use.
-        """
         await self._run_async(self._marking(done, sightings))
 
     def _marking(
@@ -327,19 +300,11 @@ class PostgresInbox(RemoteInbox):
     def review(
         self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
     ) -> T:
-        """See `InboxBase.review`.
-
-        Internal: for CipherMQ's own use.
-        """
         return self._own.run(tables.review(queue, sightings, change))
 
     async def review_async(
         self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
     ) -> T:
-        """See `InboxBase.review`.
-
-        Internal: for CipherMQ's own use.
-        """
         # Not repeated here: the next check for gaps follows soon.
         return await self._own.run_async(tables.review(queue, sightings, change))
 

@@ -26,6 +26,12 @@ class RemoteInbox(InboxBase):
         """Whether a handler's error says that the database is unavailable, whatever the message.
 
         Internal: for CipherMQ's own use.
+
+        Args:
+            error: What the handler has raised.
+
+        Returns:
+            True if the message is not at fault.
         """
 
     @abstractmethod
@@ -35,6 +41,19 @@ class RemoteInbox(InboxBase):
         """Do what `admit` does.
 
         Internal: for CipherMQ's own use.
+
+        Args:
+            arrivals: The opened batches.
+            teller: Collects the receiver's acks.
+
+        Returns:
+            The batches to deliver to the application.
+
+        Raises:
+            InboxError: The Inbox can't be used.
+
+        Cancellation:
+            Nothing is admitted.
         """
 
     @abstractmethod
@@ -42,6 +61,18 @@ class RemoteInbox(InboxBase):
         """Do what `knows` does.
 
         Internal: for CipherMQ's own use.
+
+        Args:
+            arrival: The opened batch.
+
+        Returns:
+            Whether `admit` would deliver nothing of it.
+
+        Raises:
+            InboxError: The Inbox can't be used.
+
+        Cancellation:
+            Changes nothing.
         """
 
     @abstractmethod
@@ -51,6 +82,16 @@ class RemoteInbox(InboxBase):
         """Do what `finish` does.
 
         Internal: for CipherMQ's own use.
+
+        Args:
+            done: The ack state of each batch, with its done messages.
+            sightings: Numbers of messages that were settled otherwise.
+
+        Raises:
+            InboxError: The Inbox can't be used.
+
+        Cancellation:
+            The transaction may still be committed.
         """
 
     @abstractmethod
@@ -60,6 +101,20 @@ class RemoteInbox(InboxBase):
         """Do what `review` does.
 
         Internal: for CipherMQ's own use.
+
+        Args:
+            queue: The queue.
+            sightings: Numbers of settled messages that are not stored yet.
+            change: Called with the streams, in another thread.
+
+        Returns:
+            What `change` has returned.
+
+        Raises:
+            InboxError: The Inbox can't be used.
+
+        Cancellation:
+            The transaction may still be committed.
         """
 
 

@@ -103,7 +103,7 @@ class SeenStreams(msgspec.Struct, array_like=True):
             self.readers[each.reader] = max(each.at_ms, self.readers.pop(each.reader, 0))
             grouped[each.sender, each.stream].append(each)
         for key, some in grouped.items():
-            stream = self.streams[key] = self.streams.pop(key, None) or _SeenStream()
+            stream = self.streams[key] = self.streams.pop(key, _SeenStream())
             stream.start = stream.start or min(filter(None, map(self._start, some)), default=0)
             stream.at_ms = max(stream.at_ms, *(max(each.at_ms, each.sealed_ms) for each in some))
             stream.add(

@@ -69,7 +69,8 @@ class SenderStreams:
     def of(self, to: tuple[str, ...], exchange: str, routing_key: str) -> StreamNumbers:
         """The stream of a route."""
         key = tuple(sorted(to)), exchange, routing_key
-        numbers = self._streams[key] = self._streams.pop(key, None) or StreamNumbers()
+        numbers = self._streams.pop(key) if key in self._streams else StreamNumbers()
+        self._streams[key] = numbers
         if len(self._streams) > SENDER_STREAMS:
             del self._streams[next(iter(self._streams))]
         return numbers

@@ -28,7 +28,7 @@ class QueueLook(NamedTuple):
     """The queue has a time to live."""
 
 
-class QueueCounts:
+class QueueEvidence:
     """Follows one receiver's consumers, from one connection to the next."""
 
     def __init__(self, queue: str) -> None:
@@ -64,13 +64,16 @@ class QueueCounts:
             # A broker that has restarted counts from 0, and has forgotten the others.
             self.contested = True
 
+    def _live_consumer(self) -> ConsumerDeliveries | None:
+        consumer = self._consumer
+        return consumer if consumer is not None and consumer.connection.alive else None
+
     async def look(self) -> QueueLook | None:
         """Ask the broker; None without a connection. A refusal says that nothing is known."""
-        consumer = self._consumer
-        if consumer is None or not consumer.connection.alive:
+        if (consumer := self._live_consumer()) is None:
             return None
         row = await _queue_row(consumer.connection, self.queue)
-        if not consumer.connection.alive or consumer is not self._consumer:
+        if consumer is not self._live_consumer():
             return None
         empty = row.get("messages_ready") == 0 == row.get("messages_unacked")
         if self.sees_others:
