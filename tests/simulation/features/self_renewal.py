@@ -58,9 +58,11 @@ class SelfRenewing(Feature):
         super().__init__(world)
         self._requests: list[bytes] = []
         self._answers: list[bytes] = []
+        self._first: dict[str, x509.Certificate] = {}
 
     def prepare(self) -> None:
         office_of(self.world).ca.enrol(CLERKS, days=_DAYS, crl_days=7)
+        self._first = {name: self._certificate(name) for name in _HOLDERS}
 
     async def operate(self) -> None:
         ca = office_of(self.world).ca
@@ -125,32 +127,37 @@ class SelfRenewing(Feature):
         authority, record = self.world.deployment.authority, self.world.ledger.record(Renewed)
         for name in _HOLDERS:
             # The first is that of a year, with which every deployment begins.
-            history = renewing.history_of(authority, self._certificate(name))[1:]
+            history = renewing.history_of(authority, self._first[name])[1:]
             record.issued[name] = [dates.validity_ms(each) for each in history]
 
 
 @with_any_broker
-def a_certificate_is_renewed_only_in_its_last_third(ledger: Ledger) -> Iterator[str]:
-    """Neither copies of a request nor replayed ones get the CA to issue more."""
+def the_broker_cant_have_a_certificate_issued(ledger: Ledger) -> Iterator[str]:
+    """Replayed requests get the CA to issue nothing before a last third."""
     for name, lives in ledger.record(Renewed).issued.items():
         for (begin, end), (renewed, _) in pairwise(lives):
             if renewed + 3 * CLOCK_SKEW * 1000 < end - (end - begin) // 3:
                 yield f"{name} got a certificate {end - renewed} ms before the last one's expiry"
 
 
-@breach_of(a_certificate_is_renewed_only_in_its_last_third)
+@breach_of(the_broker_cant_have_a_certificate_issued)
 def _renewed_at_once(ledger: Ledger) -> None:
     ledger.record(Renewed).issued["erin"] = [(0, dates.DAY_MS), (1, dates.DAY_MS + 1)]
 
 
 @with_any_broker
-def nobody_takes_an_older_certificate(ledger: Ledger) -> Iterator[str]:
-    """Whatever the broker offers, a holder's certificates only become newer."""
-    for name, lives in ledger.record(Renewed).used.items():
+def the_broker_cant_make_a_client_take_a_wrong_or_older_certificate(
+    ledger: Ledger,
+) -> Iterator[str]:
+    """Whatever the broker offers, a holder's certificates are its own, and only become newer."""
+    record = ledger.record(Renewed)
+    for name, lives in record.used.items():
+        if not set(lives) <= set(record.issued.get(name, lives)):
+            yield f"{name} has taken a certificate that was not issued to it"
         if lives != sorted(lives):
             yield f"{name} has gone back to an older certificate"
 
 
-@breach_of(nobody_takes_an_older_certificate)
+@breach_of(the_broker_cant_make_a_client_take_a_wrong_or_older_certificate)
 def _went_back(ledger: Ledger) -> None:
     ledger.record(Renewed).used["erin"] = [(1, 2), (0, 1)]
