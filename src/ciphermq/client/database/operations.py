@@ -7,7 +7,8 @@
         return bool(rows)
 
 Each parameter has a cast, since some drivers send values as text. Values and results are those on
-which all drivers agree: None, bool, int, float, str, bytes, and lists of one of them.
+which all drivers agree: None, bool, int, float, str, bytes, and lists of one of them. No result is
+a list of bytes, which psycopg2 would return as views.
 """
 
 from __future__ import annotations
