@@ -7,16 +7,19 @@ Days count from noon of a period's first day.
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import shutil
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec import structs
 
+from ciphermq._common import disk
 from ciphermq._common.clock import now_ms
 from ciphermq.client import Client, Identity, connect
 from ciphermq.client.group_log import GroupLog
@@ -25,7 +28,14 @@ from ciphermq.client.rotation.retention import KeyRetention
 from ciphermq.client.rotation.waiting import oldest_waiting
 from ciphermq.crypto.keystore.keyring import Keyring
 from ciphermq.crypto.sealing.groups import open_keys
-from ciphermq.errors import IdentityError, KeyRecordExpired, Unavailable, UnknownKey, WaitTimeout
+from ciphermq.errors import (
+    IdentityError,
+    IdentityNotWritten,
+    KeyRecordExpired,
+    Unavailable,
+    UnknownKey,
+    WaitTimeout,
+)
 from ciphermq.protocol import keyrecord
 from ciphermq.protocol.grouprecord import GroupRecord
 from support.adversary_kit import SECRET, intercept, opens, received
@@ -188,6 +198,28 @@ async def test_a_copy_that_lacks_a_new_seed_never_brings_the_old_one_back(
             await bob.register_key()
     assert await scene.receive() == ARRIVED
     assert not scene.thief_opens(await scene.recorded(), stale)
+
+
+async def test_a_full_disk_stops_no_receiver_while_its_record_is_valid(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, caplog: Logs
+) -> None:
+    write = disk.write_file
+
+    def full(path: Path, data: bytes, **options: Any) -> None:
+        if path.parent == scene.bob / "sealing":
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write(path, data, **options)
+
+    monkeypatch.setattr(disk, "write_file", full)
+    scene.calendar.go_to(15)
+    await scene.send()
+    assert await scene.receive() == ARRIVED
+    assert any(
+        each.levelno == logging.ERROR and "space" in str(vars(each)) for each in caplog.records
+    )
+    scene.calendar.go_to(22)
+    with pytest.raises(IdentityNotWritten):
+        await scene.receive()
 
 
 # --- deletion -------------------------------------------------------------------------------------

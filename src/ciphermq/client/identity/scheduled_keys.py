@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ciphermq._common import clock, disk, limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.identity import files, sealing_keys
 from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory
 from ciphermq.client.identity.files import RotationSettings
@@ -50,6 +51,8 @@ _LATE_MS: Final = 2 * 3_600_000
 """Added to a record's life: a client notices a new period only at its next hourly check."""
 _CHECK_GAP_MS: Final = 50 * 60_000
 """The least time between two checks for keys to delete; a little less than the hourly interval."""
+
+_log = get_logger("client")
 
 
 class _DerivedKey(NamedTuple):
@@ -157,7 +160,20 @@ class ScheduledKeys(SealingKeys):
         """See `SealingKeys.record`. A new period brings a new key, and so a new record."""
         self._load()
         end_ms = self._record_end(self._current, now_ms, not_after_ms)
-        return super().record(signer, client, now_ms, end_ms)
+        try:
+            return super().record(signer, client, now_ms, end_ms)
+        except IdentityError as error:
+            # A full disk must not stop receivers at the next period: they derive its key anyway.
+            last = self.last_record()
+            if last is None or not self._still_serves(keyrecord.parse(last).record, now_ms):
+                raise
+            _log.error("the sealing key can't be rotated: the last record stays", error=str(error))
+            return last
+
+    def _still_serves(self, record: KeyRecord, now_ms: int) -> bool:
+        key = self._find(record.key_id)
+        is_present_seeds = key is not None and key.made_ms == self._seeds.held[-1].made_ms
+        return is_present_seeds and record.not_before_ms <= now_ms <= record.not_after_ms
 
     def _record_end(self, key: Opener, now_ms: int, not_after_ms: int) -> int:
         """All copies sign the same end, so each knows when the last record of a key expires."""
