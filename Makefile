@@ -18,7 +18,7 @@ LOCK   := $(VENV)/lock/bin/pip-compile --quiet --strip-extras --generate-hashes 
 SHELL       := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-without test-versions test-pythons test-lowest test-fips test-deploy faults simulate simulate-history simulate-branches fuzz services lint format bench docs lock clean
+.PHONY: help demo test test-without test-versions test-pythons test-lowest test-fips test-deploy faults simulate simulate-years simulate-history simulate-branches fuzz services lint format bench docs lock clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -56,6 +56,9 @@ faults: $(VENV)/.dev services ## random kills, cuts, full disks and restarts in 
 
 simulate: $(VENV)/.dev ## the queue under seeded faults, on virtual time, until Ctrl-C (ARGS='--replay 17')
 	@PYTHONPATH=tests $(BIN)/python -m simulation $(ARGS)
+
+simulate-years: $(VENV)/.dev ## 20 identities through five simulated years of renewals and rotations, in about five CPU-minutes
+	@PYTHONPATH=tests $(BIN)/python -m simulation.years $(ARGS)
 
 simulate-history: $(VENV)/.dev ## put back faults of the past, one at a time, and count the seeds until each is found
 	@PYTHONPATH=tests $(BIN)/python -m simulation.history $(ARGS)

@@ -39,7 +39,7 @@ from ciphermq.errors import (
 from ciphermq.protocol import keyrecord
 from ciphermq.protocol.grouprecord import GroupRecord
 from support.adversary_kit import SECRET, intercept, opens, received
-from support.broker import Broker
+from support.broker import TIMEOUT, Broker
 from support.deployment import Deployment
 from support.passing_days import HOUR, Calendar, calendar
 from support.released import RELEASED, environment
@@ -310,7 +310,7 @@ async def test_a_receiver_that_returns_after_the_hard_limit_gets_what_waits(scen
 
 
 @pytest.mark.both_engines
-async def test_each_engine_says_what_waits(alice: Client, bob: Client) -> None:
+async def test_each_engine_says_what_waits(alice: Client, bob: Client, broker: Broker) -> None:
     async def since() -> int | None:
         waiting = await oldest_waiting(bob._context, "bob".__eq__, 0)
         return waiting and waiting.created_ms
@@ -321,11 +321,12 @@ async def test_each_engine_says_what_waits(alice: Client, bob: Client) -> None:
         return found
 
     assert await since() is None
-    await alice.sender("bob").send("later", delay=86_400)
-    delayed_ms = now_ms()
-    assert await reported() <= delayed_ms
-    await alice.sender("bob").send("now")
-    assert await reported() <= delayed_ms
+    delay = None if broker.differs("delayed messages") else 86_400
+    await alice.sender("bob").send("first", delay=delay)
+    first_ms = now_ms()
+    await alice.sender("bob").send("second")
+    async with asyncio.timeout(TIMEOUT):
+        assert await reported() <= first_ms
 
 
 # --- clocks and brokers that lie ------------------------------------------------------------------

@@ -156,12 +156,12 @@ class Rotation(Feature):
         for week in range(self.scale.weeks):
             self._let_mishaps_happen(week)
             self._pass(7 * DAY)
-            if self.scale.renews:
-                await self._ca.run_timer()
             present = [each for each in self.services if each not in self._absent]
             for number, to in enumerate([*self.names, self.group]):
                 present[(number + week) % len(present)].send_to(to)
             await self._until_checked()
+            if self.scale.renews:  # after the checks: a request is stale a week later
+                await self._ca.run_timer()
             if self.choices.random() < self.scale.mishaps:
                 await self._set_a_clock_ahead(self.choices.choice(present))
         self._bring_back()

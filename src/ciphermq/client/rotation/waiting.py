@@ -39,7 +39,6 @@ class _ListedQueue(msgspec.Struct):
 class _PeekedBatch(msgspec.Struct):
     receivers: list[str]
     created_ms: int
-    due_ms: int = 0
 
 
 async def oldest_waiting(
@@ -102,6 +101,4 @@ async def _times_in(
     ]
     if len(batches) >= limits.MAX_PEEK:
         times.append(max(batches[-1].created_ms, since_ms))  # stands for those behind it
-    elif queue.messages_delayed and not any(batch.due_ms for batch in batches):
-        times.append(since_ms)  # this engine doesn't show delayed messages
     return times
