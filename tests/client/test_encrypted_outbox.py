@@ -264,6 +264,7 @@ async def test_relays_that_keep_deposing_each_other_send_each_message_once_and_i
         )
         other, sent = await join("alice"), []
         async with alice.relay(pooled) as first, other.relay(pooled) as second:
+            await first.drained(TIMEOUT)  # it has done its first writes
             for _ in range(4):
                 stored.sql("UPDATE @relay SET until_ms = 0")
                 await until(lambda: first.active and second.active)  # one doesn't know yet
