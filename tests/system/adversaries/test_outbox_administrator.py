@@ -12,11 +12,14 @@ import pytest
 from ciphermq import Client, Inbox, Receipts, verify_receipt
 from ciphermq._common.clock import now_ms
 from ciphermq.crypto import receipts
+from ciphermq.crypto.sealing import rows
 from ciphermq.crypto.sealing.rows import RowClaims, RowKey
+from ciphermq.crypto.sealing.seal import seal
 from ciphermq.errors import CipherMQError, ReceiptInvalid
 from ciphermq.protocol import ids
 from ciphermq.protocol.body import Body
 from ciphermq.protocol.receipt import SettledRange
+from support.adversary_kit import key_of
 from support.broker import TIMEOUT, Broker
 from support.databases import Database
 from support.deployment import Deployment
@@ -67,13 +70,26 @@ async def test_cant_forge_a_message(
 ) -> None:
     """Not under a key that is sealed to alice's public key and signed with a valid certificate."""
     stored = make_outbox()
-    base_id = ids.parse_message_id(stored.add(b"genuine"))[0]
-    key = RowKey.make("alice", mallory.identity.signer, alice.identity.current_key, now_ms())
-    claims = RowClaims(base_id, 1, 0, 0, False, ("bob",), "", "")
-    plaintext = Body.of_payloads([b"forged"], 1).data
-    stored.sql("INSERT INTO @key (id, sealed, made_ms) VALUES (?, ?, 0)", key.id, key.sealed)
-    stored.sql("UPDATE @waiting SET data_key = ?, body = ?", key.id, key.encrypt(plaintext, claims))
-    assert (await relayed(alice, stored), stored.codes()) == (0, ["row-forged"])
+    plaintext, secret = Body.of_payloads([b"forged"], 1).data, bytes(32)
+    for sender in ("alice", "mallory"):
+        base_id = ids.parse_message_id(stored.add(b"genuine"))[0]
+        sealed = seal(
+            Body.of_payloads([secret], 1),
+            sender=sender,
+            signer=mallory.identity.signer,
+            receivers=[key_of(alice.identity)],
+            exchange="",
+            routing_key="",
+            batch_id=base_id,
+            created_ms=now_ms(),
+            label=rows._KEY_LABEL,
+        )
+        key = RowKey(secret, sealed, (b"", b""))
+        body = key.encrypt(plaintext, RowClaims(base_id, 1, 0, 0, False, ("bob",), "", ""))
+        stored.sql("INSERT INTO @key (id, sealed, made_ms) VALUES (?, ?, 0)", key.id, sealed)
+        stored.sql("UPDATE @waiting SET data_key = ?, body = ?", key.id, body)
+        assert await relayed(alice, stored) == 0
+    assert stored.codes() == ["row-forged"] * 2
     if isinstance(stored.where, Path):  # PostgreSQL's tables have no form for plaintext
         stored.add(b"genuine")
         stored.sql("UPDATE @waiting SET data_key = NULL, id = NULL, body = ?", plaintext)
