@@ -277,7 +277,8 @@ class PostgresOutbox(OutboxBase):
         """
         message = outgoing_message(payload, headers, content_type)
         addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at)
-        key = self._adding.ready() or await in_thread(self._adding.get)
+        if (key := self._adding.ready()) is None:
+            key = await in_thread(self._adding.get)
         added = await self._application.run_async(connection, self._add([message], addition, key))
         return ids.message_id(added[0][0], 0)
 
@@ -333,7 +334,8 @@ class PostgresOutbox(OutboxBase):
             Messages may have been stored: roll the transaction back.
         """
         addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at)
-        key = self._adding.ready() or await in_thread(self._adding.get)
+        if (key := self._adding.ready()) is None:
+            key = await in_thread(self._adding.get)
         added = await self._application.run_async(
             connection, self._add(messages, addition, key, source, position)
         )
