@@ -10,6 +10,7 @@ from typing import Any
 
 import httpx
 import pytest
+from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec import structs
 
 from ciphermq.client import Client, connect, context
@@ -18,7 +19,9 @@ from ciphermq.client.identity import enrol
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.tokens import TokenPlan
 from ciphermq.client.renewal_agent import run_once
-from ciphermq.crypto.pki import dates, renewal_request, renewing
+from ciphermq.crypto.keystore.signatures import FileSigner
+from ciphermq.crypto.pki import dates, keyfile, pem, renewal_request, renewing
+from ciphermq.crypto.pki.authority import Authority
 from ciphermq.crypto.pki.tls import ignore_dates
 from ciphermq.errors import AccessRefused, BadRequest, CertificateError, CipherMQError, Unavailable
 from ciphermq.protocol import keyrecord
@@ -27,6 +30,7 @@ from ciphermq.server.assembly import check_dates
 from ciphermq.server.settings.values import Address
 from ciphermq.testing.processes import free_port
 from ciphermq.transport.dialler import dial
+from support.adversary_kit import signer_of
 from support.broker import Broker, running_broker
 from support.deployment import Deployment, now_ms
 from support.engines import Engine
@@ -371,3 +375,70 @@ async def test_an_answer_waits_for_a_client_that_expires_while_it_is_offline(
         async with connect(broker.url, identity=made.load("bob")) as bob:
             assert (bob.identity.certificate,) == outcome.certificates
             await passes(bob, bob)
+
+
+@pytest.mark.parametrize("missed_runs", [0, 1, 5])
+async def test_a_ca_from_a_backup_undoes_no_revocation(tmp_path: Path, missed_runs: int) -> None:
+    """Each run raises the CRL's number, which soon exceeds that of the broker's."""
+    made = enrolled_deployment(tmp_path, ["alice", "stolen"], days_ago=1)
+    backup = shutil.copytree(made.ca_dir, tmp_path / "backup")
+    serial = certificate_of(made, "stolen").serial_number
+    made.authority.issue_crl(now_ms=now_ms(), revoke=[serial])
+    async with running_broker(made, on=taking_crls()) as broker:
+        await run_once(made.authority, broker.url)
+        restored = Authority.open(backup, None)
+        for _ in range(missed_runs):
+            restored.issue_crl(now_ms=now_ms())
+        run = await run_once(restored, broker.url)
+        (in_use,) = broker.server._tls.verifier().revocation_lists
+    assert (run.failures, in_use.serials) == ({}, {serial})
+    assert in_use.der == run.crl.der == restored.revocation_list().der
+
+
+@pytest.mark.parametrize("others", ["of another CA", "issued after the backup"])
+async def test_requests_that_the_ca_cant_answer_hold_up_no_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, others: str
+) -> None:
+    monkeypatch.setattr("ciphermq.client.renewal_agent._MAX_SURPLUS", 1)
+    made = enrolled_deployment(tmp_path, ["alice"], days_ago=21)
+    ca = Authority.open(shutil.copytree(made.ca_dir, tmp_path / "backup"), None)
+    home = made
+    if others == "of another CA":
+        home = enrolled_deployment(tmp_path / "next", [], days_ago=21)
+        for name in ("ca.crt", "crl.pem"):
+            with (made.server_dir / name).open("ab") as file:
+                file.write((home.ca_dir / name).read_bytes())
+    home.add("bob", at_ms=ago(21), lifetime=30 * DAY_MS // 1000)
+    async with running_broker(made, on=taking_crls()) as broker:
+        desk = broker.server.context.renewals
+        await desk.ask("bob", request_of(home, "bob", ago(0.5)))
+        await desk.ask("alice", request_of(made, "alice", now_ms()))
+        run = await run_once(ca, broker.url)
+    results = {each.name: each.result for each in run.outcomes.values() if each.name != SERVER}
+    unknown = {"bob": "unknown"} if home is made else {}
+    assert (run.failures, results) == ({}, {"alice": "renewed", **unknown})
+
+
+async def test_the_broker_passes_on_no_request_of_a_key_for_tls_alone(tmp_path: Path) -> None:
+    made = enrolled_deployment(tmp_path, ["alice"], days_ago=21)
+    key = keyfile.new_key(enrol.KEY_CURVE)
+    own = made.authority.issue_client("alice", key.public_key(), now_ms=ago(21), only_connects=True)
+    signer = FileSigner(key, (own.public_bytes(Encoding.DER),))
+    request = renewal_request.make(signer, [own], now_ms())
+    async with running_broker(made, on=taking_crls()) as broker:
+        with pytest.raises(AccessRefused):
+            await broker.server.context.renewals.ask("alice", request)
+
+
+async def test_a_server_stores_only_the_certificate_that_it_has_checked(tmp_path: Path) -> None:
+    """The answer comes from the catalog, and OpenSSL reads blocks with other labels too."""
+    made = enrolled_deployment(tmp_path, ["alice"], days_ago=21)
+    signer = signer_of(made.server_dir / "server.crt", made.server_dir / "server.key")
+    request = renewal_request.make(signer, [certificate_of(made, "server")], now_ms())
+    outcome = renewing.decide(made.authority, request, now_ms())
+    answer = renewal_request.encode_answer(outcome.certificates)
+    other = pem.block("X509 CERTIFICATE", certificate_of(made, "alice").public_bytes(Encoding.DER))
+    async with running_broker(made, on=taking_crls()) as broker:
+        await broker.catalog.renewals.put_answer(outcome.holder, other + answer)
+        await broker.server._renewal.own.check()
+    assert (made.server_dir / "server.crt").read_bytes() == answer

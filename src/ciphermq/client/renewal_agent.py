@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.short_connection import ShortConnection, short_connection
 from ciphermq.crypto.pki import keyfile, renewing
 from ciphermq.crypto.pki.authority import CERTIFICATE, Authority
@@ -33,6 +34,7 @@ from ciphermq.errors import (
     Refused,
     RemoteProtocolError,
     ResourceLimit,
+    RevocationListStale,
     TransportError,
 )
 from ciphermq.protocol.cmq2 import frames
@@ -47,6 +49,8 @@ _MAX_PAGES: Final = 1_000
 _MAX_SURPLUS: Final = 20
 """An honest broker passes on no forged request, and one for each holder. After so many others the
 server is left: with its own key it could sign enough to fill the log."""
+
+_log = get_logger("client")
 
 
 @dataclass
@@ -78,9 +82,9 @@ async def run_once(
         authority.enrol(lambda old: msgspec.structs.replace(old, recovered_ms=now_ms()))
     run = RenewalRun(authority.issue_crl(now_ms=now_ms()))
     verifier = ChainVerifier([authority.certificate.public_bytes(Encoding.DER)])
-    verifier.use(run.crl)
     context = _context(authority)
     for server in servers:
+        verifier.use(run.crl)
         try:
             async with short_connection(
                 server,
@@ -119,6 +123,7 @@ async def _serve(authority: Authority, connection: ShortConnection, run: Renewal
     # The CRL first: it may have expired, revoke an asker, or switch renewals on.
     takes_crl = run.crl.issuer_id in connection.hello.takes_crls
     if takes_crl:
+        await _catch_up(authority, connection, run)
         await connection.request(frames.CrlPut, crl=run.crl.der)
     if not (takes_crl and connection.hello.takes_renewals):
         raise ProtocolNotOffered(
@@ -130,7 +135,8 @@ async def _serve(authority: Authority, connection: ShortConnection, run: Renewal
             "restored from a backup, give it the server's CRL as its crl.pem"
         )
     holders: set[str] = set()
-    for count, request in enumerate(await _requests(connection), 1):
+    requests = [each for each in await _requests(connection) if not _is_foreign(each, authority)]
+    for count, request in enumerate(requests, 1):
         if request not in run.outcomes:  # servers share their catalog
             run.outcomes[request] = _decide(authority, request)
         outcome = run.outcomes[request]
@@ -139,6 +145,34 @@ async def _serve(authority: Authority, connection: ShortConnection, run: Renewal
             await _publish(connection, outcome)
         if count - len(holders) >= _MAX_SURPLUS:
             raise CertificateError(f"this server has sent {_MAX_SURPLUS} forged or old requests")
+
+
+async def _catch_up(authority: Authority, connection: ShortConnection, run: RenewalRun) -> None:
+    """Take over the revocations that a CA from a backup has forgotten. Each run raises its CRL's
+    number, so the timer would otherwise undo them everywhere within hours."""
+    der = await connection.request(frames.CrlGet)
+    if not isinstance(der, bytes):
+        raise MalformedFrame("the broker's answer is no CRL")
+    try:
+        found = RevocationList(der, [authority.certificate])
+    except RevocationListStale:
+        return  # of another CA that the broker trusts
+    forgotten = found.serials - run.crl.serials
+    if forgotten or (found.number >= run.crl.number and der != run.crl.der):
+        run.crl = authority.catch_up(found, now_ms())
+        _log.warning(
+            "the broker has a later CRL of this CA, as after a restore: the next one follows it",
+            number=found.number,
+            revocations_taken_over=len(forgotten),
+        )
+
+
+def _is_foreign(data: bytes, authority: Authority) -> bool:
+    """Whether a request is for another CA. A broker trusts two while one replaces the other."""
+    try:
+        return RenewalRequest.parse(data).certificate.issuer != authority.certificate.subject
+    except CertificateError:
+        return False
 
 
 def _decide(authority: Authority, request: bytes) -> RenewalOutcome:

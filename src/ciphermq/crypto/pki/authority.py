@@ -413,6 +413,12 @@ class Authority(CaDirectory):
         with self._locked():
             return self._next_crl(now_ms, revoke, reason, number_in_batches=number_in_batches)
 
+    def catch_up(self, found: RevocationList, now_ms: int) -> RevocationList:
+        """Issue a CRL that follows both the last one and `found`, which this CA has signed too: a
+        CA from a backup has forgotten the later ones. Raises as `issue_crl` does."""
+        with self._locked():
+            return self._next_crl(now_ms, found=found)
+
     def _next_crl(
         self,
         now_ms: int,
@@ -421,11 +427,16 @@ class Authority(CaDirectory):
         *,
         covers_ms: int = 0,
         number_in_batches: bool | None = None,
+        found: RevocationList | None = None,
     ) -> RevocationList:
         last = self.revocation_list()
         if number_in_batches is None:
             number_in_batches = last.number_in_batches
         entries = {entry.serial_number: entry for entry in self.revocations()}
+        if found is not None:
+            for entry in x509.load_der_x509_crl(found.der):
+                entries.setdefault(entry.serial_number, entry)
+            last = max(last, found, key=lambda each: each.number)
         for serial in revoke:
             entries.setdefault(serial, profiles.revoked_entry(serial, now_ms, reason))
         enrolment = self.enrolment

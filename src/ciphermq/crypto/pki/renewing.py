@@ -40,6 +40,8 @@ class RenewalResult(StrEnum):
     NOT_ENROLLED = "not-enrolled"
     NOT_DUE = "not-due"
     FORGED = "forged"
+    UNKNOWN = "unknown"
+    """The CA has signed the certificate, but ``issued/`` lacks it."""
     REPLAYED = "replayed"
     REVOKED = "revoked"
     KEY_REPLACED = "key-replaced"
@@ -83,9 +85,16 @@ def decide(authority: Authority, data: bytes, now_ms: int) -> RenewalOutcome:
         # 1. The request has certificates of this CA, and the first one's key has signed it.
         try:
             request = RenewalRequest.parse(data)
-            histories = _histories(authority, request)
+            _check_genuine(authority, request)
         except CertificateError as error:
             return RenewalOutcome(RenewalResult.FORGED, reason=str(error)[:_MAX_REASON])
+        asked = request.certificates
+        histories = [history_of(authority, each) for each in asked]
+        if any(one not in found for one, found in zip(asked, histories, strict=True)):
+            reason = "the CA has no record of its certificate, as after a restore: renew it by hand"
+            return RenewalOutcome(
+                RenewalResult.UNKNOWN, name_of(asked[0]), reason, holder=holder_of(asked[0])
+            )
         newest = tuple(history[-1] for history in histories)
         result, reason = _judge(authority, request, histories, now_ms)
         outcome = RenewalOutcome(result, name_of(newest[0]), reason, holder=holder_of(newest[0]))
@@ -101,10 +110,9 @@ def decide(authority: Authority, data: bytes, now_ms: int) -> RenewalOutcome:
         return outcome
 
 
-def _histories(authority: CaDirectory, request: RenewalRequest) -> list[list[x509.Certificate]]:
-    """All renewals of each certificate in a genuine request. Raises `CertificateError`."""
-    histories = [history_of(authority, each) for each in request.certificates]
-    if any(one not in found for one, found in zip(request.certificates, histories, strict=True)):
+def _check_genuine(authority: CaDirectory, request: RenewalRequest) -> None:
+    """Raise `CertificateError` unless a holder of this CA has signed for its own certificates."""
+    if not all(names.issued_by(each, authority.certificate) for each in request.certificates):
         raise CertificateError("the request has a certificate that this CA has not issued")
     request.check_signature()
     first, *others = map(issued_as, request.certificates)
@@ -112,7 +120,6 @@ def _histories(authority: CaDirectory, request: RenewalRequest) -> list[list[x50
         raise CertificateError(f"the request of {first.name!r} is signed by its key for TLS alone")
     if any(not each.only_connects or each.name != first.name for each in others):
         raise CertificateError(f"{first.name!r} asks for a certificate that is another's")
-    return histories
 
 
 def _judge(

@@ -75,6 +75,8 @@ class RenewalDesk:
                     raise AccessRefused(f"{client!r} can't ask for the certificate of {name!r}")
                 verifier.check_issued_here(certificate)
             request.check_signature()
+            if client is not None and names.only_connects(request.certificate):
+                raise AccessRefused(f"the request of {client!r} is signed by its key for TLS alone")
         except CertificateError as error:
             raise BadRequest(str(error)) from error
         if why := self._why_revoked(request):

@@ -86,7 +86,7 @@ class OwnCertificate:
         (new,) = renewal_request.check_answer(
             answer.certificates, [state.certificate], state.verifier, self._now_ms()
         )
-        await in_thread(self._store, answer.certificates, state)
+        await in_thread(self._store, new.public_bytes(Encoding.PEM), state)
         _log.info(
             "the server's certificate is renewed",
             valid_until=dates.to_text(dates.validity_ms(new)[1]),
