@@ -148,3 +148,25 @@ def test_the_timer(tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPa
     assert unit["ReadWritePaths"] == f'"{home}/ca" {tmp_path}'
     assert f' ca renew --home "{home}" --url cmq://queue.example.org:7443 ' in unit["ExecStart"]
     assert "OnCalendar=hourly" in (tmp_path / "ciphermq-renewal.timer").read_text()
+
+
+@pytest.mark.parametrize("when", ["during the command", "before the log was rotated"])
+def test_no_renewal_escapes_a_revocation(
+    tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch, when: str
+) -> None:
+    made = enrolled_deployment(tmp_path, ["alice"], days_ago=21)
+    request, issue_crl = request_of(made, "alice", now_ms()), Authority.issue_crl
+
+    def after_the_timer(self: Authority, **options: Any) -> Any:
+        renewing.decide(made.authority, request, now_ms())
+        return issue_crl(self, **options)
+
+    if when == "during the command":
+        monkeypatch.setattr(Authority, "issue_crl", after_the_timer)
+    else:
+        renewing.decide(made.authority, request, now_ms())
+        (made.ca_dir / renewing.LOG).unlink()
+    revoked = result(capsys, made, "ca", "revoke", made.identity("alice") / "cert.pem")["revoked"]
+    serials = {each.certificate.serial_number for each in made.authority.issued_to("alice")}
+    assert [each["already"] for each in revoked] == [False, False]
+    assert made.authority.revocation_list().serials == serials

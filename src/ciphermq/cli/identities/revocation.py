@@ -109,13 +109,15 @@ def revoke(
     flag = revoking.reason_named(reason)
     targets = revoking.find(deployment.authority(), what, unknown=unknown)
     authority = open_authority(deployment, passphrase_file)
-    if flag.value != "superseded":
-        targets = _with_renewals(authority, targets)
-    crl = authority.revocation_list()
-    fresh = [target for target in targets if target.serial not in crl.serials]
-    if fresh:
-        serials = [target.serial for target in fresh]
+    crl = before = authority.revocation_list()
+    # The timer can renew a certificate until the CRL is written, so look again after that.
+    while True:
+        if flag.value != "superseded":
+            targets = _with_renewals(authority, targets)
+        if not (serials := [each.serial for each in targets if each.serial not in crl.serials]):
+            break
         crl = authority.issue_crl(now_ms=now_ms(), revoke=serials, reason=flag)
+    fresh = [target for target in targets if target.serial not in before.serials]
     # Also when nothing new is revoked: an earlier run may have been stopped before this step.
     places, missed = distribute_crl(deployment, authority)
     if as_json:
@@ -135,14 +137,15 @@ def revoke(
 def _with_renewals(
     authority: CaDirectory, targets: list[RevocationTarget]
 ) -> list[RevocationTarget]:
-    """Add all certificates of the same keys, if the CA has renewed any by itself: the operator may
+    """Add all certificates of the same keys, if the CA has ever had an enrolment: the operator may
     name a file that a renewal has replaced long ago."""
     from ciphermq.crypto.pki import renewing
+    from ciphermq.crypto.pki.enrolment import ENROLMENT
     from ciphermq.crypto.pki.issued import issued_as
     from ciphermq.crypto.pki.revoke import RevocationTarget
 
     found = {target.serial: target for target in targets}
-    if (authority.path / renewing.LOG).exists():
+    if (authority.path / ENROLMENT).exists():
         seen: set[int] = set()
         for target in targets:
             if target.issued is not None and target.serial not in seen:
