@@ -199,6 +199,23 @@ def test_a_confirmed_key_stays_pinned_and_so_does_any_once_the_setting_is_gone(
         shop.accept(till.key_record(now_ms()), "till", now_ms())
 
 
+async def test_a_groups_version_outlasts_the_change_of_the_setting(issuer: Issuer) -> None:
+    shop, pay = map(issuer.identity, ("shop", "pay"))
+    async with (
+        running_broker(issuer.deployment(), tls=DEDICATED) as broker,
+        connect(f"cmq://localhost:{broker.port}", identity=shop) as owner,
+    ):
+        await owner.groups.create("shop/team")
+        old = await owner.ask(frames.KeyGet, client="shop/team")
+        await owner.groups.renew("shop/team")
+        new = await owner.ask(frames.KeyGet, client="shop/team")
+    pay.trust.follows_keys = False
+    pay.accept_group(new, "shop/team", now_ms())
+    pay.trust.follows_keys = True
+    with pytest.raises(KeyRecordRolledBack):
+        pay.accept_group(old, "shop/team", now_ms())
+
+
 def test_the_setting_is_refused_with_our_own_ca(tmp_path: Path) -> None:
     made = make_deployment(tmp_path, ["alice"])
     with (made.identity("alice") / "identity.toml").open("a") as file:

@@ -273,7 +273,7 @@ def _learn_group(
     pin = _known(content, verified.owner, verified.certificate_key_sha256, now_ms, follows).pin
     seen = content.clients.get(verified.group)
     # Versions under a former certificate key of the owner don't count, as with clients.
-    highest = seen.version if seen is not None and seen.pin == pin else 0
+    highest = seen.version if seen is not None and pin in {seen.pin, ANY_KEY} else 0
     group_records.check_version(verified, highest)
     if verified.version > highest:
         content.clients[verified.group] = KnownClient(pin, verified.version, now_ms)
