@@ -255,6 +255,29 @@ async def test_the_keys_from_before_the_schedule_and_a_former_seed_go_too(
     assert (scene.bob / "sealing" / "seeds.json").read_text().count("secret") == 1
 
 
+async def test_a_recent_message_that_keeps_the_first_key_raises_the_alert(
+    scene: Scene, caplog: Logs
+) -> None:
+    """That key gives all derived keys, also those that are deleted."""
+    await scene.run_on(29)
+    await scene.send()
+    async with scene.client("bob") as bob:
+        check = bob._context.delete_old_keys
+        assert check is not None
+        scene.calendar.go_to(33)
+        for _ in range(4):
+            await check()
+            scene.calendar.wait(2 * HOUR)
+        assert list(scene.bob.glob("sealing/*.key"))
+        assert levels(caplog, "'bob'") == {logging.WARNING}
+        assert bob._context.alerts._reported[1] == ["key_retention"]
+        assert await received(scene.broker, bob) == ARRIVED
+        await scene.broker.reaches("bob", 0, 0)
+        await check()
+        assert not list(scene.bob.glob("sealing/*.key"))
+        assert bob._context.alerts._reported[1] == []
+
+
 @pytest.mark.parametrize("how", ["ready", "delayed", "dead"])
 async def test_a_waiting_message_puts_the_deletion_off(
     scene: Scene, how: str, caplog: Logs

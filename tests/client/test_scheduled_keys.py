@@ -214,3 +214,46 @@ def test_a_damaged_file_never_gives_other_keys(bob_path: Path, data: st.DataObje
                 assert read_seeds(path.parent, None).held[0].seed == seed
     finally:
         path.write_bytes(good)
+
+
+def test_no_key_is_certified_for_an_identity_whose_seed_was_moved_away(
+    deployment: Deployment, bob_path: Path, tmp_path: Path
+) -> None:
+    """The CA would no longer renew the key that is in use."""
+    shutil.move(bob_path / "sealing", tmp_path / "volume")
+    ca = deployment.authority
+    with pytest.raises(IdentityError):
+        enrol.renew_with_new_key(bob_path, authority=ca, now_ms=now_ms(), passphrase=None)
+    assert len(ca.issued_to("bob")) == 1
+
+
+@pytest.mark.parametrize("remedy", ["the new seed", "a seed of its own"])
+def test_a_mount_with_a_new_certificate_key_doesnt_go_on_with_the_stolen_seed(
+    deployment: Deployment,
+    bob_path: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    remedy: str,
+) -> None:
+    def mounted(name: str) -> Identity:
+        with monkeypatch.context() as patch:
+            patch.setenv("CIPHERMQ_STATE_HOME", str(tmp_path / "volume"))
+            state = IdentityDirectory(tmp_path / name).state / "sealing"
+            if not state.exists():
+                shutil.copytree(bob_path / "sealing", state)
+            return Identity.load(tmp_path / name)
+
+    bundle.write_flat(bob_path, tmp_path / "first", sealing=False)
+    stolen = keyrecord.parse(mounted("first").key_record(now_ms())).record.key_id
+    ca = deployment.authority
+    enrol.renew_with_new_key(bob_path, authority=ca, now_ms=now_ms(), passphrase=None)
+    bundle.write_flat(bob_path, tmp_path / "second", sealing=False)
+    bob = mounted("second")
+    for sign in (bob.key_record, bob.make_key_record):
+        with pytest.raises(IdentityError, match="--new-key"):
+            sign(now_ms())
+    if remedy == "the new seed":
+        shutil.copy(bob_path / "sealing" / "seeds.json", bob.keys.directory)
+    else:
+        bob.rotate_key(now_ms())
+    assert keyrecord.parse(bob.key_record(now_ms())).record.key_id != stolen

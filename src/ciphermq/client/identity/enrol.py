@@ -229,8 +229,10 @@ def renew_with_new_key(
     name = settings.name
     secret = _secret_for_new_key(path, settings, passphrase)
     key = keyfile.new_key(KEY_CURVE)
-    certificate = authority.issue_client(name, key.public_key(), now_ms=now_ms, replace=True)
+    # First, since it fails if the sealing keys were moved to a mount's state directory. Once the CA
+    # has certified another key, it no longer renews the one in use.
     _rotate_sealing_key(path, settings, secret)
+    certificate = authority.issue_client(name, key.public_key(), now_ms=now_ms, replace=True)
     disk.remove_temporaries(path, files.KEY)
     # After a crash between the two writes, key and certificate don't fit, and loading reports it;
     # the same command again repairs it.

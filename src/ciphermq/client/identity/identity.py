@@ -399,6 +399,7 @@ class Identity:
         Returns:
             The signed key record.
         """
+        self._check_seed()
         try:
             return self.keys.record(self.signer, self.name, now_ms, self._record_end(now_ms))
         except IdentityError as error:
@@ -407,6 +408,13 @@ class Identity:
                 raise
             _log.error("the key record can't be renewed: the last one stays", error=str(error))
             return last
+
+    def _check_seed(self) -> None:
+        """A mount can get a new certificate key without its state directory getting a new seed. A
+        dedicated issuer changes that key at each renewal."""
+        keys = self.scheduled_keys
+        if keys is not None and self.directory.mounted and not self.settings.dedicated_issuer:
+            keys.check_new_seed(self.certificate)
 
     def _still_serves(self, record: bytes, now_ms: int) -> bool:
         """Whether this identity's `record` is valid, and of its present keys."""
@@ -432,6 +440,7 @@ class Identity:
         Returns:
             The signed key record.
         """
+        self._check_seed()
         end_ms = self._record_end(now_ms)
         return self.keys.new_record(self.signer, self.name, now_ms, end_ms, after=after)
 

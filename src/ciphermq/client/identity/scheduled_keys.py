@@ -30,7 +30,7 @@ from ciphermq.client.identity.sealing_keys import (
     locked,
 )
 from ciphermq.client.identity.seed_file import HeldSeed, Seeds, read_seeds, write_seeds
-from ciphermq.crypto import fips
+from ciphermq.crypto import fips, key_records
 from ciphermq.crypto.keystore.files import FileOpener
 from ciphermq.crypto.keystore.interface import Opener, Signer
 from ciphermq.crypto.keystore.seeds import KeySeed
@@ -42,6 +42,8 @@ from ciphermq.protocol.keyrecord import KeyRecord
 from ciphermq.protocol.suites import Suite
 
 if TYPE_CHECKING:
+    from cryptography import x509
+
     from ciphermq.crypto.keystore.pkcs11.token import Token
 
 _MOST_DAYS: Final = limits.CA_LIFETIME // limits.DAY
@@ -81,6 +83,8 @@ class ScheduledKeys(SealingKeys):
         self._seeds: Seeds
         self._derived: dict[KeySeed, _DerivedKey] = {}
         self._in_files: dict[bytes, None] = {}
+        self._file_days: list[int] = []
+        """For each former key file, the day until which senders have sealed to it."""
         self._walked: tuple[tuple[HeldSeed, ...], int, int] | None = None
         """The seeds, the last day and the step of the last `_derive`."""
         sealing = directory.state / files.SEALING
@@ -112,6 +116,8 @@ class ScheduledKeys(SealingKeys):
                 self._derive(held, today + 1, step)
             self._walked = seeds.held, today + 1, step
         self._forget_deleted(seeds.held)
+        ends_ms = self._state().ends_ms if self._in_files else {}
+        self._file_days = [end // DAY_MS for end in ends_ms.values()]
         try:
             seed = present.advanced_to(self.schedule.period_of(today))
             self._current = self._key_of(seed, seeds.held[-1].made_ms)
@@ -187,6 +193,23 @@ class ScheduledKeys(SealingKeys):
     def _note_end(self, state: SealingKeysState, not_after_ms: int) -> None:
         """A derived key has no file that could be lost or pruned."""
 
+    def check_new_seed(self, certificate: x509.Certificate) -> None:
+        """Raise `IdentityError` if the certificate's key has changed since the last record, and the
+        seed has not: the thief of the former key has that too."""
+        if (last := self.last_record()) is None:
+            return
+        signed = keyrecord.parse(last)
+        if key_records.is_signed_by(signed, certificate):
+            return
+        self._load()
+        key, made_ms = self._find(signed.record.key_id), self._seeds.held[-1].made_ms
+        if made_ms < signed.record.not_before_ms if key is None else made_ms == key.made_ms:
+            raise IdentityError(
+                f"{signed.record.client!r} has a new certificate key, but the seed in "
+                f"{self.directory} is still the former one, which a thief may have: put the new "
+                f"{files.SEALING}/ there, or run `ciphermq keys renew --new-key` here"
+            )
+
     def prefers(self, known: KeyRecord, own: bytes) -> bool:
         """Whether the broker's verified record `known` should stay in the place of this copy's
         `own`. Raises `IdentityError` if its key is of a seed that this copy lacks."""
@@ -226,6 +249,12 @@ class ScheduledKeys(SealingKeys):
     def first_day(self) -> int:
         """The day of the oldest derived key."""
         return min(each.seed.day for each in self._seeds.held)
+
+    @property
+    def oldest_day(self) -> int:
+        """`first_day`, or the last day of an older key file. The first seed follows from such a
+        key, and with it all derived keys, also the deleted ones."""
+        return min([self.first_day, *self._file_days])
 
     @property
     def has_key_files(self) -> bool:

@@ -71,7 +71,7 @@ class KeyRetention:
     def _is_overdue(self) -> bool:
         """Whether keys have been due for longer than deleting takes, for whatever reason."""
         keys, steady_ms = self._keys, self._steady()
-        if keys.first_day >= _first_retained(clock.now_ms(), keys.schedule.retention_days):
+        if keys.oldest_day >= _first_retained(clock.now_ms(), keys.schedule.retention_days):
             self._overdue_ms = None
         elif self._overdue_ms is None:
             self._overdue_ms = steady_ms
@@ -83,8 +83,9 @@ class KeyRetention:
         if checked_ms is None:
             return
         due_day = _first_retained(checked_ms, schedule.retention_days)
-        if (first_day := keys.first_day) >= due_day:
+        if keys.oldest_day >= due_day:
             return
+        first_day = keys.first_day
         limit_day = _first_retained(checked_ms, schedule.limit_days)
         holds = await self._holds(checked_ms)
         day = max(limit_day, min([due_day, *(hold.day for hold in holds)]))
@@ -100,11 +101,11 @@ class KeyRetention:
                 reason=hold.reason,
                 before=dates.to_text(day * DAY_MS),
             )
-        elif hold is not None and hold.day < due_day:
+        elif hold is not None and keys.oldest_day < due_day:
             self._alert(
                 "sealing keys are kept beyond their retention",
                 reason=hold.reason,
-                hard_limit=dates.to_text((keys.first_day + schedule.limit_days) * DAY_MS),
+                hard_limit=dates.to_text((keys.oldest_day + schedule.limit_days) * DAY_MS),
             )
 
     def _confirmed_ms(self) -> int:
