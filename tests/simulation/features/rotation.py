@@ -255,7 +255,9 @@ class Rotation(Feature):
             data = self._puts.pop((connection, frame.request), frame.result)
             if isinstance(data, bytes) and data.startswith(b"CMQR"):
                 record = keyrecord.parse(data).record
-                self._signed_ms[record.client] = record.not_before_ms
+                # A record that is signed as a week passes has the new key and the former time.
+                period_ms = record.not_after_ms - SCHEDULE.record_days * DAY_MS
+                self._signed_ms[record.client] = max(record.not_before_ms, period_ms)
             elif isinstance(data, bytes) and data.startswith(b"CMQG"):
                 self._signed_ms[self.group] = grouprecord.parse(data).record.not_before_ms
         return (frame,)
