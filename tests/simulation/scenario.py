@@ -102,14 +102,19 @@ def _operate(world: World, what: str, work: Iterable[Coroutine[Any, Any, None]])
 
 
 def _drain(world: World) -> bool:
-    if world.plan.hostile:  # clients must work again once the broker behaves
+    def recovered() -> bool:
+        """Clients must work again once the broker behaves, and report what it has withheld."""
         own = [each for each in world.features if each.broker == "hostile"]
-        _run_until(world, lambda: not any(list(each.unfinished()) for each in own), _DRAIN)
-    seconds = _HOSTILE_DRAIN if world.plan.hostile else _DRAIN
-    if _run_until(world, lambda: not _left_over(world), seconds):
+        return not any(list(each.unfinished()) for each in own)
+
+    hostile = world.plan.hostile
+    _run_until(world, recovered, _DRAIN)
+    if _run_until(world, lambda: not _left_over(world), _HOSTILE_DRAIN if hostile else _DRAIN):
         return True
-    world.ledger.left_over += _left_over(world)
-    return False
+    _run_until(world, recovered, _DRAIN)  # from what was handled meanwhile
+    left = _left_over(world)
+    world.ledger.left_over += left
+    return not left
 
 
 def _left_over(world: World) -> list[str]:
