@@ -14,6 +14,7 @@ from ciphermq.protocol.cmq2.frames import DeliverFrame
 from ciphermq.protocol.envelope import Header, ReceiverRef
 from ciphermq.protocol.suites import Suite
 from ciphermq.server.broker.deliveries import Deliveries
+from ciphermq.server.transient import FIRST_TAG
 from support.broker import Broker
 
 
@@ -144,6 +145,17 @@ def test_an_old_broker_gets_a_renewal_for_each_delivery(
     consumer.held[1].ack(1)
     consumer.renew()
     assert session.renewed == tags
+
+
+def test_a_transient_request_does_not_take_the_renewal_of_stored_messages() -> None:
+    """It has no ack timeout, so renewing it tells the broker nothing about those behind it."""
+    session = Session()
+    consumer = ConsumerDeliveries(session)  # type: ignore[arg-type]
+    consumer.started(1, 300_000)
+    for tag in (FIRST_TAG, 1, 2):
+        consumer.deliver(DeliverFrame(1, tag, 0, False, 0, b"", b"", b""))
+    consumer.renew()
+    assert session.renewed == [1]
 
 
 async def test_a_late_nack_loses_nothing_at_a_broker_that_ignores_it(

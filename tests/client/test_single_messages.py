@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -11,8 +12,10 @@ import pytest
 
 from ciphermq._common import clock, limits
 from ciphermq.client import Client
+from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.receiving.deliveries import BrokerDelivery, ConsumerDeliveries
 from ciphermq.client.sending import sealing
+from ciphermq.client.sending.window import InFlightBatch
 from ciphermq.protocol.cmq2.frames import DeliverFrame
 from ciphermq.server.journal import OsFiles
 
@@ -65,6 +68,7 @@ def test_a_lone_ack_lingers_only_shortly_after_another(monkeypatch: pytest.Monke
     monkeypatch.setattr(clock, "source", SimpleNamespace(monotonic=lambda: now))
     deliveries: list[BrokerDelivery] = []
     consumer = ConsumerDeliveries(connection, on_delivery=deliveries.append)
+    consumer.started(1, None)
     for tag, pause in enumerate((0, 0.5, 0.5, 2), 1):
         now += pause * limits.ACK_LINGER
         consumer.deliver(DeliverFrame(1, tag, 0, False, 0, b"", b"", b"a batch"))
@@ -77,9 +81,43 @@ def test_the_last_ack_of_a_backlog_does_not_linger() -> None:
     connection = Mock()
     deliveries: list[BrokerDelivery] = []
     consumer = ConsumerDeliveries(connection, on_delivery=deliveries.append)
+    consumer.started(1, None)
     for tag in (1, 2, 3):
         consumer.deliver(DeliverFrame(1, tag, 0, False, 0, b"", b"", b"a batch"))
     for delivery in deliveries:
         delivery.ack(1)
     lingers = [call.kwargs["linger"] for call in connection.ack.call_args_list]
     assert lingers == [limits.ACK_LINGER, limits.ACK_LINGER, 0]
+
+
+async def test_no_ack_of_the_last_fetched_batch_lingers(
+    alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await bob.register_key()
+    await alice.sender("bob").send_many([b"1", b"2", b"3"])
+    messages = await bob.fetch(messages=3)
+    monkeypatch.setattr(limits, "ACK_LINGER", limits.DAY)
+    monkeypatch.setattr(BrokerConnection, "ack", ack := Mock())
+    for message in messages:
+        message.ack()
+    assert [call.kwargs["linger"] for call in ack.call_args_list] == [0, 0, 0]
+
+
+async def test_a_confirmed_message_is_freed_without_the_garbage_collector(
+    alice: Client, bob: Client
+) -> None:
+    """The collector counts objects and not their bytes, and commands make it run rarely."""
+
+    def kept() -> int:
+        return sum(type(each) is InFlightBatch for each in gc.get_objects())
+
+    await bob.register_key()
+    sender = alice.sender("bob")
+    gc.disable()
+    try:
+        before = kept()
+        for _ in range(10):
+            await sender.send("hello")
+        assert kept() <= before + 1
+    finally:
+        gc.enable()

@@ -9,12 +9,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from ciphermq._common import limits
 from ciphermq.client import Client, Message, connect
 from ciphermq.client.replies import MAX_TRANSIENT_PAYLOAD
+from ciphermq.client.transient_requests import TransientRequests
 from ciphermq.errors import (
     AccessRefused,
     BadRequest,
@@ -300,6 +302,14 @@ async def test_a_broker_that_stores_all_keeps_the_request(
         assert (await asked).text == "?"
     with pytest.raises(WaitTimeout):
         await alice.request("bob", "?", timeout=0.1, durable=False)
+
+
+async def test_a_confirmation_after_the_end_of_its_request_is_not_kept() -> None:
+    requests = TransientRequests()
+    with requests.watching(Mock()) as request:
+        pass
+    requests.confirmed(request, "an id")
+    assert not requests._confirmed
 
 
 RESPONDER = """

@@ -63,6 +63,8 @@ class TransientRequests:
 
     def confirmed(self, request: TransientRequest, message_id: str) -> None:
         """The broker has taken the request, which has this id."""
+        if request not in self._open:  # its reply or its timeout came first
+            return
         request.message_id = message_id
         self._confirmed[message_id] = request
         if (error := self._early.pop(message_id, None)) is not None:

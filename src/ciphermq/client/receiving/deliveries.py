@@ -150,6 +150,8 @@ class ConsumerDeliveries:
         """
         if len(self.held) > 1:
             return limits.ACK_LINGER
+        if not self.number:  # nothing follows a fetch
+            return 0.0
         before, self._last_lone_ack = self._last_lone_ack, clock.source.monotonic()
         return limits.ACK_LINGER if self._last_lone_ack - before < limits.ACK_LINGER else 0.0
 
@@ -177,9 +179,10 @@ class ConsumerDeliveries:
     def renew(self) -> None:
         """Tell the broker that all unacked messages are still wanted."""
         self._renewed = clock.source.monotonic()
-        for delivery in self.held.values():
-            self.connection.ack(delivery.tag, _NOTHING)
-            if self._ack_timeout_ms is not None and delivery.tag > self._settled_tag:
+        # Transient deliveries have the highest tags. Their renewal counts for no stored message.
+        for tag in sorted(self.held):
+            self.connection.ack(tag, _NOTHING)
+            if self._ack_timeout_ms is not None and tag > self._settled_tag:
                 break  # a broker that sends its timeout knows that later ones only wait
 
     def set_prefetch(self, prefetch: int) -> None:

@@ -78,7 +78,7 @@ class _SharedBatch:
 
     def __init__(self, messages: list[_UnconfirmedMessage]) -> None:
         self.in_flight: InFlightBatch | None = None
-        """None until it is sealed."""
+        """None until it is sealed, and again when it is done."""
         self.count = self.waiting = len(messages)
         """Messages, and those whose `send` still waits."""
         self._messages = messages
@@ -94,7 +94,9 @@ class _SharedBatch:
 
     def done(self, batch_id: bytes, error: BaseException | None) -> None:
         """The batch is confirmed, or never will be: answer its messages."""
-        for index, message in enumerate(self._messages):
+        # The messages refer to this batch: without the cycle, their bytes are freed at once.
+        messages, self._messages, self.in_flight = self._messages, [], None
+        for index, message in enumerate(messages):
             if message.answer.done():
                 continue
             if error is None:
