@@ -115,6 +115,10 @@ def test_a_damaged_header_is_refused_or_has_one_encoding(data: st.DataObject) ->
         replace(ONE, runs=(Run(BATCH, 1, 1, skip=1),)),
         replace(ONE, confirmed=((0, 1),)),
         replace(ONE, confirmed=((5, 6), (1, 2))),
+        replace(ONE, confirmed=((1, 2), (2, 3))),
+        replace(ONE, confirmed=((2, 2),)),
+        replace(ONE, confirmed=((1, numbering.MAX_NUMBER + 1),)),
+        replace(ONE, confirmed=tuple((at, at + 1) for at in range(1, 35, 2))),
         replace(ONE, receipts="../other"),
     ],
 )

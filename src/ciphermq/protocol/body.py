@@ -76,6 +76,10 @@ _U16: Final = struct.Struct(">H")
 _NO_HEADERS: Final = bytes(4)
 """Encoded properties up to their headers: an empty content type, and a count of 0."""
 _NUMBERING_PREFIX: Final = numbering_codec.HEADER_PREFIX.encode()
+_NUMBERING_START: Final = _U16.pack(len(_NUMBERING_PREFIX) + 16) + _NUMBERING_PREFIX
+"""The encoded name of the numbering's header, without the 16 digits of its batch."""
+_ONLY_NUMBERS: Final = b"\0\0\0\1" + _U16.pack(len(NUMBER_HEADER)) + NUMBER_HEADER.encode()
+"""The start of encoded properties that have nothing but the CRLs' numbers."""
 _SWAP: Final = sys.byteorder == "little"
 
 
@@ -382,8 +386,9 @@ def decode(plaintext: bytes, batch_id: bytes = b"") -> Messages:
     properties = None
     if payloads > others:
         properties = _decode_all(first, plaintext, others, property_sizes[1:])
-    elif first:  # a batch with a CRL's number only
-        properties = [decode_properties(first)] + [NO_PROPERTIES] * (count - 1)
+    elif first:
+        decoder = _decode_only_numbers if first.startswith(_ONLY_NUMBERS) else decode_properties
+        properties = [decoder(first)] + [NO_PROPERTIES] * (count - 1)
     if layout == MANIFEST_LAYOUT and properties is None:
         raise BodyRefused("a body of layout 2 is a manifest; this one has no headers")
     return Messages(plaintext, sent, properties, payload_sizes, numbering, first)
@@ -483,6 +488,10 @@ def decode_properties(data: bytes) -> Properties:
     return Properties(content_type or None, MappingProxyType(headers))
 
 
+_decode_only_numbers: Final = lru_cache(maxsize=8)(decode_properties)
+"""Most batches have the same CRL numbers. An application's headers are secret: none is cached."""
+
+
 def _decode_all(first: bytes, plaintext: bytes, start: int, sizes: array[int]) -> list[Properties]:
     """Decode the `first` message's properties and the others', which begin at `start`. Few of them
     differ, so equal ones are decoded once."""
@@ -519,8 +528,7 @@ def _replace_first(plaintext: bytes, count: int, properties: bytes, layout: int)
 
 
 def _numbering_name(batch_id: bytes) -> bytes:
-    name = numbering_codec.header_name(batch_id).encode()
-    return _U16.pack(len(name)) + name
+    return _NUMBERING_START + batch_id[8:].hex().encode()
 
 
 def _take_numbering(

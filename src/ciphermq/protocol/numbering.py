@@ -32,7 +32,7 @@ import msgspec
 
 from ciphermq._common import limits
 from ciphermq.errors import BodyRefused, UsageError
-from ciphermq.protocol import ids, spans
+from ciphermq.protocol import ids
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.spans import Spans
 
@@ -51,7 +51,7 @@ _STREAM_SIZE: Final = 16
 _SPAN: Final = struct.Struct(">QQ")
 _RUN: Final = struct.Struct(">16sHQB")
 _OWN: Final = bytes(16)
-_RECEIPTS: Final = re.compile(r"([0-9a-f]{24})?")
+_RECEIPTS: Final = re.compile(r"[0-9a-f]{24}")
 
 
 class Run(msgspec.Struct, frozen=True):
@@ -89,11 +89,6 @@ def new_stream(now_ms: int) -> bytes:
 def began_ms(stream: bytes) -> int:
     """When a stream began, by its sender's clock."""
     return int.from_bytes(stream[:6], "big")
-
-
-def header_name(batch_id: bytes) -> str:
-    """The header's name in the batch with this id."""
-    return HEADER_PREFIX + batch_id[8:].hex()
 
 
 def encode(numbering: Numbering, count: int) -> bytes:
@@ -143,16 +138,23 @@ def decode(value: bytes, count: int, *, again: bool = False) -> Numbering:
     return numbering
 
 
+def _are_valid(ranges: Spans) -> bool:
+    before = 0
+    for start, stop in ranges:
+        if not before < start < stop <= MAX_NUMBER:
+            return False
+        before = stop
+    return True
+
+
 def _fault(numbering: Numbering, count: int) -> str | None:
     runs, confirmed = numbering.runs, numbering.confirmed
     if not ids.is_batch_id(numbering.stream):
         return "its stream has no valid id"
-    if not _RECEIPTS.fullmatch(numbering.receipts):
+    if numbering.receipts and not _RECEIPTS.fullmatch(numbering.receipts):
         return "its token for receipts is not 24 hexadecimal digits"
-    if len(confirmed) > MAX_CONFIRMED or confirmed != spans.of(confirmed):
-        return f"its confirmed numbers are not up to {MAX_CONFIRMED} ascending ranges"
-    if confirmed and not (confirmed[0][0] > 0 and confirmed[-1][1] <= MAX_NUMBER):
-        return "a confirmed number is out of range"
+    if len(confirmed) > MAX_CONFIRMED or not _are_valid(confirmed):
+        return f"its confirmed numbers are not up to {MAX_CONFIRMED} valid ranges that ascend"
     if not 0 < len(runs) <= MAX_RUNS:
         return f"it has {len(runs)} runs; 1 to {MAX_RUNS} are allowed"
     if len(runs) > 1 and len({run.batch_id for run in runs}) < len(runs):

@@ -157,19 +157,19 @@ class GapWatch:
         given, origin = arrival.numbering, arrival.origin
         if given is None or origin.sender is None or not self._watches(origin):
             return arrival
-        own = spans.of((run.first, run.first + run.count) for run in given.runs if run.first)
+        own = [(run.first, run.first + run.count) for run in given.runs if run.first]
         self._reader = self._reader or 1 + chance.ids.getrandbits(62)
         counts = self._counts
         # The sender's clock may be ahead. The broker's may be false, but has only this much say.
         sealed_ms = min(origin.created_ms, origin.published_ms - counts.skew_ms)
         sealed_ms = max(sealed_ms, origin.created_ms - limits.CLOCK_SKEW * 1000)
         age_ms = max(0, origin.created_ms - numbering.began_ms(given.stream))
-        first = own[0][0] if own and not given.again else 0
+        first = min(own)[0] if own and not given.again else 0
         sighting = Sighting(
             self._queue,
             origin.sender,
             given.stream,
-            given.confirmed if given.again else spans.union(given.confirmed, own),
+            given.confirmed if given.again else spans.of((*given.confirmed, *own)),
             first,
             sealed_ms,
             0 if origin.exchange else sealed_ms - age_ms,  # the binding may be younger
