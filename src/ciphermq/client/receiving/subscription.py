@@ -180,20 +180,26 @@ class Subscription:
         limit = max(0.0, min(waits)) if waits else None
         arrived = self._feed.arrived
         self._waiting, self._woken = True, not arrived.is_set()
+        # `asyncio.timeout` costs more than the wait itself, and only the caller's timeout needs it.
+        timer = None
+        if limit is not None and limit != left:
+            timer = self._loop.call_later(limit, arrived.set)
         try:
-            if limit is None:  # a timeout of None would cost as much as the wait itself
+            if left is None or timer is not None:
                 await arrived.wait()
             else:
                 async with asyncio.timeout(limit):
                     await arrived.wait()
         except TimeoutError:
-            if limit == left and not arrived.is_set():
+            if not arrived.is_set():
                 raise WaitTimeout(
                     f"no message came in queue {self.queue!r} within {of:g} s: "
                     + self._context.connection.describe()
                 ) from None
         finally:
             self._waiting = False
+            if timer is not None:
+                timer.cancel()
 
     def renew(self) -> None:
         """See `Receiver.renew`."""

@@ -315,13 +315,14 @@ class Sender:
     async def _keys(self) -> list[ReceiverKey] | None:
         """The receivers' keys. While the broker can't look them up, they are asked for again, until
         every message has reached its own timeout; None then."""
-        backoff = Backoff()
+        backoff = None
         try:
             while self._batcher.count:
                 try:
                     return await self._sealer.keys(self.route.to)
                 except Unavailable as error:
                     self._key_refusal = error
+                backoff = backoff or Backoff()
                 await asyncio.sleep(backoff.next())
             return None
         finally:
