@@ -7,6 +7,7 @@ our tables are created, and which error a failure raises.
 from __future__ import annotations
 
 import os
+import re
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -19,6 +20,9 @@ from ciphermq.errors import CipherMQError, UsageError
 _PAGE_SIZE: Final = 32 * limits.KIB
 """The page size of a new file. Payloads of half a megabyte cost half as much as with SQLite's 4
 KiB, and small rows cost the same."""
+
+_POSTGRES: Final = re.compile(r"\s*postgres(?:ql)?(?:\+\w+)?:/|(?:.*\s)?(?:dbname|password)\s*=")
+"""An address of PostgreSQL. `Path` leaves only one of a URL's two slashes."""
 
 Values = Sequence[Any] | Mapping[str, Any]
 """The values of a statement's parameters, by position or by name."""
@@ -46,6 +50,7 @@ class SqliteStore:
         of another, perhaps the application, so its mode stays as it is; the caller ensures that
         only one thread uses it at a time. `claim` is called with the file before any table is
         changed, and may refuse."""
+        _check_place(where, name)
         self._name = name
         self._failure = failure
         self._owned = not isinstance(where, sqlite3.Connection)
@@ -206,6 +211,24 @@ class SqliteStore:
     def _version(self, table: str) -> int:
         row = self.connection.execute(f"SELECT max(version) FROM {table}").fetchone()  # noqa: S608
         return int(row[0] or 0)
+
+
+def _check_place(where: object, name: str) -> None:
+    """Refuse what was meant for PostgreSQL, without quoting it: its password would get into an
+    error, or into the name of a new file."""
+    if isinstance(where, sqlite3.Connection):
+        return
+    if not isinstance(where, str | os.PathLike):
+        kind = type(where)
+        given = f"{kind.__module__.partition('.')[0]}.{kind.__name__}"
+    elif _POSTGRES.match(str(where)) and not os.path.exists(where):  # noqa: PTH110 - never raises
+        given = "an address of PostgreSQL"
+    else:
+        return
+    raise UsageError(
+        f"this {name} is in SQLite, and needs a file or a sqlite3 connection, not {given}: for "
+        f"PostgreSQL, use `ciphermq.Postgres{name.title()}` in Python"
+    )
 
 
 def _autocommit(connection: sqlite3.Connection) -> bool | None:

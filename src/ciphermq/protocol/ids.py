@@ -126,10 +126,10 @@ def message_id(batch_id: bytes, index: int) -> str:
     return f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"
 
 
-def parse_message_id(text: str) -> tuple[bytes, int]:
+def parse_message_id(text: str | uuid.UUID) -> tuple[bytes, int]:
     """Split a message id into batch id and index. Raises `UsageError` if it is no message id."""
     try:
-        value = uuid.UUID(text).int
+        value = uuid.UUID(str(text)).int  # a column of the type uuid gives back no text
     except ValueError:
         raise UsageError(f"{text!r} is not a message id (a UUID was expected)") from None
     batch_id = (value & ~_INDEX_MASK).to_bytes(16, "big")

@@ -23,6 +23,10 @@ _URL: Final = re.compile(
 _HOST: Final = re.compile(r"(?:\[(?P<six>[^\]]+)\]|(?P<name>[^:]*))(?::(?P<port>\d*))?")
 _PAIR: Final = re.compile(r"(\w+)\s*=\s*(?:'((?:[^'\\]|\\.)*)'|((?:[^\s'\\]|\\.)*))(?:\s+|$)")
 
+_RUN_TOGETHER: Final = re.compile(r"(?:password|pwd)\s*=|://", re.IGNORECASE)
+"""In a name, this shows that a wrong separator has put the rest of the address there."""
+
+_FILES: Final = ("sslcert", "sslcrl", "sslkey", "sslrootcert")
 _USED: Final = frozenset(
     {
         "application_name", "dbname", "gsslib", "host", "krbsrvname", "options", "passfile",
@@ -66,6 +70,14 @@ class DatabaseAddress:
                 f"{repr(unknown[0]) if known else 'a setting'} of the database's address: give it "
                 f"an address with no others than {', '.join(sorted(_USED))}"
             )
+        # Errors quote these names, ours and the server's.
+        if any(_RUN_TOGETHER.search(settings.get(name, "")) for name in ("host", "dbname", "user")):
+            raise UsageError(
+                "the database's address has a URL or a password in the place of a name: separate "
+                "`host=… dbname=…` by spaces, and begin a URL's settings with ?"
+            )
+        self.files = {name: settings[name] for name in _FILES if name in settings}
+        """The settings that name a file."""
         self.hosts = _hosts(settings.pop("host", ""), settings.pop("port", ""))
         """Names and ports. None leaves them to the environment, as libpq does."""
         used = {name: value for name, value in settings.items() if name in _USED}

@@ -12,12 +12,13 @@ happened.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import threading
 import weakref
 from collections.abc import Coroutine
 from concurrent.futures import Future
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import asyncpg
 
@@ -57,6 +58,8 @@ class OwnConnection:
         self, where: object, tables: TableSet, *, timeout: float = limits.STORE_TIMEOUT
     ) -> None:
         """`timeout` limits each statement. Raises `UsageError` for a malformed `where`."""
+        if not isinstance(cast("object", timeout), int | float) or not 0 < timeout < math.inf:
+            raise UsageError(f"timeout is a number of seconds above 0, not {timeout!r}")
         # Django's settings are read late: its test runner changes the database's name.
         django = type(where).__module__.startswith("django.") or hasattr(where, "settings_dict")
         self._where = where
@@ -193,7 +196,7 @@ class _DatabaseSession:
                     await self._connect_to(*host)
             except _FAILURES as error:
                 self._disconnect()
-                reasons.append(f"{host_text(*host)}: {failures.reason(error)}")
+                reasons.append(f"{host_text(*host)}: {self._reason(error)}")
                 temporary |= failures.is_temporary(error)
                 refused |= failures.is_login_refused(error)
             except ValueError:  # its text may quote the value
@@ -212,6 +215,13 @@ class _DatabaseSession:
             f"the {self._tables.name} can't connect to {self._address} ({'; '.join(reasons)})",
             temporary=temporary,
         )
+
+    def _reason(self, error: BaseException) -> str:
+        if isinstance(error, FileNotFoundError | PermissionError):  # that of `ssl` names no file
+            for setting, path in self._address.files.items():
+                if not os.access(path, os.R_OK):
+                    return f"the file of `{setting}` is missing or can't be read"
+        return failures.reason(error)
 
     async def _fetch_password(self) -> bool:
         """Ask the key service, if that has the password and was not asked yet."""

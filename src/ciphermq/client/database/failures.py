@@ -14,6 +14,12 @@ _TEMPORARY: Final = ("08", "25006", "25P03", "40", "53", "55P03", "57", "58")
 """The beginnings of the SQLSTATEs of a lost connection, a standby, a conflict, a lack of resources,
 a timeout, a shutdown and an I/O error."""
 
+_LOST: Final = ("08", "25P03", "57P")
+"""Those of them after which the connection is closed."""
+
+APPLICATION: Final = "the application's database"
+"""The place of an error on the application's own connection."""
+
 _DISCONNECTED: Final = ("OperationalError", "InterfaceError", "InternalClientError")
 """What drivers call their error if the server has sent none."""
 
@@ -58,6 +64,11 @@ def is_temporary(error: BaseException) -> bool:
     return (disconnected or isinstance(error, OSError)) and not isinstance(error, ValueError)
 
 
+def _is_lost(error: BaseException) -> bool:
+    state = sqlstate(error)
+    return is_temporary(error) and (not state or state.startswith(_LOST))
+
+
 def explained(error: BaseException, tables: TableSet, place: str) -> CipherMQError:
     """Our error for a driver's, which came from the database at `place`."""
     state, name = sqlstate(error), tables.name
@@ -76,4 +87,7 @@ def explained(error: BaseException, tables: TableSet, place: str) -> CipherMQErr
         )
     elif state == "25006":
         message += ": the transaction is read-only, or the server is a standby"
+    elif place == APPLICATION and _is_lost(error):
+        # Otherwise a worker with one connection waits forever for a database that is long back.
+        message += ": CipherMQ doesn't reconnect your connection, so use a new one"
     return tables.error(message, temporary=is_temporary(error))

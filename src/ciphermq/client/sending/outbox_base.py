@@ -37,6 +37,8 @@ _COUNT_PARTS: Final = 16
 """Counting reads all rows of a route. So a process counts again only when it has used this part of
 the capacity that it last saw, or after `_COUNT_AFTER_MS`."""
 _PENDING: Final = ("waiting", "sent")
+_IF_WAITING: Final = "Is a relay running, and what does it log?"
+_IF_SENT: Final = "Is a receiver running, with an Inbox and the right to publish receipts?"
 
 
 class RelayDatabase(Protocol):
@@ -223,10 +225,9 @@ class OutboxBase(ABC):
         if count < most:
             return
         why = (
-            f"{sent} of them were sent, up to {attempts} times. Is a receiver running, with an "
-            "Inbox and the right to publish receipts?"
+            f"{sent} of them were sent, up to {attempts} times. {_IF_SENT}"
             if sent
-            else "None of them was sent. Is a relay running, and what does it log?"
+            else f"None of them was sent. {_IF_WAITING}"
         )
         since = dates.to_text(int.from_bytes((oldest or b"")[:6], "big"))
         raise OutboxFull(
@@ -311,6 +312,8 @@ class OutboxBase(ABC):
 
     def wait(self, message_id: str, limit: Seconds | None = None) -> MessageState:
         """Block until no receipt is owed for a message. A relay must be running, in any process.
+
+        In an event loop, use `wait_async`: this call would stop a relay of that loop too.
 
         Args:
             message_id: What `add` has returned. Commit its transaction first.
@@ -402,7 +405,11 @@ def _pauses(limit: float | None) -> Iterator[float]:
 
 def _next_pause(pauses: Iterator[float], found: MessageState) -> float:
     if (pause := next(pauses, None)) is None:
-        sent = f"it was sent {found.attempts} times" if found.attempts else "no relay has sent it"
+        sent = (
+            f"it was sent {found.attempts} times. {_IF_SENT}"
+            if found.attempts
+            else f"no relay has sent it. {_IF_WAITING}"
+        )
         raise WaitTimeout(
             f"message {found.message_id} has no receipt of {', '.join(found.owing)} yet: {sent}"
         )

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import cast
 
 import msgspec
 
 from ciphermq.crypto import receipts
 from ciphermq.crypto.pki import names, pem
 from ciphermq.crypto.pki.verify import ChainVerifier
-from ciphermq.errors import IdentityError, ReceiptInvalid
+from ciphermq.errors import IdentityError, ReceiptInvalid, UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.receipt import parse
 
@@ -61,8 +62,12 @@ def verify_receipt(
             name the message.
         IdentityError: A file can't be read, or `ca` has no CA's certificate.
         RevocationListStale: `crl` has no CRL of the signer's CA, or one of an unknown CA.
-        UsageError: `message_id` is no message id.
+        UsageError: `receipt` is not bytes, or `message_id` is no message id.
     """
+    if not isinstance(cast("object", receipt), bytes | bytearray | memoryview):
+        raise UsageError(
+            f"a receipt is bytes, such as `state.receipts[0]`, not {type(receipt).__name__}"
+        )
     base_id, index = ids.parse_message_id(message_id)
     verifier = ChainVerifier(_blocks("CERTIFICATE", ca), _blocks("X509 CRL", crl))
     try:
