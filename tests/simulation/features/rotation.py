@@ -208,7 +208,8 @@ class Rotation(Feature):
     def _pass(self, seconds: float) -> None:
         world = self.world
         world.happened("a week passes" if seconds == 7 * DAY else "time passes")
-        for each in (world.operator, *world.programs.values()):
+        world.operator.machine.slept += seconds
+        for each in world.programs.values():
             each.machine.slept += seconds
 
     async def _until_checked(self) -> None:
