@@ -238,3 +238,20 @@ def test_a_program_without_postgresql_imports_none_of_it() -> None:
     wanted = r"asyncpg|psycopg|sqlalchemy|django|ciphermq\.client\.(database\.|.*postgres)"
     found = {name for name in done.stdout.split() if re.match(wanted, name)}
     assert found <= {"ciphermq.client.database.operations"}  # SQLite's Outbox uses it too
+
+
+def test_a_session_does_not_hide_the_transaction_of_its_connection(database: Database) -> None:
+    """The session's commit would commit nothing, and the message would be acked."""
+    import sqlalchemy.orm
+
+    database.execute(TABLES.sql())
+    side = ApplicationSide(TABLES)
+    engine = sqlalchemy.create_engine(database.url.replace(":", "+psycopg:", 1))
+    with engine.connect() as connection, sqlalchemy.orm.Session(connection) as session:
+        with side.transaction(session):
+            side.run(session, query(INSERT, 1))
+        connection.begin()
+        with pytest.raises(UsageError, match="another transaction"), side.transaction(session):
+            side.run(session, query(INSERT, 2))
+    engine.dispose()
+    assert notes(database) == [1]

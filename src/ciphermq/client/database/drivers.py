@@ -279,7 +279,9 @@ class _AlchemyDriver(_BlockingDriver):
         return _plain(result) if result.returns_rows else []
 
     def in_transaction(self) -> bool:
-        return bool(self._connection.in_transaction())
+        # A session that is bound to a connection joins its transaction, and never commits that.
+        both = self._connection, getattr(self._connection, "bind", None)
+        return any(hasattr(each, "in_transaction") and each.in_transaction() for each in both)
 
     def autocommits(self) -> bool:
         return bool(getattr(self._core().connection.dbapi_connection, "autocommit", False))
@@ -357,7 +359,7 @@ class _AsyncAlchemyDriver(_AsyncDriver):
         return rows
 
     def in_transaction(self) -> bool:
-        return bool(self._connection.in_transaction())
+        return _AlchemyDriver(self._connection).in_transaction()
 
     async def autocommits(self) -> bool:
         return bool(await self._connection.run_sync(lambda it: _AlchemyDriver(it).autocommits()))
