@@ -298,11 +298,12 @@ def _without_receipts(seqs: Iterable[int]) -> str:
 
 def _drop_sealed(row: SealedRow) -> Operation[None]:
     """Delete a batch that was not confirmed. No later batch may name its numbers as confirmed."""
+    # Not `UPDATE ... FROM`: an Outbox without an identity also runs on SQLite before 3.33.
+    following = "(SELECT s.next_number FROM ciphermq_outbox_sealed s WHERE s.seq = $1::bigint)"
     yield Sql(
-        "UPDATE ciphermq_outbox_stream SET since = s.next_number FROM ciphermq_outbox_sealed s"
-        " WHERE s.seq = $1::bigint AND s.route = ciphermq_outbox_stream.route"
-        " AND s.next_number > since",
-        row.seq,
+        f"UPDATE ciphermq_outbox_stream SET since = {following}"
+        f" WHERE route = $2::bigint AND since < {following}",
+        *(row.seq, row.route),
     )
     yield Sql("DELETE FROM ciphermq_outbox_sealed WHERE seq = $1::bigint", row.seq)
 

@@ -84,7 +84,11 @@ T = TypeVar("T")
 
 _log = get_logger("client")
 
-_HOPELESS: Final = (BadRequest, ConflictingDuplicate, ResourceLimit, BatchError, RowForged)
+_UNSEALABLE: Final = (BatchError, RowForged)
+"""Errors of rows that can never be sealed. No refusal is among them: until then the broker was only
+asked for keys and the receipts' queue, and its answer must not cost a message."""
+
+_HOPELESS: Final = (BadRequest, ConflictingDuplicate, ResourceLimit, *_UNSEALABLE)
 """Errors that no retry can fix: the batch is too old, expired, or has the id of another."""
 
 _BATCHES_PER_COMMIT: Final = 8
@@ -489,7 +493,7 @@ class Relay:
                     sealed.append(batch)
                 if batch is None or len(batch.waiting.rows) < len(each.rows):
                     stopped.add(each.route)
-            except _HOPELESS as error:
+            except _UNSEALABLE as error:
                 lost.append(FailedRows([row.seq for row in each.rows], error))
                 self._fail(each.route, error, pause=False)
             except CipherMQError as error:
