@@ -92,7 +92,7 @@ OnSettled = Callable[["DeliveryInfo", Bitmap, bool], None]
 class BatchAcks:
     """The state of one delivered batch's messages: open, acked, flushed."""
 
-    __slots__ = ("_flusher", "acked", "committed", "delivery", "open", "origin")
+    __slots__ = ("_flusher", "acked", "committed", "delivery", "in_transaction", "open", "origin")
 
     def __init__(
         self, origin: DeliveryInfo, live: Bitmap, delivery: DeliveryHolder, flusher: AckFlusher
@@ -104,6 +104,8 @@ class BatchAcks:
         """Acked by the application, and not flushed."""
         self.committed: Bitmap = 0
         """Messages that the Inbox has recorded as done."""
+        self.in_transaction: Bitmap = 0
+        """Messages whose effect is being written. Their acks stand or fall with that commit."""
         self.delivery = delivery
         self._flusher = flusher
         flusher.hold(self)
@@ -173,6 +175,23 @@ class BatchAcks:
                 else:
                     send()
                 self._flusher.note(self)
+
+    def begin_transaction(self, bits: Bitmap) -> Bitmap:
+        """A transaction of the Inbox begins. Returns the messages for `end_transaction`."""
+        with self._flusher.lock:
+            bits &= self.open
+            self.in_transaction |= bits
+            return bits
+
+    def end_transaction(self, bits: Bitmap) -> None:
+        """It has ended. Acks from inside it are sent, or taken back unless they are `committed`."""
+        with self._flusher.lock:
+            self.in_transaction &= ~bits
+            if early := bits & self.acked:
+                undone = early & ~self.committed
+                self.acked ^= undone
+                self.open |= undone
+                self._flusher.transaction_ended(self)
 
     def forget(self, bits: Bitmap) -> None:
         """Another receiver that shares the Inbox has done these messages."""
@@ -304,6 +323,14 @@ class AckFlusher:
         elif not settling.open:
             self._let_go(settling)
 
+    def transaction_ended(self, settling: BatchAcks) -> None:
+        """Acks of `settling` have waited for a transaction, perhaps past their `flush`."""
+        if not settling.acked:
+            self._unflushed.pop(id(settling), None)
+        self.flush_committed()
+        if self.commit_later is not None and self._unflushed:
+            self._on_unflushed()  # others were acked while these waited, and have set no timer
+
     def flush(self) -> None:
         """Commit all collected acks, and send them to the broker; none is sent if the commit
         fails."""
@@ -321,7 +348,7 @@ class AckFlusher:
         return [
             (settling, bits)
             for settling in self._unflushed.values()
-            if (bits := settling.acked & ~settling.committed)
+            if (bits := settling.acked & ~settling.committed & ~settling.in_transaction)
         ]
 
     def flush_committed(self) -> None:
@@ -368,13 +395,13 @@ def _batch_of(origin: DeliveryInfo) -> BatchKey:
 
 def sightings_of(settled: Iterable[tuple[DeliveryInfo, Bitmap]]) -> list[Sighting]:
     """What to store about these settled messages, as far as their streams are watched."""
-    return [
-        msgspec.structs.replace(
-            origin.sighting, settled=spans.of_bits(origin.first, bits if origin.first else 0)
-        )
-        for origin, bits in settled
-        if origin.sighting is not None and bits
-    ]
+    found = []
+    for origin, bits in settled:
+        if (sighting := origin.sighting) is not None and bits:
+            own = spans.of_bits(origin.first, bits if origin.first else 0)
+            numbers = spans.union(sighting.settled, own)
+            found.append(msgspec.structs.replace(sighting, settled=numbers))
+    return found
 
 
 class Carrier(msgspec.Struct, frozen=True):

@@ -182,7 +182,10 @@ class GapWatch:
         if given.again:
             skipped = (spans.of_bits(run.first, run.skip) for run in given.runs if run.first)
             settled = spans.of(span for some in skipped for span in some)
-            self._note([msgspec.structs.replace(sighting, settled=settled)])
+            # Stored with the batch's other messages too: a worker that shares the Inbox may look
+            # for gaps as soon as these are acked.
+            sighting = msgspec.structs.replace(sighting, settled=settled)
+            self._note([sighting])
         return arrival._replace(origin=msgspec.structs.replace(origin, sighting=sighting))
 
     def _watches(self, origin: DeliveryInfo) -> bool:

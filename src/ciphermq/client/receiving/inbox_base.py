@@ -207,6 +207,7 @@ class TransactionWork:
         """The messages that the transaction completes."""
         self._repeated: list[tuple[Message | Batch, Bitmap]] = []
         """What was done before, if that keeps the block from running."""
+        self._begun: list[Bitmap] = []
 
     def leave_out(self, done: Sequence[Bitmap]) -> None:
         """Narrow each batch to what is not `done`, which has an item for each of `asked`.
@@ -252,16 +253,19 @@ class TransactionWork:
         )
 
     def __enter__(self) -> None:
-        pass
+        self._begun = [each.settling.begin_transaction(each.bits) for each in self._work]
 
     def __exit__(self, kind: object, *_: object) -> None:
         """Ack what was left out. The rest is acked by the application, and needs no commit then."""
+        if kind is None:
+            for each, (_origin, fresh) in zip(self._work, self.fresh, strict=True):
+                each.settling.committed |= fresh
+        for each, bits in zip(self._work, self._begun, strict=True):
+            each.settling.end_transaction(bits)
         for each, bits in self._repeated:
             each.settling.forget(bits)
         if kind is not None:
             return
-        for each, (_origin, fresh) in zip(self._work, self.fresh, strict=True):
-            each.settling.committed |= fresh
         for each, (_origin, asked), (_origin, fresh) in zip(
             self._work, self.asked, self.fresh, strict=True
         ):

@@ -21,6 +21,7 @@ can make it accept a forgotten batch.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from ciphermq.client.receiving import pending
@@ -34,6 +35,7 @@ from ciphermq.client.receiving.inbox_base import (
     too_old,
 )
 from ciphermq.client.sqlite import SqliteStore
+from ciphermq.errors import DuplicateConflict
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 
@@ -187,7 +189,10 @@ class InboxTables:
         carrier = _carrier_of(origin)
         if carrier is None or origin.carrier is None:
             return 0
-        return self._find(carrier).done >> origin.carrier.start & bitmap.full(origin.count)
+        try:
+            return self._find(carrier).done >> origin.carrier.start & bitmap.full(origin.count)
+        except DuplicateConflict:
+            return 0
 
     def mark(self, origin: DeliveryInfo, bits: Bitmap) -> int | None:
         """Note that these messages are done too.
@@ -195,7 +200,9 @@ class InboxTables:
         Returns the number of the batch's row; None when all of it is done.
         """
         if bits and (carrier := _carrier_of(origin)) is not None and origin.carrier is not None:
-            self.mark(carrier, bits << origin.carrier.start)
+            # A sender that uses the carrier's id again must not keep a stored message from ending.
+            with suppress(DuplicateConflict):
+                self.mark(carrier, bits << origin.carrier.start)
         known = self._find(origin)
         done, seq = known.done | bits, known.seq
         whole = done == bitmap.full(origin.count)
@@ -312,7 +319,7 @@ class InboxTables:
 def _carrier_of(origin: DeliveryInfo) -> DeliveryInfo | None:
     """The batch by which a released program knows these messages, if that has another id."""
     carrier = origin.carrier
-    if carrier is None or carrier.again:
+    if carrier is None or carrier.again or carrier.batch_id == origin.batch_id:
         return None
     return DeliveryInfo(
         origin.queue, origin.sender, carrier.batch_id, carrier.count, carrier.digest
