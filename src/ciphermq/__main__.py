@@ -13,14 +13,15 @@ from ciphermq.errors import NotInstalled
 PROGRAMS: Final = Seam[Callable[[], None]]("programs")
 """A program's main function. Its script outlasts a deleted extension, and must then say so."""
 
-_GC_THRESHOLD: Final = 50_000
+_FIRST_COLLECTION: Final = 150_000
+"""Net allocations before the first garbage collection: more than a short command makes."""
 
 
 def main() -> None:
     """Run the command line, if the packages it needs are installed."""
     # A start makes many objects that stay. Searching them for garbage, again and again while
     # modules load and once more at the exit, would take a fifth of a short command's time.
-    gc.set_threshold(_GC_THRESHOLD)
+    _postpone_collection()
     try:
         with needing("the command line"):
             from ciphermq.cli.main import main as run
@@ -31,6 +32,18 @@ def main() -> None:
         run()
     finally:
         gc.freeze()
+
+
+def _postpone_collection() -> None:
+    """Only the first is late: garbage would pile up in a command that runs for days."""
+    usual = gc.get_threshold()
+
+    def restore(*_: object) -> None:
+        gc.set_threshold(*usual)
+        gc.callbacks.remove(restore)
+
+    gc.set_threshold(_FIRST_COLLECTION)
+    gc.callbacks.append(restore)
 
 
 def proxy() -> None:

@@ -80,3 +80,17 @@ def test_send_loads_neither_the_server_nor_other_commands(tmp_path):
             timeout=120,
         )
     assert ended.returncode == 0, ended.stderr
+
+
+def test_only_the_first_garbage_collection_is_postponed():
+    program = (
+        "import contextlib, gc\n"
+        "from ciphermq.__main__ import main\n"
+        "usual = gc.get_threshold()\n"
+        "with contextlib.suppress(SystemExit):\n"
+        "    main()\n"
+        "assert gc.get_threshold() > usual\n"
+        "gc.collect(0)\n"
+        "assert (gc.get_threshold(), gc.callbacks) == (usual, [])\n"
+    )
+    subprocess.run([sys.executable, "-c", program, "--version"], check=True, timeout=120)
