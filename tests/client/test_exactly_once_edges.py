@@ -142,3 +142,30 @@ async def test_cancelled_numbers_are_stored_before_their_batch_is_acked(
         await broker.reaches("bob", 0, 0)
         assert inbox.review("bob", (), SeenStreams.missing) == {}
     assert found == []
+
+
+@pytest.mark.parametrize("queue", ["alice/jobs", "bob"])
+async def test_what_others_took_between_two_runs_is_no_gap(
+    alice: Client, bob: Client, tmp_path: Path, queue: str
+) -> None:
+    """A group's queue is shared by design. Another is, once a receiver has seen others there."""
+    found: list[MessageGap] = []
+    await alice.register_key()
+    await alice.groups.create("alice/jobs", ["bob"])
+
+    async def pass_one(receiver: ciphermq.Receiver | None) -> None:
+        await alice.sender(queue).send("x")
+        message = await anext(receiver) if receiver else (await bob.fetch(queue))[0]
+        message.ack()
+
+    with Inbox(tmp_path / "inbox") as inbox:
+        options: dict[str, Any] = {"inbox": inbox, "on_gap": found.append, "timeout": TIMEOUT}
+        async with bob.receiver(queue, **options) as receiver:
+            await pass_one(receiver)
+            await pass_one(receiver)
+        if queue == "bob":
+            inbox.review(queue, (), lambda streams: setattr(streams, "contested", True))
+        await pass_one(None)
+        async with bob.receiver(queue, **options) as receiver:
+            await pass_one(receiver)
+    assert found == []

@@ -133,7 +133,10 @@ class GapWatch:
         self._options = options
         self._strict = options.whole_stream is True
         self._off = options.whole_stream is False or self._queue.startswith(ids.DEAD_PREFIX)
+        if ids.group_owner(self._queue) and not (self._strict or isinstance(inbox, RemoteInbox)):
+            self._off = True  # other members take messages, also while this one is not running
         self._wake = wake
+        self._reviewed = False
         self._reader = 0
         self._streams = SeenStreams()
         """Used without an Inbox."""
@@ -279,7 +282,7 @@ class GapWatch:
 
     def _find(self, lost: Missing) -> Steps[bool]:
         """Add the gaps to `lost`, and return whether other numbers are missing."""
-        missing = yield from self._review(SeenStreams.missing)
+        missing = yield from self._review(self._missing)
         self._suspects = still_missing(self._suspects, missing)
         if not self._suspects:
             self._suspects, self._waited, self._empty_since = missing, 0.0, None
@@ -300,6 +303,13 @@ class GapWatch:
             yield from self._review(lambda streams: self._close(streams, suspects, look, lost))
             self._counts.contested = False
         return True
+
+    def _missing(self, streams: SeenStreams) -> Missing:
+        if streams.contested and not self._reviewed:
+            # Those whom an earlier receiver has noticed will have gone on while it was away.
+            self._restarts(streams)
+        self._reviewed = True
+        return streams.missing()
 
     def _overdue(self, look: QueueLook, missing: Missing) -> Missing:
         """The missing numbers that can't be expected any more."""
