@@ -58,3 +58,28 @@ def test_off_leaves_the_keys_as_released_clients_read_them(deployment: Deploymen
     assert scheduled.current_key.key_id in alice.keyring
     assert alice.keys.lost() == []
     assert not (alice.path / "sealing" / "seeds.json").exists()
+
+
+def test_keys_that_were_moved_for_a_mount(
+    deployment: Deployment, tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mount, state = tmp_path / "mount", tmp_path / "state"
+    assert run(["keys", "schedule"]) == 0
+    words = ["identity", "mount", "alice", str(mount), "--state", str(state)]
+    state.touch()
+    assert run(words) != 0
+    assert not mount.exists()
+    state.unlink()
+    assert run(words) == 0
+    assert run(words) == 2
+    assert "moved already" in capsys.readouterr().err
+    for command in ("show", "renew"):
+        assert run(["keys", command, "--identity", str(mount)]) == 2
+        assert "CIPHERMQ_STATE_HOME" in capsys.readouterr().err
+    signed = str(tmp_path / "alice.signed")
+    assert run(["identity", "renew", "alice", "--out", signed]) == 0
+    assert run(["identity", "import", signed, "--to", str(mount)]) == 0
+    capsys.readouterr()
+    assert run_json(capsys, "identity", "show", str(mount))[1]["status"] == "no sealing keys"
+    monkeypatch.setenv("CIPHERMQ_STATE_HOME", str(state))
+    assert len(run_json(capsys, "identity", "show", str(mount))[1]["sealing_keys"]) == 1

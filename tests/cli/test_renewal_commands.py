@@ -140,7 +140,11 @@ def test_the_timer(tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("CIPHERMQ_PASSPHRASE_COMMAND", 'cat "100%"')
     assert run([*words, "--print"]) == 0
     assert 'Environment="CIPHERMQ_PASSPHRASE_COMMAND=cat \\"100%%\\""' in capsys.readouterr().out
-    (secret := tmp_path / "passphrase").write_text("secret\n")
+    (secret := tmp_path / "passphrase").write_text("mistyped\n")
+    assert run([*words, "--passphrase-file", str(secret)]) == 2
+    assert str(secret) in capsys.readouterr().err
+    assert not (tmp_path / "ciphermq-renewal.timer").exists()
+    secret.write_text("secret\n")
     assert run([*words, "--passphrase-file", str(secret)]) == 0
     assert "systemctl enable --now ciphermq-renewal.timer" in capsys.readouterr().out
     unit = verified(tmp_path / "ciphermq-renewal.service")
@@ -170,3 +174,16 @@ def test_no_renewal_escapes_a_revocation(
     serials = {each.certificate.serial_number for each in made.authority.issued_to("alice")}
     assert [each["already"] for each in revoked] == [False, False]
     assert made.authority.revocation_list().serials == serials
+
+
+def test_what_a_recovery_leaves_out_is_named(tmp_path: Path, capsys: Capture) -> None:
+    made = enrolled_deployment(tmp_path, ["alice", "bob"], days_ago=61)
+    result(capsys, made, "identity", "renew", "bob", "--out", tmp_path)
+    (empty := tmp_path / "mounts").mkdir()
+    home, down = ["--home", str(made.home)], f"cmq://localhost:{free_port()}"
+    assert run(["identity", "renew", "--expiring", *home]) == 0
+    assert "identity renew alice --out" in capsys.readouterr().err
+    assert run(["ca", "renew", "--recover", "--url", down, "--mounts", str(empty), *home]) == 1
+    said = capsys.readouterr().err
+    assert "identity renew alice --out" in said
+    assert f"no certificate is in {empty}" in said

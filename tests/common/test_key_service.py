@@ -93,3 +93,11 @@ def test_a_variable_comes_before_its_command(monkeypatch: pytest.MonkeyPatch) ->
     assert from_environment("CIPHERMQ_X") == "fetched"
     monkeypatch.setenv("CIPHERMQ_X", "given")
     assert from_environment("CIPHERMQ_X") == "given"
+
+
+def test_further_lines_cause_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    fetch_secret(f"printf '\\n{SECRET}\\r\\n\\n'", "x")
+    assert not caplog.records
+    fetch_secret(f"echo a notice; echo {SECRET}", "x")
+    assert [each.levelname for each in caplog.records] == ["WARNING"]
+    assert SECRET not in repr(vars(caplog.records[0]))

@@ -81,6 +81,15 @@ def fetch_secret(command: str, setting: str) -> str:
     if not secret:
         # The status of a pipeline is that of its last command, so this is the usual failure.
         raise _failure(setting, "printed no secret", _cause(complaints))
+    if len(textfile.decode(output).strip().split("\n")) > 1:
+        from ciphermq._common.telemetry import get_logger
+
+        # A notice before the secret would become a new passphrase that anybody can guess.
+        get_logger("key_service").warning(
+            "the command has printed several lines, and the first is taken as the secret: make it "
+            "print the secret alone",
+            setting=setting,
+        )
     return secret
 
 

@@ -51,6 +51,7 @@ def service_unit(
     mounts: Path | None,
 ) -> str:
     """Return the service's unit. Its `user` is by default the owner of the CA's directory."""
+    from ciphermq.cli.common.identities import open_authority
     from ciphermq.cli.identities.renewal import broker_of, check_mounts
     from ciphermq.deployment import Deployment
 
@@ -69,6 +70,9 @@ def service_unit(
     if deployment.authority().encrypted:
         secret, option = _passphrase(passphrase_file)
         command += option
+        if passphrase_file is not None:
+            # Otherwise a wrong passphrase shows only in the journal, at the next full hour.
+            open_authority(deployment, passphrase_file)
     user = user or _owner(deployment.ca)
     protection = systemd.hardening([Path(words[0]), *writable])
     if "PrivateTmp" not in protection:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import os
 import sys
 import termios
 from collections.abc import Callable
@@ -117,8 +118,24 @@ def unlock(
                 raise
             except PassphraseError as error:
                 typer.echo(f"ciphermq: {error}", err=True)
-        phrase = _ask(f"Passphrase of {what}")
-    return open_with(phrase)
+        return open_with(_ask(f"Passphrase of {what}"))
+    try:
+        return open_with(phrase)
+    except PassphraseError as error:
+        if phrase is None or isinstance(error, SecretDamaged):
+            raise
+        cause = str(error).removesuffix(": try again")
+        raise PassphraseError(f"{cause}: it is from {_source(file)}") from None
+
+
+def _source(file: Path | None) -> str:
+    """Where `given_passphrase` has found a passphrase."""
+    if file is not None:
+        return f"the first line of {file}"
+    command = f"{PASSPHRASE_VARIABLE}_COMMAND"
+    if os.environ.get(PASSPHRASE_VARIABLE) or not os.environ.get(command, "").strip():
+        return PASSPHRASE_VARIABLE
+    return f"the first line that {command} has printed"
 
 
 def new_for_ca(file: Path | None) -> str:

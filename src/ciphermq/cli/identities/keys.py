@@ -31,6 +31,7 @@ from ciphermq.cli.identities import rotation
 from ciphermq.errors import (
     CertificateKeyChanged,
     CipherMQError,
+    IdentityError,
     TransportError,
     UnknownReceiver,
     UsageError,
@@ -99,6 +100,8 @@ def show(
     own = view.describe(path, now_ms())
     if name is None or name == own["name"]:
         keys = own["sealing_keys"]
+        if not keys:
+            raise IdentityError("; ".join(own["warnings"]))
         about = {
             "client": own["name"],
             "suite": own["suite"],

@@ -13,6 +13,7 @@ from ciphermq.cli.common.identities import check_new, open_authority, write_new
 from ciphermq.cli.common.options import HomeOption, JsonOption, complete_identities, home_directory
 from ciphermq.cli.common.output import print_json
 from ciphermq.cli.identities.crl_distribution import distributing_crl
+from ciphermq.cli.identities.renewal import warn_of_lapsed
 from ciphermq.errors import CipherMQError, Unfinished, UsageError
 
 if TYPE_CHECKING:
@@ -84,7 +85,9 @@ def renew(
             "here with `ciphermq ca sign --replace`"
         )
     if expiring:
-        names = _expiring(deployment.authority(), names)
+        known = deployment.authority()
+        named, names = names, _expiring(known, names)
+        warn_of_lapsed(known, named or known.enrolment.clients)
     targets = {each: _file_for(deployment, each, out) for each in names}
     broker = (url, "") if url else deployment.broker() if any(targets.values()) else ("", "")
     done: list[dict[str, Any]] = []

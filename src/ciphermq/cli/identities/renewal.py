@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from ciphermq._common.clock import now_ms
+from ciphermq._common.limits import DAY
 from ciphermq.cli.common import passphrases
 from ciphermq.cli.common.identities import BrokerUrlOption, home_option, open_authority
 from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
@@ -218,6 +221,8 @@ def renew(
     )
     written = _update_mounts(mounts, authority, done.failures) if mounts else []
     _print_run(done, written, as_json=as_json)
+    if recover:
+        warn_of_lapsed(authority, authority.enrolment.clients)
     faults = [f"{where}: {why}" for where, why in done.failures.items()]
     if refused := sum(each.needs_operator for each in done.outcomes.values()):
         faults.append(f"{counted(refused, 'request')} refused, see {authority.path}/renewal.log")
@@ -236,6 +241,18 @@ def broker_of(deployment: Deployment, url: str | None) -> tuple[str, str]:
     return url, name
 
 
+def warn_of_lapsed(authority: CaDirectory, names: Iterable[str]) -> None:
+    """Name those clients whose grace period is over: they can't ask, so no result has them."""
+    before_ms = now_ms() - authority.enrolment.grace_days * DAY * 1000
+    newest = (authority.newest(name) for name in names)
+    if lapsed := [each.name for each in newest if each and each.not_after_ms < before_ms]:
+        print(
+            "warning: these certificates expired before the grace period, and are not renewed. "
+            f"For those still in use, run `ciphermq identity renew {' '.join(lapsed)} --out DIR`",
+            file=sys.stderr,
+        )
+
+
 def check_mounts(mounts: Path | None) -> None:
     """Raise `UsageError` if ``--mounts`` names no directory."""
     if mounts is not None and not mounts.is_dir():
@@ -246,7 +263,12 @@ def _update_mounts(top: Path, authority: CaDirectory, failures: dict[str, str]) 
     from ciphermq.client.identity import renewed_mounts
 
     written = []
-    for directory in renewed_mounts.directories(top):
+    if not (directories := renewed_mounts.directories(top)):
+        print(
+            f"warning: --mounts: no certificate is in {top} or in a directory directly below it",
+            file=sys.stderr,
+        )
+    for directory in directories:
         try:
             written += renewed_mounts.update(directory, authority)
         except (CipherMQError, OSError) as error:

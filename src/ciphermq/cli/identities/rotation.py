@@ -114,8 +114,8 @@ def describe(path: Path, now_ms: int) -> tuple[dict[str, Any], list[str]]:
     warnings = []
     if now_ms - oldest_ms > (rotation.retention_days + 1) * _DAY_MS:
         warnings.append(
-            "keys are kept beyond their retention: no client of this copy has run for an hour "
-            "since, or its log says what holds them"
+            "keys are kept beyond their retention. After a new schedule or an absence, that is "
+            "normal until a client of this copy has run for an hour; otherwise its log says why"
         )
     return _values(rotation) | {"keys_since": moment(oldest_ms)}, warnings
 

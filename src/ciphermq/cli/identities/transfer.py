@@ -106,19 +106,26 @@ def mount(
         source.state / files.SEALING,
         f"{state_name(source.certificate())}/{files.SEALING}",
     )
-    if state is not None and not (rotates and keys.is_dir()):
-        raise UsageError(f"--state: {path} has no sealing keys that rotate: see `keys schedule`")
     if state is not None:
+        if not rotates:
+            raise UsageError(f"--state: {path} has no keys that rotate: see `keys schedule`")
+        if not keys.is_dir():
+            raise UsageError(
+                f"--state: {keys} was moved already. Leave out --state, and give the new mount "
+                "the state directory of the former one, or a copy of it"
+            )
         check_new(state / place)
+        # Before the mount is written: a second attempt would find that in its way.
+        with disk.writing(state):
+            disk.make_private_directory((state / place).parent)
     try:
         with _uninterrupted():
             written = bundle.write_flat(path, directory, sealing=not rotates)
             if state is not None:
-                disk.make_private_directory((state / place).parent)
                 shutil.move(keys, state / place)
     except FileExistsError:
         raise UsageError(f"{directory} exists; nothing is overwritten: name another") from None
-    if rotates and state is None:
+    if rotates and state is None and keys.is_dir():
         print(
             f"The sealing keys rotate, so they are not in it: move {keys} to "
             f"${STATE_VARIABLE}/{place} on each copy's volume",
@@ -129,6 +136,8 @@ def mount(
         return
     print(f"Wrote {len(written)} files to {directory}, private keys among them. For Kubernetes:")
     print(f"  kubectl create secret generic NAME --from-file={shlex.quote(str(directory))}")
+    if state is not None:
+        print(f"Moved the sealing keys to {state}: set {STATE_VARIABLE} to that directory.")
 
 
 @contextmanager
@@ -210,9 +219,12 @@ def import_(
         )
     if key is not None and imported.kind != "certificate":
         raise UsageError(f"{file} has its own keys: --key is only for a certificate")
-    path = to or _own_place(
-        imported.name, home, required=imported.kind == "certificate" and key is None
-    )
+    try:
+        path = to or _own_place(
+            imported.name, home, required=imported.kind == "certificate" and key is None
+        )
+    except IdentityNotFound as error:
+        raise IdentityNotFound(f"{error}; or give its directory with --to") from None
     if pem_files.is_pem(text):
         pem_files.check_complete(imported, path, dedicated=dedicated_issuer)
     if key is not None:

@@ -347,6 +347,15 @@ class IdentityDirectory:
         found += [crl.warning(now_ms, _NEXT_CRL) for crl in lists]
         return [sentence for sentence in found if sentence]
 
+    def moved_keys_warning(self) -> str | None:
+        """For an identity with a schedule, a warning that its sealing keys are not found."""
+        if (self.state / files.SEALING).exists() or self.mounted_files(files.SEALING):
+            return None
+        return (
+            f"{self.state} has no sealing keys. If `ciphermq identity mount --state DIR` has moved "
+            f"them, set {STATE_VARIABLE} to that DIR; delete a copy that no longer runs"
+        )
+
     def state_warning(self) -> str | None:
         """A warning that a mount's state directory is read-only, or is about to be full."""
         if not self.mounted:

@@ -569,8 +569,8 @@ class Identity:
             return "see why its issuer has not renewed the files"
         if self.verifier.renews:
             return (
-                "if it is enrolled, run `ciphermq ca renew --recover` on the CA's machine; "
-                f"otherwise `ciphermq identity renew {self.name}`"
+                "run `ciphermq ca renew --recover` on the CA's machine, or `ciphermq identity "
+                f"renew {self.name}` if it is not enrolled or its grace period is over"
             )
         return (
             f"renew it with `ciphermq identity renew {self.name}` on the CA's machine, or have "

@@ -322,6 +322,8 @@ class ScheduledKeys(SealingKeys):
 def check_place(directory: IdentityDirectory) -> None:
     """Raise `IdentityError` unless the sealing keys are where they last and can be deleted."""
     if not directory.mounted:
+        if moved := directory.moved_keys_warning():
+            raise IdentityError(moved)
         return
     target = directory.state / files.SEALING
     mounted = directory.mounted_files(files.SEALING)

@@ -26,7 +26,12 @@ def describe(path: Path, now_ms: int) -> dict[str, Any]:
     directory = IdentityDirectory(path)
     directory.check_state()
     sealing = directory.state / files.SEALING, directory.mounted_files(files.SEALING)
-    state, record = sealing_keys.read_state(*sealing), sealing_keys.read_record(*sealing)
+    moved = directory.moved_keys_warning() if settings.rotation is not None else None
+    key_ids = []
+    if moved is None:
+        state = sealing_keys.read_state(*sealing)
+        key_ids = [state.current, *sorted(state.ends_ms.keys() - {state.current})]
+    record = sealing_keys.read_record(*sealing)
     claims = keyrecord.parse(record).record if record is not None else None
     about: dict[str, Any] = {
         "name": settings.name,
@@ -42,7 +47,7 @@ def describe(path: Path, now_ms: int) -> dict[str, Any]:
         "not_before": None,
         "not_after": None,
         "certificate_key_sha256": None,
-        "sealing_keys": [state.current, *sorted(state.ends_ms.keys() - {state.current})],
+        "sealing_keys": key_ids,
         "key_record_version": claims.version if claims else None,
         "key_record_not_after": spell(dates.from_ms(claims.not_after_ms)) if claims else None,
         "warnings": [],
@@ -67,6 +72,9 @@ def describe(path: Path, now_ms: int) -> dict[str, Any]:
         about["status"] = "see warnings"
     if dates.to_ms(certificate.not_valid_after_utc) <= now_ms:
         about["status"] = "expired"
+    if moved is not None:
+        # Renewed certificates and CRLs are where the keys are, so the dates here may be outdated.
+        about["status"], about["warnings"] = "no sealing keys", [moved]
     if (found := directory.revocation()) is not None:
         about["status"] = "revoked"
         about["warnings"].insert(0, f"{found}: {files.ANOTHER_KEY.format(settings.name)}")
