@@ -965,3 +965,9 @@ def test_two_deliveries_of_a_message_are_refused_in_one_transaction(path: Path) 
         with inbox.transaction(first[0], first[0], first):
             pass
         assert not inbox.apply(again[0], lambda _: None)
+
+
+async def test_a_url_in_place_of_an_inbox_is_refused_and_not_shown(bob) -> None:
+    with pytest.raises(UsageError, match="PostgresInbox") as raised:
+        bob.receiver(inbox="postgresql://shop:secret@db/shop")
+    assert "secret" not in str(raised.value)

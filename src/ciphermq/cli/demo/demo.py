@@ -97,7 +97,7 @@ def demo(
         typer.Option(
             "--lose-broker",
             help="Send from an Outbox to three workers with one Inbox, kill every process, and "
-            "delete the broker's data twice.",
+            "delete the broker's data twice. It takes 100 messages or more.",
         ),
     ] = False,
     postgres: Annotated[

@@ -20,7 +20,7 @@ from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.remote import BackgroundCommits, RemoteInbox
 from ciphermq.client.receiving.runs import UnsealedBatch, split
-from ciphermq.errors import AlreadyDone, ReceiverFault
+from ciphermq.errors import AlreadyDone, ReceiverFault, UsageError
 from ciphermq.protocol import bitmap
 
 _OPENED_TOGETHER: Final = 8
@@ -53,6 +53,10 @@ class ReceiveBuffer:
         Inbox stores payloads: then the broker has its acks already.
         """
         self._queue = queue
+        given: object = inbox
+        if not isinstance(given, InboxBase | None):
+            # Not its value: a database's URL may have a password.
+            raise UsageError(f"inbox is an Inbox or a PostgresInbox, not a {type(given).__name__}")
         self._inbox = inbox
         self._left = limit
         self._on_over = on_over
