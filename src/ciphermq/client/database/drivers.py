@@ -280,7 +280,7 @@ class _AlchemyDriver(_BlockingDriver):
 
     def in_transaction(self) -> bool:
         # A session that is bound to a connection joins its transaction, and never commits that.
-        both = self._connection, getattr(self._connection, "bind", None)
+        both: tuple[Any, Any] = self._connection, getattr(self._connection, "bind", None)
         return any(hasattr(each, "in_transaction") and each.in_transaction() for each in both)
 
     def autocommits(self) -> bool:
