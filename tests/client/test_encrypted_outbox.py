@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import sqlite3
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import psycopg
@@ -321,6 +321,31 @@ async def test_a_failover_that_loses_the_relays_commits_repeats_no_effect(
                 await running.drained(TIMEOUT)
         assert [message_id for message_id, _ in worker.handled] == sent
         assert inbox.duplicates >= 20
+
+
+@pytest.mark.long
+async def test_a_relay_commits_nothing_that_it_has_read_on_another_server(
+    alice: Client, database: Database
+) -> None:
+    """The standby has all commits of the relay, and gives a row's `seq` to another message."""
+    with ExitStack() as stack:
+        AnyOutbox(stack, database.url, alice.identity)
+        standby = stack.enter_context(Standby(database.server))
+        async with database_link(database.server.port) as link:
+            outbox = PostgresOutbox(url_of(database.name, link.port), identity=alice.identity)
+            tables = stack.enter_context(outbox)._relay_database(standby=False)
+            assert await asyncio.to_thread(tables.acquire)
+            await standby.catch_up()
+            await standby.promote()
+            link.switch(standby.port)
+            with suppress(StoreError):  # the former connection ends
+                await asyncio.to_thread(tables.read, query("SELECT 1"))
+            with pytest.raises(StoreError):
+                await asyncio.to_thread(tables.write, query("SELECT 1"))
+            assert tables.deposed
+            assert await asyncio.to_thread(tables.acquire)
+            await asyncio.to_thread(tables.write, query("SELECT 1"))
+            await asyncio.to_thread(tables.close)
 
 
 async def test_a_database_that_is_down_or_has_no_tables_is_a_clear_error(

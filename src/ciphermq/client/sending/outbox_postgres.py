@@ -6,7 +6,9 @@ waits for another or for the relay, and a route or a key that two of them store 
 The lease is a row, because a pooler in transaction mode keeps no session's lock. Its time only
 decides when another relay may take over. What keeps two relays apart is the fence: each transaction
 of a relay begins by raising the row's counter from the value that the relay has left there. That
-also fails after a failover or a restore which has lost the relay's last commits.
+also fails after a failover or a restore which has lost the relay's last commits. And it fails on
+any other server than the one that gave the lease: a standby that lacks a row which the relay has
+read can give that row's `seq` to another message.
 """
 
 from __future__ import annotations
@@ -132,6 +134,7 @@ TABLES: Final = TableSet("outbox", (_FIRST,), failure=StoreError)
 needs. Ciphertext doesn't compress, so PostgreSQL need not try."""
 
 _NOW_MS: Final = "(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
+_SERVER: Final = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint"
 
 
 class PostgresRelayDatabase:
@@ -143,7 +146,7 @@ class PostgresRelayDatabase:
         self.deposed = False
         self._connection = connection
         self._holder = chance.ids.randbytes(16).hex()
-        self._fence = 0
+        self._fence = self._server = 0
         self._renewed_at = 0.0
 
     def open(self) -> None:
@@ -159,13 +162,14 @@ class PostgresRelayDatabase:
                 f" VALUES ($1::text, {_NOW_MS} + $2::bigint) ON CONFLICT (one) DO UPDATE"
                 " SET holder = excluded.holder, fence = r.fence + 1, until_ms = excluded.until_ms"
                 f" WHERE r.holder = excluded.holder OR r.until_ms < {_NOW_MS}"
-                " OR r.until_ms > excluded.until_ms + $2::bigint RETURNING fence",
+                f" OR r.until_ms > excluded.until_ms + $2::bigint RETURNING fence, {_SERVER}",
                 self._holder,
                 round(OUTBOX_LEASE * 1000),
             )
         )
         if rows:
-            self.active, self._fence = True, rows[0][0]
+            self.active = True
+            self._fence, self._server = rows[0]
             self._renewed_at = clock.source.monotonic()
         return self.active
 
@@ -190,14 +194,15 @@ class PostgresRelayDatabase:
     def _fenced(self, operation: Operation[T]) -> Operation[T]:
         held = yield Sql(
             f"UPDATE ciphermq_outbox_relay SET fence = fence + 1, until_ms = {_NOW_MS} + $3::bigint"
-            " WHERE holder = $1::text AND fence = $2::bigint RETURNING 1",
-            *(self._holder, self._fence, round(OUTBOX_LEASE * 1000)),
+            f" WHERE holder = $1::text AND fence = $2::bigint AND {_SERVER} = $4::bigint"
+            " RETURNING 1",
+            *(self._holder, self._fence, round(OUTBOX_LEASE * 1000), self._server),
         )
         if not held:
             self.deposed = True
             raise StoreError(
                 f"another relay has taken over the outbox in {self.place}, or the database has "
-                "lost this relay's last commits"
+                "restarted, failed over or lost this relay's last commits"
             )
         return (yield from operation)
 
