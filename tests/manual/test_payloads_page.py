@@ -12,7 +12,8 @@ from support.background import background_broker
 from support.deployment import make_deployment
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs/guides/messaging.md").read_text()
-SENDER, RECEIVER = re.findall(r"^```py\n(.*?)^```$", PAGE, re.M | re.S)
+SECTION = PAGE.partition("\n## Large payloads\n")[2]
+SENDER, RECEIVER = re.findall(r"^```py\n(.*?)^```$", SECTION, re.M | re.S)
 
 
 def test_a_file_arrives(tmp_path: Path) -> None:

@@ -73,6 +73,7 @@ EXPECTED = {
     (Action.READ, ResourceKind.REVOCATION_LIST): "oax",
     (Action.READ, ResourceKind.AUDIT_HEAD): "oax",
     (Action.REGISTER_KEY, ResourceKind.CLIENT): "o",
+    (Action.RENEW, ResourceKind.CLIENT): "o",
     (Action.REGISTER_KEY, ResourceKind.GROUP): "o",
 }
 

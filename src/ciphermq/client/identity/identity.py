@@ -240,10 +240,10 @@ class Identity:
         return files.read_ca_certificates(self.path), set(self.crl_ders)
 
     def refresh(self) -> bool:
-        """Reload the certificate, its key, the CAs and the CRLs, if they have changed on disk, and
-        the sealing keys of a mount.
+        """Reload the certificate, its key, the CAs and the CRLs, if they have changed on disk.
 
-        What can't be loaded leaves the former in use. A connected client does this by itself.
+        A mount's sealing keys are reloaded too. What can't be loaded leaves the former in use. A
+        connected client does this by itself.
 
         Returns:
             Whether anything had changed.

@@ -543,6 +543,7 @@ def connect(
     Raises:
         UsageError: An argument is invalid, or there is no URL.
         IdentityError: The identity can't be found or opened, or its certificate is not valid.
+        KeyServiceFailed: The command for the passphrase failed.
         ConnectFailed: The broker is unreachable; `HostUnknown` if its name has no address.
         TlsFailed: One side refused the other's certificate.
         ProtocolNotOffered: The server doesn't speak cmq/2.
