@@ -327,10 +327,15 @@ class ClientContext:
     async def register_key(self, connection: BrokerConnection | None = None) -> bytes:
         """Register this client's key record, renewed if needed, and return it.
 
-        Without a `connection` it is repeated as a request is.
+        Without a `connection` it is repeated while the broker answers `Unavailable`.
         """
         if connection is None:
-            return await self._repeat(self.register_key, self.timeouts.request)
+            limit = self.timeouts.request
+
+            async def attempt() -> bytes:
+                return await self.register_key(await self.connection.wait_connected(limit))
+
+            return await while_unavailable(attempt, limit)
         for _ in range(_REGISTRATIONS):
             # It fails when another process of this identity has just registered a newer one.
             with suppress(PreconditionFailed):
