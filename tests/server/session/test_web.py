@@ -85,12 +85,15 @@ async def test_the_metrics_tell_what_happened(start: Callable) -> None:
     named = {name for name, *_ in found}
     families = [*metrics.FAMILIES, *metrics.QUEUE_FAMILIES]
     assert [each.name for each in families if not any(each.name in name for name in named)] == [
+        "certificate_on_schedule",
+        "renewal_age_seconds",
+        "client_alerts",
         "rabbitmq_ready_batches",
         "rabbitmq_dead_batches",
         "rabbitmq_policies_readable",
         "rabbitmq_policy_hazard",
         "database_available",
-    ], "only the metrics of a cluster are absent"
+    ], "only the metrics of renewals, alerts and a cluster are absent"
 
 
 async def test_queues_are_named_within_a_bound_or_not_at_all(
