@@ -37,7 +37,8 @@ async def test_an_offline_receiver_can_be_sent_to(
 async def test_a_sender_is_warned_before_a_key_expires(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
-    bob.identity.keys.new_record(bob.identity.signer, "bob", now_ms(), now_ms() + 10 * DAY_MS)
+    made_ms = now_ms() - 60 * DAY_MS  # senders warn in the last quarter of a record's life
+    bob.identity.keys.new_record(bob.identity.signer, "bob", made_ms, now_ms() + 10 * DAY_MS)
     monkeypatch.setattr("ciphermq.client.identity.sealing_keys.KEY_RECORD_RENEWAL", 0)
     monkeypatch.setattr(bob.identity, "key_record", lambda _: _newest(bob))
     await bob.register_key()
