@@ -19,6 +19,7 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
+from ciphermq.protocol.cmq2 import frames
 from ciphermq.transport.options import LinkOptions
 from support.broker import Broker, running_broker
 from support.deployment import Deployment, make_deployment, now_ms
@@ -166,6 +167,19 @@ async def test_a_request_whose_answer_is_lost_says_so(
         with pytest.raises(ConnectionLost):
             await purging
         assert await alice.purge("q") == 0
+
+
+async def test_a_registration_is_repeated_on_the_next_connection(
+    broker: Broker, join: Join
+) -> None:
+    async with LossyProxy(broker.port) as proxy:
+        alice = await join("alice", proxy.url)
+        proxy.answers = False
+        registering = asyncio.create_task(alice.register_key())
+        await asyncio.sleep(0.1)
+        proxy.cut()
+        proxy.answers = True
+        assert await registering == await alice.ask(frames.KeyGet, client="alice")
 
 
 async def test_an_answer_that_never_comes_is_named(broker: Broker, bob: Client, join: Join) -> None:

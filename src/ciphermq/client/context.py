@@ -327,20 +327,33 @@ class ClientContext:
     async def register_key(self, connection: BrokerConnection | None = None) -> bytes:
         """Register this client's key record, renewed if needed, and return it.
 
-        Without a `connection` it is repeated while the broker answers `Unavailable`.
+        Without a `connection` it is repeated as a request is, also on the next connection.
         """
         if connection is None:
-            limit = self.timeouts.request
-
-            async def attempt() -> bytes:
-                return await self.register_key(await self.connection.wait_connected(limit))
-
-            return await while_unavailable(attempt, limit)
+            return await self._register_key_on_any()
         for _ in range(_REGISTRATIONS):
             # It fails when another process of this identity has just registered a newer one.
             with suppress(PreconditionFailed):
                 return await self._register_key(connection)
         return await self._register_key(connection)
+
+    async def _register_key_on_any(self) -> bytes:
+        lost: ConnectionLost | None = None
+
+        async def attempt(connection: BrokerConnection) -> bytes:
+            nonlocal lost
+            try:
+                return await self.register_key(connection)
+            except ConnectionLost as error:
+                lost = error
+                raise
+
+        try:
+            return await self._repeat(attempt, self.timeouts.request)
+        except WaitTimeout:
+            if lost is None:
+                raise
+            raise lost from None  # it says that the record may have been registered
 
     async def _register_key(self, connection: BrokerConnection) -> bytes:
         record = await in_thread(self.identity.key_record, now_ms())
