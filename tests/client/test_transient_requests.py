@@ -229,6 +229,22 @@ async def test_a_request_that_waits_expires_with_the_queues_ttl(
 
 
 @not_stored
+async def test_a_reply_for_a_killed_client_does_not_wait_for_the_end_of_its_queue(
+    broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await alice.register_key()
+    queue = ids.reply_queue("alice", "0" * 24)
+    await alice.ask(frames.Declare, queue={"name": queue})
+    sender = bob.sender("alice", queue=queue)
+    sender._stream.transient = True
+    await sender.send("too late")
+    assert waiting(broker) > 0
+    monkeypatch.setattr(transient, "TRANSIENT_REPLY_WAIT", 0)
+    await broker.until(lambda _: waiting(broker) == 0)
+    assert broker.engine.queue(queue) is not None
+
+
+@not_stored
 @pytest.mark.parametrize("limit", ["TRANSIENT_QUEUE_BYTES", "TRANSIENT_BYTES", "max_messages"])
 async def test_what_waits_is_bounded(
     broker: Broker, alice: Client, bob: Client, limit: str, monkeypatch: pytest.MonkeyPatch

@@ -45,6 +45,10 @@ TRANSIENT_BYTES: Final = 64 * limits.MIB  # limit
 """Bytes of requests without disk, and of their replies, that wait in all queues together. Those
 that a consumer takes at once don't count."""
 
+TRANSIENT_REPLY_WAIT: Final = 60  # limit
+"""Seconds for which a reply without disk waits in a reply queue that has no consumer. The client
+that asked starts its consumer with its first request, or it has gone."""
+
 FIRST_TAG: Final = 1 << 62
 """The tags of transient deliveries begin here, far above those of any engine."""
 
@@ -223,7 +227,12 @@ class TransientQueues:
 
     def _obstacle(self, batch: _TransientBatch) -> CipherMQError | None:
         queue = batch.queue
-        if not queue.consumers and (_is_deserted(queue) or self._engine.queue(queue.name) is None):
+        if not queue.consumers and (
+            _is_deserted(queue)
+            or self._engine.queue(queue.name) is None
+            # Or the replies for killed clients would fill the memory that all queues share.
+            or self._now_ms() - batch.published_ms > TRANSIENT_REPLY_WAIT * 1000
+        ):
             return NoConsumer(f"nobody consumes the queue {queue.name!r} any more")
         if 0 < batch.expires_ms <= self._now_ms():
             return MessageDropped(f"it expired while the consumers of {queue.name!r} were busy")
