@@ -313,7 +313,9 @@ class AckFlusher:
         if settling.acked:
             begins = not self._unflushed
             self._unflushed[id(settling)] = settling
-            if self._finished >= self._enough:
+            # SQLite can't commit other acks inside the application's transaction.
+            must_wait = settling.in_transaction and self.memory is not None
+            if self._finished >= self._enough and not must_wait:
                 self.flush()
                 return
             if begins:
@@ -362,6 +364,8 @@ class AckFlusher:
             bits = settling.acked
             if self.memory is not None:
                 bits &= settling.committed
+            else:  # a fetched message, too, can be the work of a transaction
+                bits &= ~settling.in_transaction
             if not bits:
                 continue
             settling.acked ^= bits

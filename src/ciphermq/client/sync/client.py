@@ -377,8 +377,8 @@ class Client(BlockingAdministration):
         Raises:
             IdentityError: Another copy of this identity has registered a newer key, which this copy
                 lacks.
-            ConnectionLost: The connection ended before the answer. The request may have been
-                carried out.
+            ConnectionLost: The connection ended, and no answer came on another one within
+                `request_timeout`. The request may have been carried out.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
 
         Cancellation:
@@ -396,8 +396,8 @@ class Client(BlockingAdministration):
             The signed key record of the new key.
 
         Raises:
-            ConnectionLost: The connection ended before the answer. The request may have been
-                carried out.
+            ConnectionLost: The connection ended, and no answer came on another one within
+                `request_timeout`. The request may have been carried out.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
 
         Cancellation:
