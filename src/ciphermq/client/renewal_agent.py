@@ -132,7 +132,8 @@ async def _serve(authority: Authority, connection: ShortConnection, run: Renewal
     if connection.hello.takes_crls[run.crl.issuer_id] > run.crl.number:
         raise CertificateError(
             "this server says that it has a CRL with a higher number than the CA's. If the CA was "
-            "restored from a backup, give it the server's CRL as its crl.pem"
+            "restored from a backup, give it the server's CRL as its crl.pem, and repeat the "
+            "revocations that you have made since: that CRL lacks them"
         )
     holders: set[str] = set()
     requests = [each for each in await _requests(connection) if not _is_foreign(each, authority)]
