@@ -20,7 +20,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import query
 from ciphermq.client.identity import enrol
 from ciphermq.client.sending import outbox as outboxes
-from ciphermq.client.sending import outbox_postgres, relay
+from ciphermq.client.sending import postgres_tables, relay
 from ciphermq.errors import (
     CertificateError,
     IdentityError,
@@ -256,7 +256,7 @@ async def test_relays_that_keep_deposing_each_other_send_each_message_once_and_i
     database: Database,
 ) -> None:
     """Behind PgBouncer in transaction mode."""
-    monkeypatch.setattr(outbox_postgres, "OUTBOX_LEASE", 3600)
+    monkeypatch.setattr(postgres_tables, "OUTBOX_LEASE", 3600)
     with pgbouncer(database.server, "transaction") as port, ExitStack() as stack:
         stored = AnyOutbox(stack, database.url, alice.identity)
         pooled = stack.enter_context(
@@ -298,7 +298,7 @@ async def test_a_failover_that_loses_the_relays_commits_repeats_no_effect(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, database: Database, tmp_path: Path
 ) -> None:
     """The standby has the rows, and doesn't know that they were sent."""
-    monkeypatch.setattr(outbox_postgres, "OUTBOX_LEASE", 1)
+    monkeypatch.setattr(postgres_tables, "OUTBOX_LEASE", 1)
     policy = Receipts(resend_after=0.5, max_attempts=1000)
     with ExitStack() as stack, Inbox(tmp_path / "inbox.db") as inbox:
         stored = AnyOutbox(stack, database.url, alice.identity, receipts=policy)

@@ -22,7 +22,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database import failures
 from ciphermq.client.database.drivers import ApplicationSide
 from ciphermq.client.receiving.postgres_tables import TABLES as INBOX_TABLES
-from ciphermq.client.sending.outbox_postgres import TABLES as OUTBOX_TABLES
+from ciphermq.client.sending.postgres_tables import TABLES as OUTBOX_TABLES
 from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.kombu import celery_hooks
 from ciphermq.kombu.connection import read_settings

@@ -21,7 +21,7 @@ import ciphermq
 from ciphermq import Inbox, Message, Outbox, PostgresInbox, PostgresOutbox, sync
 from ciphermq._common import limits
 from ciphermq.client.database import failures
-from ciphermq.client.sending import outbox_postgres, relay
+from ciphermq.client.sending import postgres_tables, relay
 from ciphermq.errors import AlreadyDone, InboxError, StoreError, UsageError
 from ciphermq.testing import TemporaryBroker
 from ciphermq.testing.processes import free_port
@@ -406,7 +406,7 @@ async def test_behind_pgbouncer_in_transaction_mode(shop: Shop) -> None:
 
 @pytest.mark.crash
 async def test_through_a_failover(clients: Clients, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outbox_postgres, "OUTBOX_LEASE", 3.0)
+    monkeypatch.setattr(postgres_tables, "OUTBOX_LEASE", 3.0)
     before, after = names(20, "a"), names(20, "b")
     with ExitStack() as servers:
         primary = servers.enter_context(Postgres(required_binaries()))

@@ -8,6 +8,7 @@ from typing import Final
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.sealing.rows import RowKey
@@ -80,6 +81,10 @@ class AddingKey:
             self._made_ms = now
         self._checked_ms = now
         return key
+
+    async def get_async(self) -> RowKey:
+        """Do what `get` does, without blocking the event loop."""
+        return self.ready() or await in_thread(self.get)
 
 
 class OpenedKeys:

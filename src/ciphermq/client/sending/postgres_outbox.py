@@ -12,15 +12,14 @@ from typing import Self, TypeVar
 from ciphermq._common import limits
 from ciphermq._common.clock import from_source, now_ms
 from ciphermq._common.quantities import Seconds, to_seconds
-from ciphermq._common.threads import in_thread
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.drivers import ApplicationSide
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.sending.outbox import adding_key
 from ciphermq.client.sending.outbox_base import OutboxBase, RelayDatabase
-from ciphermq.client.sending.outbox_postgres import TABLES, PostgresRelayDatabase
 from ciphermq.client.sending.outgoing import outgoing_message
+from ciphermq.client.sending.postgres_tables import TABLES, PostgresRelayDatabase
 from ciphermq.client.sending.resending import Receipts
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.sealing.rows import RowKey
@@ -277,8 +276,7 @@ class PostgresOutbox(OutboxBase):
         """
         message = outgoing_message(payload, headers, content_type)
         addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at)
-        if (key := self._adding.ready()) is None:
-            key = await in_thread(self._adding.get)
+        key = await self._adding.get_async()
         added = await self._application.run_async(connection, self._add([message], addition, key))
         return ids.message_id(added[0][0], 0)
 
@@ -334,8 +332,7 @@ class PostgresOutbox(OutboxBase):
             Messages may have been stored: roll the transaction back.
         """
         addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at)
-        if (key := self._adding.ready()) is None:
-            key = await in_thread(self._adding.get)
+        key = await self._adding.get_async()
         added = await self._application.run_async(
             connection, self._add(messages, addition, key, source, position)
         )
