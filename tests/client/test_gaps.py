@@ -429,6 +429,92 @@ async def test_competing_consumers_without_a_shared_inbox_report_nothing(
     assert gaps == []
 
 
+async def test_receivers_that_alternate_with_an_inbox_each_report_only_losses(
+    alice: Client, bob: Client, gaps: Reports, tmp_path: Path
+) -> None:
+    async def run(name: str, count: int) -> list[str]:
+        await asyncio.sleep(0.01)  # so that the receiver is clearly younger than what came before
+        with Inbox(tmp_path / name) as inbox:
+            return await receive(bob, count, inbox=inbox, on_gap=gaps)
+
+    for number, name in enumerate(("one", "other", "one", "other", "one"), 1):
+        await send(alice, str(number))
+        assert await run(name, 1) == [str(number)]
+    assert gaps == []
+    await asyncio.sleep(0.05)  # so that the next batch is clearly younger than the last receiver
+    await send(alice, "6", "-7", "8")
+    await run("one", 2)
+    assert gaps == [[7]]
+
+
+async def test_a_message_that_was_left_for_another_consumer_is_no_gap(
+    broker: Broker, alice: Client, bob: Client, gaps: Reports, tmp_path: Path
+) -> None:
+    await alice.sender("bob").send_many("ab")
+    with Inbox(tmp_path / "inbox") as inbox:
+        await receive(bob, 1, inbox=inbox, on_gap=gaps)
+        assert await receive(bob, 1) == ["b"]
+        await broker.reaches("bob", 0, 0)
+        await asyncio.sleep(0.01)  # so that the next receiver is clearly younger
+        async with bob.receiver(inbox=inbox, on_gap=gaps) as receiver:
+            await idle(receiver, lambda: receiver.source.counts.since_ms)
+    assert gaps == []
+
+
+@pytest.mark.parametrize("left", ["unacked", "redriven"])
+async def test_what_a_predecessor_has_left_is_no_start_after_the_brokers_restart(
+    broker: Broker, alice: Client, bob: Client, gaps: Reports, tmp_path: Path, left: str
+) -> None:
+    await send(alice, "1", "2", "3", "4")
+    first, second, third = await bob.fetch(messages=3)
+    first.ack()
+    third.ack()
+    second.reject() if left == "redriven" else second.release()
+    await broker.reaches("bob", 1 if left == "redriven" else 2, 0)
+    await broker.restart()
+    if left == "redriven":
+        await bob.purge("bob")
+        assert await bob.redrive("dead.bob") == 1
+        await send(alice, "5")
+    await asyncio.sleep(0.05)  # so that the receiver is clearly younger than these batches
+    with Inbox(tmp_path / "inbox") as inbox:
+        assert (await receive(bob, 2, inbox=inbox, on_gap=gaps))[0] == "2"
+    assert gaps == []
+
+
+async def test_an_outbox_that_another_identity_relays_leaves_no_gap(
+    alice: Client, bob: Client, gaps: Reports, tmp_path: Path
+) -> None:
+    with Outbox(tmp_path / "outbox") as outbox:
+        async with bob.receiver(on_gap=gaps, whole_stream=True) as receiver:
+            for client in (alice, bob, alice, bob):
+                outbox.add(client.identity.name, to="bob")
+                await client.drain(outbox, limit=TIMEOUT)
+                assert await take(receiver, 1) == [client.identity.name]
+    assert gaps == []
+
+
+async def test_a_restored_outbox_gives_numbers_twice_and_leaves_no_gap(
+    alice: Client, bob: Client, gaps: Reports, tmp_path: Path
+) -> None:
+    async def pass_on(name: str, text: str) -> int | None:
+        with Outbox(tmp_path / name) as outbox:
+            outbox.add(text, to="bob")
+            await alice.drain(outbox, limit=TIMEOUT)
+        message = await anext(receiver)
+        message.ack()
+        assert message.text == text
+        return message.number
+
+    with Inbox(tmp_path / "inbox") as inbox:
+        async with bob.receiver(inbox=inbox, on_gap=gaps, whole_stream=True) as receiver:
+            numbers = [await pass_on("outbox", "a")]
+            shutil.copy(tmp_path / "outbox", tmp_path / "backup")
+            numbers += [await pass_on("outbox", text) for text in "bc"]
+            numbers += [await pass_on("backup", text) for text in "def"]
+    assert (numbers, gaps) == ([1, 2, 3, 2, 3, 4], [])
+
+
 async def test_a_redriven_message_is_no_start_for_a_new_receiver(
     alice: Client, bob: Client, gaps: Reports, broker: Broker
 ) -> None:

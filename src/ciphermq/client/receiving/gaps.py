@@ -112,6 +112,15 @@ def _is_plain_function(given: object) -> bool:
     return callable(given) and not later
 
 
+def _begins_stream(arrival: UnsealedBatch, first: int) -> bool:
+    """See `Sighting.in_order`. A later batch won't do: before the broker's restart, consumers may
+    have acked its successors, and it may be a redriven dead letter."""
+    origin = arrival.origin
+    # A broker that has restarted calls everything redelivered.
+    whole = not origin.redeliveries and arrival.live == bitmap.full(origin.count)
+    return first == 1 and (whole or not origin.redelivered)
+
+
 class GapWatch:
     """Watches the streams of one receiver's queue (an `acks.NumberListener`)."""
 
@@ -176,7 +185,7 @@ class GapWatch:
             first,
             sealed_ms,
             0 if origin.exchange else sealed_ms - age_ms,  # the binding may be younger
-            self._in_order(arrival, first),
+            _begins_stream(arrival, first),
             counts.untouched,
             self._reader,
             counts.since_ms,
@@ -197,15 +206,6 @@ class GapWatch:
         if origin.exchange:
             return self._strict  # while a queue is not bound, it misses messages by design
         return (origin.routing_key or origin.receiver) == self._queue
-
-    def _in_order(self, arrival: UnsealedBatch, first: int) -> bool:
-        origin = arrival.origin
-        if not origin.redelivered:
-            return True
-        # A broker that has restarted calls everything redelivered. Consumers before that may have
-        # acked out of order: once before a new Inbox, but before each receiver that has none.
-        whole = not origin.redeliveries and arrival.live == bitmap.full(origin.count)
-        return whole and (first == 1 or self._inbox is not None)
 
     def delivering(self, origin: DeliveryInfo, bits: Bitmap) -> None:
         """The application gets these messages. On their last attempt that counts as arrival: if it
@@ -282,7 +282,11 @@ class GapWatch:
 
     def _find(self, lost: Missing) -> Steps[bool]:
         """Add the gaps to `lost`, and return whether other numbers are missing."""
+        if not self._counts.since_ms:  # only a consumer learns who else has used the queue
+            yield from self._review(SeenStreams.missing)
+            return True
         missing = yield from self._review(self._missing)
+        self._reviewed = True
         self._suspects = still_missing(self._suspects, missing)
         if not self._suspects:
             self._suspects, self._waited, self._empty_since = missing, 0.0, None
@@ -308,8 +312,21 @@ class GapWatch:
         if streams.contested and not self._reviewed:
             # Those whom an earlier receiver has noticed will have gone on while it was away.
             self._restarts(streams)
-        self._reviewed = True
+        if not self._strict and not isinstance(self._inbox, RemoteInbox | None):
+            self._compare_switches(streams)
         return streams.missing()
+
+    def _compare_switches(self, streams: SeenStreams) -> None:
+        """Notice deliveries between the Inbox's last receiver and this one."""
+        counts = self._counts
+        if streams.shared(self._reader, counts.since_ms):
+            streams.switches = None  # these workers cause switches themselves
+            return
+        left = streams.switches
+        if not self._reviewed and left is not None and counts.switches_before > left:
+            # They may also have gone to a receiver of this Inbox that was killed at once.
+            streams.restart(clock.now_ms(), certain=False)
+        streams.switches = counts.switches
 
     def _overdue(self, look: QueueLook, missing: Missing) -> Missing:
         """The missing numbers that can't be expected any more."""

@@ -37,6 +37,8 @@ class QueueEvidence:
         """When the first consumer started."""
         self.untouched = False
         """Whether the queue had delivered nothing before that, as far as the broker knows."""
+        self.switches_before = 0
+        """The queue's switches before that."""
         self.contested = False
         """Whether others may have had deliveries. The reader of this flag resets it."""
         self.skew_ms = 0
@@ -59,10 +61,18 @@ class QueueEvidence:
         self.exact = consumer.connection.hello.guarantees.get("counts", False)
         self._most = (switches or 0) + 1
         if first:
-            self.since_ms, self.untouched = now_ms(), not switches
+            self.switches_before, self.untouched = switches or 0, not switches
+            self.since_ms = now_ms()
         elif self._had_others or (switches or 0) > former:
             # A broker that has restarted counts from 0, and has forgotten the others.
             self.contested = True
+
+    @property
+    def switches(self) -> int | None:
+        """The queue's switches now, if this receiver is alone; None: the broker counts none."""
+        if self._consumer is None or not self.sees_others:
+            return None
+        return self._most - (not self._consumer.had_delivery)
 
     def _live_consumer(self) -> ConsumerDeliveries | None:
         consumer = self._consumer

@@ -48,7 +48,7 @@ class Sighting(msgspec.Struct, frozen=True, array_like=True):
     began_ms: int
     """The stream began no earlier, and all of it was for this queue; 0: not known."""
     in_order: bool
-    """Nothing shows that an earlier consumer had this batch, or later ones."""
+    """The batch begins its stream, and nothing shows that an earlier consumer had it."""
     untouched: bool
     """The queue had delivered nothing when the receiver started."""
     reader: int
@@ -93,6 +93,8 @@ class SeenStreams(msgspec.Struct, array_like=True):
     """When the latest receivers last had a batch."""
     streams: dict[tuple[str, bytes], _SeenStream] = {}
     """The one that was quiet for longest comes first."""
+    switches: int | None = None
+    """The queue's switches as the latest receiver has left them, if it was alone."""
 
     def fold(self, sightings: Iterable[Sighting]) -> None:
         """Add sightings. Adding one again changes nothing."""
@@ -142,9 +144,10 @@ class SeenStreams(msgspec.Struct, array_like=True):
             self.streams[key].add(numbers, ())
         return lost
 
-    def restart(self, now_ms: int) -> None:
-        """Others have taken messages: watch only what is sealed from now on."""
-        self.since_ms, self.backlog, self.contested = max(now_ms, self.since_ms), False, True
+    def restart(self, now_ms: int, *, certain: bool = True) -> None:
+        """Others have taken messages, or may have: watch only what is sealed from now on."""
+        self.since_ms, self.backlog = max(now_ms, self.since_ms), False
+        self.contested |= certain
         for stream in self.streams.values():
             stream.start = 0
 
