@@ -6,6 +6,7 @@ What its database's administrator can't do is in ``tests/system/adversaries``.
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 import sqlite3
 from contextlib import ExitStack, closing, suppress
@@ -17,10 +18,10 @@ import pytest
 from ciphermq import Client, Identity, Inbox, Outbox, PostgresOutbox, Receipts, connect
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq.client.database.operations import query
+from ciphermq.client.database.operations import Operation, query
 from ciphermq.client.identity import enrol
 from ciphermq.client.sending import outbox as outboxes
-from ciphermq.client.sending import postgres_tables, relay
+from ciphermq.client.sending import outbox_rows, outbox_tables, postgres_tables, relay
 from ciphermq.errors import (
     CertificateError,
     IdentityError,
@@ -36,6 +37,7 @@ from support.clients import Join
 from support.databases import Database, url_of
 from support.deployment import Deployment
 from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox, until
+from support.pages import DOCS, blocks
 from support.postgres import Standby, database_link, pgbouncer
 from support.softhsm import PIN, make_softhsm
 
@@ -123,6 +125,32 @@ async def test_rows_that_this_machine_cant_open_stay(
     assert [payload for _, payload in await received(bob, 2)] == [b"first", b"behind it"]
 
 
+async def test_a_row_of_another_identity_stays_and_holds_up_nothing(
+    monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, make_outbox: MakeOutbox
+) -> None:
+    stored, wrong = make_outbox(), make_outbox(bob.identity)
+    foreign, cancelled = wrong.add(b"foreign"), wrong.add(b"cancelled")
+    sent = [(stored.add(b"behind them"), b"behind them")]
+    with monkeypatch.context() as too_many:
+        too_many.setattr(outbox_rows, "FOREIGN_ROWS", 1)
+        with pytest.raises(IdentityError, match=cancelled):
+            await alice.drain(stored.outbox, limit=TIMEOUT)
+    assert stored.outbox.promised == 3
+    with pytest.raises(IdentityError, match=foreign):
+        await alice.drain(stored.outbox, limit=TIMEOUT)
+    assert await received(bob, 1) == sent
+    assert (stored.outbox.promised, stored.codes()) == (2, [])
+    assert stored.outbox.cancel(cancelled) == 1
+    assert await bob.drain(wrong.outbox, limit=TIMEOUT) == 1
+    assert await received(bob, 1) == [(foreign, b"foreign")]
+    cancelled = wrong.add(b"cancelled while a relay runs")
+    async with alice.relay(stored.outbox) as running:
+        with pytest.raises(IdentityError, match=cancelled):
+            await running.drained(TIMEOUT)
+        stored.outbox.cancel(cancelled)
+        await running.drained(TIMEOUT)
+
+
 async def test_waiting_rows_outlive_a_new_certificate_key_and_the_former_keys(
     deployment: Deployment, bob: Client, join: Join, make_outbox: MakeOutbox
 ) -> None:
@@ -203,6 +231,41 @@ async def test_a_released_outbox_is_migrated_with_its_messages(
     with Outbox(path) as outbox:
         assert await alice.drain(outbox) == 3
     assert [payload for _, payload in await received(bob, 3)] == [b"a", b"b", b"c"]
+
+
+# --- many routes --------------------------------------------------------------------------------
+
+
+async def test_many_routes_are_not_listed_for_each_commit_and_can_be_deleted(
+    monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, join: Join, make_outbox: MakeOutbox
+) -> None:
+    listed: list[int] = []
+    routes_where = outbox_tables.routes_where
+
+    def listing(condition: str) -> Operation[list[int]]:
+        found = yield from routes_where(condition)
+        listed.extend(found)
+        return found
+
+    monkeypatch.setattr(outbox_tables, "routes_where", listing)
+    monkeypatch.setattr(outbox_tables, "_FEW_ROUTES", 0)
+    await alice.declare_exchange("orders", "topic")
+    await (await join("admin")).bind("orders", "bob", "#")
+    stored = make_outbox()
+    sent = [(stored.add(b"x", exchange="orders", routing_key=f"n{n}"), b"x") for n in range(80)]
+    await alice.drain(stored.outbox, limit=TIMEOUT)
+    assert len(listed) == 80
+    sent.append((stored.add(b"waits"), b"waits"))
+    stored.outbox.cancel(stored.add(b"fails", queue="work"))
+    (script,) = blocks(DOCS / "guides/exactly-once.md", "sql", "Many destinations")
+    for statement in re.findall(r"[^;]+(?=;)", script):
+        stored.sql(statement)
+    assert stored.sql("SELECT count(*) FROM @route") == [(2,)]
+    assert stored.sql("SELECT count(*) FROM @stream") == [(0,)]
+    assert [each.routing_key for each in stored.outbox.failed()] == ["work"]
+    sent.append((stored.add(b"x", exchange="orders", routing_key="n0"), b"x"))
+    await alice.drain(stored.outbox, limit=TIMEOUT)
+    assert await received(bob, 82) == sent
 
 
 # --- several relays -----------------------------------------------------------------------------

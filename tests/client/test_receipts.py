@@ -16,7 +16,7 @@ import ciphermq
 from ciphermq import Client, Inbox, Outbox, Receipts, verify_receipt
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq.client.sending import outbox_base
+from ciphermq.client.sending import outbox_capacity
 from ciphermq.crypto import receipts
 from ciphermq.errors import (
     AccessRefused,
@@ -240,6 +240,8 @@ async def test_what_the_broker_loses_is_sent_again_under_its_id(
         await alice.drain(eager.outbox, limit=TIMEOUT)
     assert sorted(worker.handled) == sorted(zip(sent, (b"0", b"1", b"2", b"3"), strict=True))
     assert patient.sql("SELECT next_number FROM @stream") == numbers == [(5,)]
+    ((stream,),) = patient.sql("SELECT stream FROM @stream")
+    assert worker.places == {each: (stream.hex(), at) for at, each in enumerate(sent, 1)}
 
 
 async def test_a_lost_receipt_is_repeated_for_the_duplicate(
@@ -352,7 +354,7 @@ async def test_a_full_outbox_says_why(
     inbox: Inbox,
     make_outbox: MakeOutbox,
 ) -> None:
-    monkeypatch.setattr(outbox_base, "_COUNT_AFTER_MS", 10**9)
+    monkeypatch.setattr(outbox_capacity, "_COUNT_AFTER_MS", 10**9)
     stored = make_outbox(receipts=Receipts(resend_after=3600, max_messages=40))
     for _ in range(40):
         stored.add(b"x")
@@ -365,6 +367,29 @@ async def test_a_full_outbox_says_why(
         assert stored.outbox.cancel(stored.add(b"another destination", "carol")) == 1
         async with Worker(bob, inbox):
             await relay.drained(TIMEOUT)
+    stored.add(b"fits again")
+
+
+@client_only
+async def test_a_large_outbox_is_not_counted_for_each_add(
+    monkeypatch: pytest.MonkeyPatch, alice: Client, make_outbox: MakeOutbox
+) -> None:
+    count, counts, now = outbox_capacity._count, [], [now_ms() / 1000]
+    monkeypatch.setattr(outbox_capacity, "_count", lambda *it: counts.append(it) or count(*it))
+    make_outbox(receipts=True).add(b"x")
+    stored = make_outbox(receipts=Receipts(max_messages=2**14 + 16), clock=lambda: now[0])
+    columns = "route, count, expires_ms, due_ms, body, id, data_key, receipts, unsettled"
+    for _ in range(14):
+        stored.sql(f"INSERT INTO @waiting ({columns}) SELECT {columns} FROM @waiting")
+    counts.clear()
+    for _ in range(16):
+        stored.add(b"fits")
+    for _ in range(20):
+        with pytest.raises(OutboxFull, match="16400 messages"):
+            stored.add(b"one too many")
+    assert len(counts) == 2
+    stored.sql("DELETE FROM @waiting")
+    now[0] += 0.1
     stored.add(b"fits again")
 
 

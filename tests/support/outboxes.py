@@ -99,6 +99,8 @@ class Worker:
     def __init__(self, client: Client, inbox: Inbox | None, queue: str | None = None) -> None:
         self.handled: list[tuple[str, bytes]] = []
         """Ids and payloads."""
+        self.places: dict[str, tuple[str | None, int | None]] = {}
+        """By id: stream and number."""
         self._receiver = client.receiver(queue, inbox=inbox)
 
     @property
@@ -111,6 +113,7 @@ class Worker:
             message.reject()
         else:
             self.handled.append((message.id, message.payload))
+            self.places[message.id] = message.stream, message.number
 
     async def __aenter__(self) -> Self:
         self._task = asyncio.create_task(self._receiver.run(self._handle))

@@ -1,5 +1,5 @@
 """What the Outboxes in SQLite and in PostgreSQL have in common for an application: making rows,
-the bound on messages without a receipt, and looking at messages."""
+and looking at messages."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from ciphermq._common import clock, limits
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.client.database.operations import Operation, Sql, query
 from ciphermq.client.sending import outbox_states
+from ciphermq.client.sending.outbox_capacity import IF_SENT, IF_WAITING, OutboxCapacity
 from ciphermq.client.sending.outbox_states import FailedMessages, MessageState
 from ciphermq.client.sending.outgoing import due_ms, expiry_ms
 from ciphermq.client.sending.resending import Receipts
 from ciphermq.client.sending.sealing import Route
 from ciphermq.client.sending.splitting import bodies
-from ciphermq.crypto.pki import dates
 from ciphermq.crypto.sealing.rows import RowClaims, RowKey
-from ciphermq.errors import OutboxFull, UsageError, WaitTimeout
+from ciphermq.errors import UsageError, WaitTimeout
 from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.message import OutgoingMessage, Payload
 
@@ -32,13 +32,7 @@ T = TypeVar("T")
 STATE_POLL: Final = 0.5  # limit
 """The longest time between two looks of `Outbox.wait`. It looks more often at first."""
 
-_COUNT_AFTER_MS: Final = 5000
-_COUNT_PARTS: Final = 16
-"""Counting reads all rows of a route. So a process counts again only when it has used this part of
-the capacity that it last saw, or after `_COUNT_AFTER_MS`."""
 _PENDING: Final = ("waiting", "sent")
-_IF_WAITING: Final = "Is a relay running, and what does it log?"
-_IF_SENT: Final = "Is a receiver running, with an Inbox and the right to publish receipts?"
 
 
 class RelayDatabase(Protocol):
@@ -102,8 +96,7 @@ class OutboxBase(ABC):
         self._keys = keys
         self._receipts = Receipts() if receipts is True else receipts or None
         self._clock = now
-        self._allowed: dict[int, tuple[int, int]] = {}
-        """By route: how many messages may be added before it is counted again, and the time."""
+        self._capacity = OutboxCapacity()
 
     @abstractmethod
     def _read(self, operation: Operation[T]) -> T: ...
@@ -176,7 +169,8 @@ class OutboxBase(ABC):
         for route in routes:
             numbers.append((yield from self._route_number(route, key)))
             if self._receipts is not None:
-                yield from self._check_capacity(numbers[-1], route, self._receipts.max_messages)
+                most, now = self._receipts.max_messages, int(self._clock() * 1000)
+                yield from self._capacity.check(numbers[-1], route, most, now)
         added = []
         # Any broker takes it: a message that is refused later would hold up those behind it.
         for body in bodies(messages, most=limits.COMMON_PLAINTEXT):
@@ -193,8 +187,7 @@ class OutboxBase(ABC):
                     *(number, body.count, expires_ms, due, key.encrypt(body.data, claims)),
                     *(base_id, key.id, int(asks), everything),
                 )
-                if (allowed := self._allowed.get(number)) is not None:
-                    self._allowed[number] = allowed[0] - body.count, allowed[1]
+                self._capacity.use(number, body.count)
             added.append((base_id, body.count))
         if source is not None:
             yield from note_position(source, position)
@@ -207,34 +200,6 @@ class OutboxBase(ABC):
             for base_id, count in added:
                 message_ids += (ids.message_id(base_id, index) for index in range(count))
         return sum(count for _, count in added)
-
-    def _check_capacity(self, number: int, route: Route, most: int) -> Operation[None]:
-        now = int(self._clock() * 1000)
-        allowed, counted_ms = self._allowed.get(number, (0, 0))
-        if allowed > 0 and 0 <= now - counted_ms < _COUNT_AFTER_MS:
-            return
-        ((count, sent, attempts, oldest),) = yield Sql(
-            "SELECT coalesce(sum(count - settled), 0)::bigint,"
-            " sum(CASE WHEN attempts > 0 THEN count - settled ELSE 0 END)::bigint, max(attempts),"
-            " (SELECT id FROM ciphermq_outbox_waiting WHERE route = $1::bigint AND receipts = 1"
-            "  ORDER BY seq LIMIT 1)"
-            " FROM ciphermq_outbox_waiting WHERE route = $1::bigint AND receipts = 1",
-            number,
-        )
-        self._allowed[number] = (most - count) // _COUNT_PARTS, now
-        if count < most:
-            return
-        why = (
-            f"{sent} of them were sent, up to {attempts} times. {_IF_SENT}"
-            if sent
-            else f"None of them was sent. {_IF_WAITING}"
-        )
-        since = dates.to_text(int.from_bytes((oldest or b"")[:6], "big"))
-        raise OutboxFull(
-            f"the outbox holds {count} messages without a receipt for "
-            f"{route.routing_key or route.to[0]!r}, the oldest of {since}; max_messages is {most}. "
-            f"{why}"
-        )
 
     # --- looking ----------------------------------------------------------------------------
 
@@ -406,9 +371,9 @@ def _pauses(limit: float | None) -> Iterator[float]:
 def _next_pause(pauses: Iterator[float], found: MessageState) -> float:
     if (pause := next(pauses, None)) is None:
         sent = (
-            f"it was sent {found.attempts} times. {_IF_SENT}"
+            f"it was sent {found.attempts} times. {IF_SENT}"
             if found.attempts
-            else f"no relay has sent it. {_IF_WAITING}"
+            else f"no relay has sent it. {IF_WAITING}"
         )
         raise WaitTimeout(
             f"message {found.message_id} has no receipt of {', '.join(found.owing)} yet: {sent}"

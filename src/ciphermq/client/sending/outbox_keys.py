@@ -23,6 +23,7 @@ from ciphermq.errors import (
     SenderMismatch,
     SenderRevoked,
 )
+from ciphermq.protocol.envelope import read_header
 
 DATA_KEY_LIFETIME: Final = 3600.0  # limit
 """How long a process encrypts an Outbox's rows under one data key. A new one costs a signature."""
@@ -133,6 +134,13 @@ class OpenedKeys:
             ) from error
         self._keys[key_id] = key
         return key
+
+    def is_foreign(self, sealed: bytes) -> bool:
+        """Whether a key names another client as its maker. That is not verified."""
+        try:
+            return read_header(sealed).sender != self._identity.name
+        except BatchError:
+            return False
 
     def _open(self, sealed: bytes) -> RowKey:
         identity = self._identity

@@ -11,15 +11,24 @@ from typing import Any, Final, NamedTuple
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Sql, query
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.sending.batching import BatchGroup, BatchItem
 from ciphermq.client.sending.outbox_base import RelayDatabase
 from ciphermq.client.sending.outbox_keys import OpenedKeys
 from ciphermq.client.sending.outbox_states import numbers
+from ciphermq.client.sending.resending import Destination, destinations
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.sealing.rows import RowClaims, RowKey
-from ciphermq.errors import CipherMQError, RowForged, SenderRevoked, StoreError, UsageError
+from ciphermq.errors import (
+    CipherMQError,
+    IdentityError,
+    RowForged,
+    SenderRevoked,
+    StoreError,
+    UsageError,
+)
 from ciphermq.protocol import bitmap, body, ids
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.body import Body
@@ -31,12 +40,18 @@ from ciphermq.protocol.numbering import MAX_RUNS
 UNUSED_KEY_KEPT: Final = 7 * limits.DAY  # limit
 """How long an Outbox keeps a data key without rows: an open transaction may have some."""
 
+FOREIGN_ROWS: Final = 256  # limit
+"""Rows of another identity that a relay skips. A further one holds up its destination: then the
+relay probably has the wrong identity."""
+
 _COLUMNS: Final = (
     "seq, route, count, expires_ms, due_ms, id, data_key, receipts, unsettled, first_number,"
     " attempts, length(body)"
 )
 _FIRST_PAGE: Final = 64
 _REWRITTEN_TOGETHER: Final = 32
+
+_log = get_logger("client")
 
 
 class StoredRow(BatchItem):
@@ -118,6 +133,10 @@ class RowReader:
         encrypted: bool,
     ) -> None:
         """`routes` is filled here. `encrypted`: whether a row of plaintext is refused."""
+        self.destinations: set[Destination] = set()
+        """The destinations of `routes`. Other threads may look one up."""
+        self.skipped: dict[int, CipherMQError] = {}
+        """By `seq`: rows that another identity has added. They stay, for a relay of that one."""
         self._database = database
         self._keys = OpenedKeys(identity)
         self._routes = routes
@@ -130,13 +149,29 @@ class RowReader:
             query(f"SELECT id, receivers, exchange, routing_key FROM ciphermq_outbox_route{which}")
         ):
             with suppress(UsageError):  # its rows don't verify
-                self._routes[found] = Route(to.split(","), exchange, key)
+                route = self._routes[found] = Route(to.split(","), exchange, key)
+                self.destinations.update(destinations(route))
+
+    @property
+    def not_skipped(self) -> str:
+        """The condition for the rows that are not `skipped`."""
+        return f"seq NOT IN ({numbers(self.skipped) or 0})"
+
+    def first_skipped(self) -> CipherMQError | None:
+        """The error of the oldest skipped row that is still there."""
+        if not self.skipped:
+            return None
+        among = f"seq IN ({numbers(self.skipped)})"
+        ((seq,),) = self._database.read(
+            query(f"SELECT min(seq) FROM ciphermq_outbox_waiting WHERE {among}")
+        )
+        return self.skipped.get(seq)
 
     def next_batches(self, route: int, batches: int) -> list[WaitingMessages]:
         """A route's oldest rows that are to be sealed, for up to `batches` batches."""
         if route not in self._routes:
             self.read_routes(route)
-        rows, are_all = self._database.read(_oldest(route, batches))
+        rows, are_all = self._database.read(_oldest(route, batches, self.not_skipped))
         opened: list[StoredRow] = []
         refused: list[WaitingMessages] = []
         for row in rows:
@@ -148,6 +183,8 @@ class RowReader:
             except (RowForged, SenderRevoked) as error:
                 refused.append(WaitingMessages(route, [row], error=error))
             except CipherMQError as error:
+                if isinstance(error, IdentityError) and self._skips(row, error):
+                    continue
                 # It may open later, and no later row may overtake it.
                 refused.append(WaitingMessages(route, [row], error=_held(row, error)))
                 are_all = False
@@ -160,6 +197,17 @@ class RowReader:
         if found and are_all:
             found[-1] = found[-1]._replace(is_last=True)
         return found + refused
+
+    def _skips(self, row: StoredRow, error: IdentityError) -> bool:
+        """Skip a row if another identity has added it: two senders' messages have no order. It must
+        not fail, since the mistake may be this relay's."""
+        if len(self.skipped) >= FOREIGN_ROWS or row.key_id is None:
+            return False
+        if not self._keys.is_foreign(self._sealed_key(row.key_id) or b""):
+            return False
+        held = self.skipped[row.seq] = _held(row, error)
+        _log.warning("the relay skips a row of another identity", code=held.code, reason=str(held))
+        return True
 
     def _plaintext(self, row: StoredRow) -> bytes:
         if row.key_id is not None:
@@ -181,12 +229,15 @@ class RowReader:
     def _key(self, key_id: bytes) -> RowKey:
         if (key := self._keys.known(key_id)) is not None:
             return key
+        if (sealed := self._sealed_key(key_id)) is None:
+            raise RowForged("the row's data key is not in the database")
+        return self._keys.open(key_id, sealed)
+
+    def _sealed_key(self, key_id: bytes) -> bytes | None:
         rows = self._database.read(
             query("SELECT sealed FROM ciphermq_outbox_key WHERE id = $1::bytea LIMIT 1", key_id)
         )
-        if not rows:
-            raise RowForged("the row's data key is not in the database")
-        return self._keys.open(key_id, rows[0][0])
+        return rows[0][0] if rows else None
 
     # --- new keys -----------------------------------------------------------------------------
 
@@ -235,13 +286,13 @@ def _held(row: StoredRow, error: CipherMQError) -> CipherMQError:
     return type(error)(f"the outbox's row {which} can't be sent: {error}")
 
 
-def _oldest(route: int, batches: int) -> Operation[tuple[list[StoredRow], bool]]:
-    """The rows, and whether they are all. Their sizes are read first, since one may have 1 MiB."""
+def _oldest(route: int, batches: int, condition: str) -> Operation[tuple[list[StoredRow], bool]]:
+    """Such rows, and whether they are all. Their sizes are read first: one may have 1 MiB."""
     page = _FIRST_PAGE
     while True:
         heads = yield Sql(
-            f"SELECT {_COLUMNS} FROM ciphermq_outbox_waiting"
-            f" WHERE route = $1::bigint AND again_ms = 0 ORDER BY seq LIMIT {page:d}",
+            f"SELECT {_COLUMNS} FROM ciphermq_outbox_waiting WHERE route = $1::bigint"
+            f" AND again_ms = 0 AND {condition} ORDER BY seq LIMIT {page:d}",
             route,
         )
         seqs = [

@@ -17,6 +17,7 @@ commit a lower `seq` long after a higher one.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -41,6 +42,10 @@ from ciphermq.protocol.spans import Spans
 RESEAL_AFTER: Final = limits.DAY  # limit
 """How long an encrypted Outbox retries the same sealed bytes. Then it seals their messages again,
 since their receiver may have deleted its former key."""
+
+_FEW_ROUTES: Final = 64
+"""A longer list of routes with messages is used up before it is read again: reading it for each
+commit would take quadratic time."""
 
 
 class SealedRow(msgspec.Struct, frozen=True, order=True):
@@ -120,6 +125,7 @@ class OutboxTables:
         self.reader = RowReader(database, identity, self.routes, encrypted=encrypted)
         self._name = identity.name
         self._policy = policy
+        self._next_routes: deque[int] = deque()
 
     def begin(self) -> RelayState | None:
         """Become the active relay; None while another is.
@@ -144,6 +150,9 @@ class OutboxTables:
                 f"this outbox ({self.database.place}) has batches sealed by {names[0]!r} on "
                 f"their way: relay them as {names[0]!r}, not as {self._name!r}"
             )
+        if names != [self._name]:
+            # Receivers know a stream by its sender too, and would miss the other sender's numbers.
+            yield Sql("UPDATE ciphermq_outbox_stream SET since = next_number")
         yield Sql("DELETE FROM ciphermq_outbox_sender")
         yield Sql("INSERT INTO ciphermq_outbox_sender VALUES ($1::text)", self._name)
         yield Sql(
@@ -166,10 +175,11 @@ class OutboxTables:
         return RelayState([row for row in sealed if row not in again], token, store, bool(awaiting))
 
     def empty(self) -> bool:
-        """Whether no message is unconfirmed or awaits a receipt."""
+        """Whether no message is unconfirmed or awaits a receipt, except in skipped rows."""
         ((left,),) = self.database.read(
             query(
-                "SELECT EXISTS (SELECT 1 FROM ciphermq_outbox_waiting)"
+                "SELECT EXISTS (SELECT 1 FROM ciphermq_outbox_waiting"
+                f" WHERE {self.reader.not_skipped})"
                 " OR EXISTS (SELECT 1 FROM ciphermq_outbox_sealed)"
             )
         )
@@ -185,14 +195,16 @@ class OutboxTables:
             raise StoreError(f"a sealed batch has vanished from the outbox {self.database.place}")
         return bytes(rows[0][0])
 
-    def waiting(self, capacity: dict[int, int], most: int) -> list[WaitingMessages]:
+    def waiting(self, capacity: dict[int, int], window: int, most: int) -> list[WaitingMessages]:
         """The messages to seal next, `most` batches in all: for each route as many as it has
-        `capacity` for (an unknown route: any number). The route with the oldest message comes
-        first."""
+        `capacity` for, by default `window`. The route with the oldest message comes first."""
         self.database.renew()
         found: list[WaitingMessages] = []
-        for route in self.database.read(routes_where("again_ms = 0")):
-            batches = min(capacity.get(route, most), most - len(found))
+        if len(self._next_routes) <= _FEW_ROUTES:
+            self._next_routes = deque(self.database.read(routes_where("again_ms = 0")))
+        while self._next_routes and len(found) < most:
+            route = self._next_routes.popleft()
+            batches = min(capacity.get(route, window), most - len(found))
             if batches > 0:
                 found += self.reader.next_batches(route, batches)
         return found

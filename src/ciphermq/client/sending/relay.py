@@ -169,9 +169,9 @@ class Relay:
         """When to wipe sent messages from the database's log, by the loop's clock."""
         self._changed = asyncio.Event()
         self._round = 0
-        self._waiters: list[tuple[int, asyncio.Future[None]]] = []
+        self._waiters: list[tuple[int, asyncio.Future[CipherMQError | None]]] = []
         """Calls of `drained`: each waits for a round, from that number on, that ends with empty
-        tables."""
+        tables, and gets the error of a skipped row."""
         self._task: asyncio.Task[None] | None = None
         self._error: CipherMQError | None = None
         """The error that ends the relay."""
@@ -210,6 +210,7 @@ class Relay:
             WaitTimeout: `limit` has passed.
             Refused: `limit` has passed because of this refusal, or a relay that is not `patient`
                 was refused.
+            IdentityError: Only messages are left that another identity has added.
             CipherMQError: Another error stopped a message of a relay that is not `patient`.
             UsageError: The relay's block has not been entered.
 
@@ -219,7 +220,7 @@ class Relay:
         if self._task is None:
             raise UsageError("the relay has not started: use it as `async with`")
         limit = to_seconds(limit)
-        empty: asyncio.Future[None] = self._loop.create_future()
+        empty: asyncio.Future[CipherMQError | None] = self._loop.create_future()
         # The next round, because the current one may have looked before the last message was added.
         self._waiters.append((self._round + 1, empty))
         await asyncio.wait((empty, self._task), timeout=limit, return_when=asyncio.FIRST_COMPLETED)
@@ -238,6 +239,8 @@ class Relay:
                 raise WaitTimeout(f"{reason}: receipts are missing")
             refused = filter(self._publisher.refusal, self._streams.values())
             raise self._publisher.timeout_error(reason, next(refused, None))
+        elif (skipped := empty.result()) is not None:
+            raise skipped
 
     async def __aenter__(self) -> Self:
         try:
@@ -374,6 +377,7 @@ class Relay:
         if self._loop.time() < due and keys == self._upkeep[1]:
             return False
         reader = self._rows.reader
+        reader.skipped = {}  # they are logged again, unless they were cancelled
         try:
             for key_id in await self._in_thread(reader.outdated_keys):
                 seq: int | None = 0
@@ -409,14 +413,14 @@ class Relay:
         """
         await self._wipe_log_when_due()
         if self._waiters and not self._in_flight and await self._in_thread(self._rows.empty):
-            self._wake_waiters()
+            self._wake_waiters(await self._in_thread(self._rows.reader.first_skipped))
 
-    def _wake_waiters(self) -> None:
+    def _wake_waiters(self, skipped: CipherMQError | None) -> None:
         if self._error is not None:
             return  # a batch failed in this round, which `drained` raises
         for number, waiter in self._waiters:
             if number <= self._round and not waiter.done():
-                waiter.set_result(None)
+                waiter.set_result(skipped)
         self._waiters = [each for each in self._waiters if not each[1].done()]
 
     async def _pause(self, seconds: float) -> None:
@@ -473,14 +477,19 @@ class Relay:
                 else:
                     self._send(rows.pop(0), data)
                     sent = True
+            if not rows:
+                del self._unsent[route]
         return sent
 
     async def _seal_waiting(self, tracker: ReceiptTracker) -> bool:
         """Seal the next messages, commit and send them. Returns whether there were any."""
-        capacity = {route: self._capacity(route) for route in (*self._rows.routes, *self._paused)}
+        busy = (*(row.route for row in self._in_flight), *self._paused)
+        capacity = {route: self._capacity(route) for route in busy}
         # A batch that must be sent again goes before later ones.
         capacity |= {route: 0 for route, rows in self._unsent.items() if rows}
-        waiting = await self._in_thread(self._rows.waiting, capacity, _BATCHES_PER_COMMIT)
+        waiting = await self._in_thread(
+            self._rows.waiting, capacity, self._window, _BATCHES_PER_COMMIT
+        )
         sealed: list[BatchToStore] = []
         lost: list[FailedRows] = []
         streams: dict[int, tuple[RouteStream, bool]] = {}
@@ -504,7 +513,7 @@ class Relay:
             return False
         rows = await self._commit(sealed, lost)
         for row, sealing in zip(rows, sealed, strict=True):
-            if self._is_paused(row.route) or self._unsent[row.route]:
+            if self._is_paused(row.route) or self._unsent.get(row.route):
                 self._unsent[row.route].append(row)  # an earlier one was refused meanwhile
             else:
                 self._send(row, sealing.data)

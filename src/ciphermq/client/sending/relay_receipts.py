@@ -19,7 +19,7 @@ from ciphermq.client.context import ClientContext
 from ciphermq.client.database.operations import Operation
 from ciphermq.client.sending import outbox_states
 from ciphermq.client.sending.outbox_tables import OutboxTables, RelayState
-from ciphermq.client.sending.resending import Evidence, Receipts, ResendSchedule, destinations
+from ciphermq.client.sending.resending import Evidence, Receipts, ResendSchedule
 from ciphermq.crypto import receipts
 from ciphermq.crypto.receipts import VerifiedReceipt
 from ciphermq.errors import CipherMQError, NotFound, ReceiptInvalid
@@ -230,8 +230,7 @@ class ReceiptTracker:
         if said.sender != self._context.name:
             raise ReceiptInvalid(f"it is for messages of {said.sender!r}")
         # Checked before the group: a stranger must not make this client fetch records.
-        where = said.queue, said.receiver
-        if not any(where in destinations(each) for each in list(self._tables.routes.values())):
+        if (said.queue, said.receiver) not in self._tables.reader.destinations:
             raise ReceiptInvalid(f"nothing was sent to {said.receiver!r} in {said.queue!r}")
         try:
             is_member = await self._client.speaks_for(receipt.signer, said.receiver)

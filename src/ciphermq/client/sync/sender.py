@@ -366,6 +366,7 @@ class Relay:
             WaitTimeout: `limit` has passed.
             Refused: `limit` has passed because of this refusal, or a relay that is not `patient`
                 was refused.
+            IdentityError: Only messages are left that another identity has added.
             CipherMQError: Another error stopped a message of a relay that is not `patient`.
             UsageError: The relay's block has not been entered.
 

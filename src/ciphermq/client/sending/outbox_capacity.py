@@ -1,0 +1,89 @@
+"""The bound on an Outbox's messages without a receipt.
+
+Counting reads all rows of a route, and a counter in a table would make transactions wait for each
+other. So a process uses each count for a while, and for longer the more rows it has read.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.sending.sealing import Route
+from ciphermq.crypto.pki import dates
+from ciphermq.errors import OutboxFull
+
+IF_WAITING: Final = "Is a relay running, and what does it log?"
+IF_SENT: Final = "Is a receiver running, with an Inbox and the right to publish receipts?"
+
+_COUNT_AFTER_MS: Final = 5000
+_COUNT_PARTS: Final = 16
+"""A process counts again when it has used this part of the capacity that it last saw."""
+_ROWS_PER_MESSAGE: Final = 1000
+"""Near the bound, a count of this many rows still allows one message."""
+_ROWS_PER_MS: Final = 200
+"""A count of this many rows makes a refusal last a millisecond longer."""
+_MOST_ROUTES: Final = 10_000
+
+
+@dataclass(slots=True)
+class _RouteCount:
+    at_ms: int
+    lasts_ms: int
+    allowed: int = 0
+    """How many messages may be added before the next count."""
+    refusal: str = ""
+
+
+class OutboxCapacity:
+    """One process's latest count of each route. Threads that race only count more often."""
+
+    def __init__(self) -> None:
+        self._counts: dict[int, _RouteCount] = {}
+
+    def check(self, number: int, route: Route, most: int, now_ms: int) -> Operation[None]:
+        """Raise `OutboxFull` if `most` messages of this route lack a receipt."""
+        known = self._counts.get(number)
+        if (
+            known is None
+            or not 0 <= now_ms - known.at_ms < known.lasts_ms
+            or not (known.refusal or known.allowed > 0)
+        ):
+            if len(self._counts) >= _MOST_ROUTES:
+                self._counts = {}
+            known = self._counts[number] = yield from _count(number, route, most, now_ms)
+        if known.refusal:
+            raise OutboxFull(known.refusal)
+
+    def use(self, number: int, messages: int) -> None:
+        """Messages were added to this route."""
+        if (known := self._counts.get(number)) is not None:
+            known.allowed -= messages
+
+
+def _count(number: int, route: Route, most: int, now_ms: int) -> Operation[_RouteCount]:
+    ((rows, count, sent, attempts, oldest),) = yield Sql(
+        "SELECT count(*), coalesce(sum(count - settled), 0)::bigint,"
+        " sum(CASE WHEN attempts > 0 THEN count - settled ELSE 0 END)::bigint, max(attempts),"
+        " (SELECT id FROM ciphermq_outbox_waiting WHERE route = $1::bigint AND receipts = 1"
+        "  ORDER BY seq LIMIT 1)"
+        " FROM ciphermq_outbox_waiting WHERE route = $1::bigint AND receipts = 1",
+        number,
+    )
+    if count < most:
+        allowed = max((most - count) // _COUNT_PARTS, rows // _ROWS_PER_MESSAGE)
+        return _RouteCount(now_ms, _COUNT_AFTER_MS, allowed)
+    why = (
+        f"{sent} of them were sent, up to {attempts} times. {IF_SENT}"
+        if sent
+        else f"None of them was sent. {IF_WAITING}"
+    )
+    since = dates.to_text(int.from_bytes((oldest or b"")[:6], "big"))
+    return _RouteCount(
+        now_ms,
+        min(_COUNT_AFTER_MS, rows // _ROWS_PER_MS),
+        refusal=f"the outbox holds {count} messages without a receipt for "
+        f"{route.routing_key or route.to[0]!r}, the oldest of {since}; max_messages is {most}. "
+        f"{why}",
+    )
