@@ -85,7 +85,9 @@ class AddingKey:
 
     async def get_async(self) -> RowKey:
         """Do what `get` does, without blocking the event loop."""
-        return self.ready() or await in_thread(self.get)
+        if (key := self.ready()) is not None:
+            return key
+        return await in_thread(self.get)
 
 
 class OpenedKeys:
