@@ -296,8 +296,8 @@ async def test_a_full_window_does_not_count_as_drained(
     """The confirmations may all come while the relay looks for what it has capacity for."""
     waiting = OutboxTables.waiting
 
-    def slow_waiting(rows: OutboxTables, room: dict[int, int], most: int) -> Any:
-        found = waiting(rows, room, most)
+    def slow_waiting(rows: OutboxTables, *capacity: Any) -> Any:
+        found = waiting(rows, *capacity)
         if not found and outbox_has_more(rows):
             deadline = time.monotonic() + 10
             while relay._in_flight and time.monotonic() < deadline:
