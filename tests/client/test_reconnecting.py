@@ -107,6 +107,11 @@ async def test_a_client_can_be_awaited_and_closed_by_hand(
         client.sender("alice")  # it would wait for a confirmation that nobody can give
 
 
+def test_a_plain_with_is_led_to_the_blocking_client() -> None:
+    with pytest.raises(TypeError, match=r"ciphermq\.sync\.connect"), connect():
+        pass
+
+
 async def test_identities_are_found_by_name_and_environment(
     deployment: Deployment, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -47,6 +47,17 @@ class ConnectContext:
         if self._client is not None:
             await self._client.close(error)
 
+    if not TYPE_CHECKING:  # a type checker goes on refusing a plain `with`
+
+        def __enter__(self) -> None:
+            raise TypeError(
+                "ciphermq.connect() needs `async with`; without asyncio, use "
+                "`with ciphermq.sync.connect()`"
+            )
+
+        def __exit__(self, *_: object) -> None:
+            """Python looks for this before it calls `__enter__`."""
+
 
 def connect(
     url: str | None = None,
