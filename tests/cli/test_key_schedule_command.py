@@ -8,6 +8,7 @@ import pytest
 
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
+from ciphermq.client.identity.files import RotationSettings
 from cli.live import copied_deployment
 from cli.stored import run_json
 from support.deployment import Deployment
@@ -37,6 +38,30 @@ def test_it_keeps_the_values_that_are_not_given(deployment: Deployment, capsys: 
     assert "keys_since" in shown
     assert deployment.load("bob").scheduled_keys is not None
     assert deployment.load("admin").scheduled_keys is None
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n"])
+def test_comments_stay(deployment: Deployment, end: str) -> None:
+    path = deployment.identity("alice") / "identity.toml"
+    head = '# Ask Kim.\nname = "alice"  # the shop\nurl = ""\ncustody = "files"\n'
+    head += 'suite = "X25519"\nserver_name = "a # b"\n'
+    section = "\n[rotation]  # by policy\nevery_days = {}  # daily\n{}# The end.\n"
+    path.write_text(head + section.format(1, ""), newline=end)
+    assert run(["keys", "schedule", "--every", "2"]) == 0
+    added = "offline_days = 14\nretention_days = 30\n"
+    assert path.read_text() == head + section.format(2, added)
+    assert run(["keys", "schedule", "--off"]) == 0
+    assert path.read_text() == f"{head}\n# by policy\n# daily\n# The end.\n"
+
+
+@pytest.mark.parametrize(
+    "text", ["rotation = {every_days = 1}", "rotation.every_days = 1", '["rotation"]\nevery_days=1']
+)
+def test_other_forms_of_toml_get_the_right_values(deployment: Deployment, text: str) -> None:
+    with (deployment.identity("alice") / "identity.toml").open("a") as file:
+        file.write(text)
+    assert run(["keys", "schedule", "--offline", "3"]) == 0
+    assert deployment.load("alice").settings.rotation == RotationSettings(1, 3)
 
 
 @pytest.mark.parametrize(

@@ -52,8 +52,9 @@ def bob_path(deployment: Deployment) -> Path:
         ("[rotation]\nretention_days = 21", "22"),
         ("[rotation]\nretention_days = 1001", "1000"),
         ("[rotation]\nmax_retention_days = 29", "max_retention_days"),
-        ('[rotation]\nevery_days = "7d"', "every_days"),
-        ("[rotation]\nevery = 7", "every"),
+        ('[rotation]\nevery_days = "7d"', "every_days = '7d'"),
+        ("[rotation]\nretention_days = 30.5", "retention_days = 30.5"),
+        ("[rotation]\nevery = 7", "'every'.*every_days"),
         (f"{TOKEN}[rotation]", "pkcs11"),
     ],
 )

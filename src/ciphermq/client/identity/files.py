@@ -22,7 +22,6 @@ directory: see `ciphermq.client.identity.directory`.
 
 from __future__ import annotations
 
-import json
 import tomllib
 from contextlib import suppress
 from pathlib import Path
@@ -32,6 +31,7 @@ import msgspec
 from cryptography import x509
 
 from ciphermq._common import disk, limits, textfile
+from ciphermq.client.identity import settings_text
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
 from ciphermq.crypto.keystore.pkcs11.pin import PROMPT, check_source
 from ciphermq.crypto.pki import names, pem
@@ -218,7 +218,9 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def parse(cls, content: bytes, where: str) -> IdentitySettings:
         """Raises `ConfigError`, which names `where`."""
         try:
-            settings = msgspec.convert(tomllib.loads(textfile.decode(content)), cls)
+            values = tomllib.loads(textfile.decode(content))
+            _check_days(values.get("rotation"))
+            settings = msgspec.convert(values, cls)
         except UnicodeDecodeError as error:
             raise ConfigError(f"{where}: {textfile.why_none(error)}") from error
         except (ValueError, RecursionError, msgspec.ValidationError) as error:
@@ -239,31 +241,44 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             _check_v1(settings.one_x, where)
         return settings
 
-    def to_toml(self) -> bytes:
-        """The file's text."""
+    def _values(self) -> dict[str, Any]:
+        """The values that a file must have."""
         values: dict[str, Any] = msgspec.to_builtins(self)
         # Older versions refuse a key that they don't know, so later keys appear only when used.
         for field in msgspec.structs.fields(self):
             if field.name not in _FIRST_KEYS and getattr(self, field.name) == field.default:
                 del values[field.name]
-        sections = {name: each for name, each in values.items() if isinstance(each, dict)}
-        lines = _lines({key: each for key, each in values.items() if key not in sections})
-        for name, section in sections.items():
-            lines += ["", f"[{name}]", *_lines(section)]
-        return "\n".join(["# A CipherMQ identity.", *lines, ""]).encode()
+        return values
+
+    def to_toml(self) -> bytes:
+        """The text of a new file."""
+        return self._edited("# A CipherMQ identity.")
+
+    def _edited(self, text: str) -> bytes:
+        return settings_text.edited(text, msgspec.to_builtins(self), self._values()).encode()
 
     def write(self, directory: Path) -> None:
-        """Write ``identity.toml``, replacing the old one."""
-        disk.write_file(directory / SETTINGS, self.to_toml(), mode=disk.PUBLIC, replace=True)
+        """Write ``identity.toml``. An old one keeps its comments, unless it has forms of TOML that
+        `settings_text` doesn't edit."""
+        path, content = directory / SETTINGS, self.to_toml()
+        with suppress(OSError, UnicodeDecodeError, ConfigError):
+            edited = self._edited(textfile.decode(path.read_bytes()))
+            if self.parse(edited, str(path)) == self:
+                content = edited
+        disk.write_file(path, content, mode=disk.PUBLIC, replace=True)
 
 
-def _lines(values: dict[str, Any]) -> list[str]:
-    # JSON and TOML write these values alike, and TOML has no null.
-    return [
-        f"{key} = {json.dumps(value, ensure_ascii=False)}"
-        for key, value in values.items()
-        if value is not None
-    ]
+def _check_days(rotation: object) -> None:
+    """Raise `ValueError` unless ``[rotation]`` has only its own keys, with whole numbers."""
+    known = RotationSettings.__struct_fields__
+    for key, value in rotation.items() if isinstance(rotation, dict) else ():
+        if key not in known:
+            raise ValueError(f"[rotation] has no setting {key!r:.40}, only {', '.join(known)}")
+        if type(value) is not int:
+            raise ValueError(
+                f"rotation.{key} = {value!r:.40} must be a whole number of days, without quotes "
+                "or a unit"
+            )
 
 
 def _check_custody(settings: IdentitySettings, where: str) -> None:
