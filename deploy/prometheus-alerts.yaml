@@ -67,6 +67,12 @@ groups:
         annotations:
           summary: "The client {{ $labels.client }} needs a person: {{ $labels.what }}"
           action: "Its log has the cause, and `ciphermq identity show` there warns of its state directory."
+      - alert: CipherMQKeyServiceFails
+        expr: ciphermq_key_service_available == 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.setting }} gives no secret at {{ $labels.instance }}"
+          action: "The broker serves, but can't start again: don't restart it. `ciphermq status` has the cause."
       - alert: CipherMQDeadLetters
         # A reason has no series before its first dead letters, and `increase` doesn't count these.
         expr: >

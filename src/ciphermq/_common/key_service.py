@@ -13,7 +13,8 @@ import os
 import selectors
 import signal
 import subprocess
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
 from ciphermq._common import clock, limits, textfile
@@ -24,6 +25,8 @@ KEY_SERVICE_TIMEOUT: Final = 30.0  # limit
 
 MAX_KEY_SERVICE_OUTPUT: Final = 64 * limits.KIB  # limit
 """What such a command may print, to each of its two streams."""
+
+POSTGRES_PASSWORD_COMMAND: Final = "CIPHERMQ_POSTGRES_PASSWORD_COMMAND"  # noqa: S105 - a name
 
 _POLL: Final = 0.05
 _NOT_RUN: Final = {126: "a program can't be run", 127: "a program is not installed"}
@@ -67,7 +70,8 @@ def fetch_secret(command: str, setting: str) -> str:
         raise KeyServiceFailed(f"{setting}: the command can't be started: {error}") from None
     with process:
         try:
-            output, complaints = _outputs(process, setting)
+            with _guarded(process.pid, setting):
+                output, complaints = _outputs(process, setting)
         except BaseException:
             with suppress(OSError):
                 os.killpg(process.pid, signal.SIGKILL)
@@ -96,9 +100,45 @@ def fetch_secret(command: str, setting: str) -> str:
 def from_environment(variable: str) -> str | None:
     """The secret in the environment's `variable`, or else from the command in `variable` with the
     suffix ``_COMMAND``; None when neither is set. Raises `KeyServiceFailed`."""
-    given, setting = os.environ.get(variable), f"{variable}_COMMAND"
+    for setting, command in command_for(variable).items():
+        return fetch_secret(command, setting)
+    return os.environ.get(variable)
+
+
+def command_for(variable: str) -> dict[str, str]:
+    """The command that `from_environment` runs, by the name of its setting; empty if none."""
+    return {} if os.environ.get(variable) else command_in(f"{variable}_COMMAND")
+
+
+def command_in(setting: str) -> dict[str, str]:
+    """The command in the environment's variable `setting`, by that name; empty if none."""
     command = os.environ.get(setting, "").strip()
-    return fetch_secret(command, setting) if command and not given else given
+    return {setting: command} if command else {}
+
+
+@contextmanager
+def _guarded(group: int, setting: str) -> Iterator[None]:
+    """Have the process group `group` killed if this process ends within the block.
+
+    No signal that ends this process reaches the command's session, and a library can't install
+    handlers. So a second shell waits for the end of a pipe that only this process has open.
+    """
+    try:
+        guard = subprocess.Popen(  # noqa: S603 - a fixed command
+            ["/bin/sh", "-c", f"read -r _; kill -9 -{group}"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            env={},
+            start_new_session=True,
+        )
+    except OSError as error:
+        raise KeyServiceFailed(f"{setting}: the command can't be started: {error}") from None
+    with guard:
+        try:
+            yield
+        finally:
+            guard.kill()  # before its pipe is closed: an agent that the command has started stays
 
 
 def _outputs(process: subprocess.Popen[bytes], setting: str) -> tuple[bytes, bytes]:

@@ -25,6 +25,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.threads import in_thread
 from ciphermq.client.administration import Administration
+from ciphermq.client.connection.alerts import key_service_checks
 from ciphermq.client.connection.key_cache import KeyCache
 from ciphermq.client.context import ClientContext
 from ciphermq.client.finaliser import Finaliser
@@ -95,6 +96,7 @@ class Client(Administration):
         background, weak = Groups(context, self._key_cache.discard), proxy(self)
         context.on_start = partial(background.keep, starting=True)
         context.on_change = background.keep
+        context.hourly += key_service_checks(context.alerts, context.identity.key_commands)
         context.hourly.append(background.keep)
         if (keys := context.identity.scheduled_keys) is not None:
             from ciphermq.client.rotation.retention import KeyRetention

@@ -169,8 +169,10 @@ def load_identity(selector: str | Path | None, passphrase: str | None) -> Identi
     default = Path() if Path("ca").is_dir() else Path("ciphermq")
     deployment = textfile.with_home(Path(home)) if home else default
     path = lookup.find(None if chosen is None else str(chosen), deployment)
-    if passphrase is None and (path / files.WRAPPED).exists():
-        from ciphermq._common import key_service
+    if passphrase is not None or not (path / files.WRAPPED).exists():
+        return Identity.load(path, passphrase)
+    from ciphermq._common import key_service
 
-        passphrase = key_service.from_environment(PASSPHRASE_VARIABLE)
-    return Identity.load(path, passphrase)
+    identity = Identity.load(path, key_service.from_environment(PASSPHRASE_VARIABLE))
+    identity.key_commands = key_service.command_for(PASSPHRASE_VARIABLE)
+    return identity

@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol
 
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
 from ciphermq._common.extensions import Seam
+from ciphermq._common.key_service_watch import KeyServiceWatch
 from ciphermq._common.telemetry import Counters, Refusals
 from ciphermq._common.telemetry.message_log import MessageLog
 from ciphermq.errors import AccessRefused, Refused
@@ -105,6 +106,7 @@ class ServerContext:
     """Records who did what."""
     sessions: dict[ClientSession, None] = field(default_factory=dict)
     reply_queues: ReplyQueues = field(default_factory=ReplyQueues)
+    key_services: KeyServiceWatch = field(default_factory=lambda: KeyServiceWatch({}))
     crls: CrlIntake | None = None
     """None: the server takes no CRLs from clients."""
 

@@ -153,6 +153,12 @@ FAMILIES: Final[tuple[Family, ...]] = (
         ("kind", "policy", "key", "effect"),
     ),
     Family("database_available", "gauge", "0 while PostgreSQL is unreachable or read-only"),
+    Family(
+        "key_service_available",
+        "gauge",
+        "0 while the command of a `setting` gives no secret; it is run every hour",
+        ("setting",),
+    ),
     Family("disk_bytes", "gauge", "Size of the journal's file system"),
     Family("disk_free_bytes", "gauge", "Free space of the journal's file system"),
     Family("resident_bytes", "gauge", "Memory of the process"),
@@ -316,6 +322,8 @@ def _values(sources: MetricSources) -> Iterator[tuple[str, Values | Histogram]]:
         yield "journal_sync_seconds", engine.sync_times
     if (available := context.catalog.stats().get("available")) is not None:
         yield "database_available", [((), float(available))]
+    faults = context.key_services.faults
+    yield "key_service_available", _labelled({name: not faults[name] for name in faults})
     if sources.disk is not None:
         yield "disk_bytes", [((), sources.disk.size)]
         yield "disk_free_bytes", [((), sources.disk.free)]

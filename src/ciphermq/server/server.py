@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from ciphermq._common import clock, limits
 from ciphermq._common.audit.trail import AuditTrail, NoTrail, Trail
+from ciphermq._common.key_service_watch import KeyServiceWatch
 from ciphermq._common.telemetry import Refusals, get_logger
 from ciphermq._common.telemetry.message_log import MessageLog
 from ciphermq._common.threads import in_thread
@@ -75,6 +76,14 @@ def _audit_trail(settings: ServerSettings) -> AuditTrail:
         most_bytes=int(audit.max_size_mb * limits.MIB),
         keep_days=audit.keep_days,
     )
+
+
+def _key_services(settings: ServerSettings) -> KeyServiceWatch:
+    """Return the watch of the commands that the next start would run."""
+    commands = settings.secret_commands
+    if settings.engine.kind == "embedded":
+        commands.pop("engine.password_command", None)
+    return KeyServiceWatch(commands)
 
 
 class Server:
@@ -161,6 +170,7 @@ class Server:
             audit=self.audit,
             # The engine that can't skip the disk is a cluster's, where each queue is a Raft group.
             reply_queues=ReplyQueues(self.audit, reuses=not transient.enabled),
+            key_services=_key_services(settings),
             crls=crls if takes_crls and settings.tls.crl_path is not None else None,
         )
         self._access_rules = AccessReloader(self.context.access, settings, config, self.audit)
@@ -318,6 +328,8 @@ class Server:
                 self.context.reply_queues.watch(self._engine, limits.REPLY_QUEUE_UNUSED)
             ),
         ]
+        if self.context.key_services.commands:
+            self._watchers.append(loop.create_task(self.context.key_services.run()))
         if self._sharing is not None:
             self._watchers.append(loop.create_task(self._sharing.watch()))
         if self._cluster is not None:
@@ -518,6 +530,11 @@ class Server:
             faults.append(f"the server's certificate is not renewed: {fault}")
         if self._cluster is not None:
             faults += self._cluster.warnings()
+        faults += [
+            f"the broker could not start now: {each}"
+            for each in context.key_services.faults.values()
+            if each
+        ]
         faults += store_warnings(self._catalog.stats())
         warnings: dict[str, int | float | str] = {
             str(number): each for number, each in enumerate(faults, 1)

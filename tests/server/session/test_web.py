@@ -93,7 +93,8 @@ async def test_the_metrics_tell_what_happened(start: Callable) -> None:
         "rabbitmq_policies_readable",
         "rabbitmq_policy_hazard",
         "database_available",
-    ], "only the metrics of renewals, alerts and a cluster are absent"
+        "key_service_available",
+    ], "only the metrics of renewals, alerts, key services and a cluster are absent"
 
 
 async def test_queues_are_named_within_a_bound_or_not_at_all(

@@ -94,6 +94,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="CipherMQClientAlert", client="shop"}', value: 1}
 
+  - name: a key service that fails, and one that works again
+    interval: 1m
+    input_series:
+      - series: ciphermq_key_service_available{instance="fails"}
+        values: 1x5 0x5
+      - series: ciphermq_key_service_available{instance="works"}
+        values: 0x5 1x5
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="CipherMQKeyServiceFails", instance="fails"}', value: 1}
+
   - name: short lifetimes, with a timer that runs and one that has stopped
     interval: 1m
     input_series:

@@ -239,12 +239,7 @@ def _rolled_back(config: Path, made: str) -> list[str]:
         "that was withdrawn since then is granted again. Before you start the broker, repeat "
         f"later changes in {config} and {settings.tls.ca_cert_path}"
     )
-    commands = {
-        "storage.at_rest_key_command": settings.storage.at_rest_key_command,
-        "database.password_command": settings.database and settings.database.password_command,
-        "engine.password_command": settings.engine.password_command,
-    }
-    if named := [setting for setting, command in commands.items() if command]:
+    if named := list(settings.secret_commands):
         found.append(
             f"the broker will run {' and '.join(named)} of {config}, whose secrets are not in the "
             "backup: read the commands before you start it"

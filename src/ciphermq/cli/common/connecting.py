@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import ciphermq
-from ciphermq._common import limits
+from ciphermq._common import key_service, limits
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.common import passphrases, tokens
 from ciphermq.cli.common.connection_options import (
@@ -18,7 +18,7 @@ from ciphermq.cli.common.connection_options import (
 )
 from ciphermq.cli.common.loop import run
 from ciphermq.cli.common.notices import notify, printing_notices
-from ciphermq.cli.common.options import home_directory
+from ciphermq.cli.common.options import PASSPHRASE_VARIABLE, home_directory
 from ciphermq.errors import CipherMQError
 
 if TYPE_CHECKING:
@@ -53,6 +53,8 @@ def load_identity(access: ConnectionOptions, *, administers: bool = False) -> Id
         lambda phrase: Identity.load(path, phrase, pin=pin),
         needed=encrypted,
     )
+    if encrypted and access.passphrase_file is None:
+        identity.key_commands = key_service.command_for(PASSPHRASE_VARIABLE)
     for warning in identity.warnings(now_ms()):
         print(f"ciphermq: warning: {warning}", file=sys.stderr)
     identity.told = True

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
+from ciphermq._common import key_service
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.errors import CipherMQError
 from ciphermq.protocol.cmq2 import frames
@@ -33,3 +34,21 @@ class ClientAlerts:
             with suppress(CipherMQError):
                 await connection.request(frames.Alerts, names=names)
                 self._reported = connection, names
+
+
+def key_service_checks(
+    alerts: ClientAlerts, used: Mapping[str, str]
+) -> list[Callable[[], Awaitable[None]]]:
+    """The hourly check of the commands that were `used` for the identity, and of that for
+    PostgreSQL's password. The list is empty if there is no command."""
+    commands = {**used, **key_service.command_in(key_service.POSTGRES_PASSWORD_COMMAND)}
+    if not commands:
+        return []
+    from ciphermq._common.key_service_watch import KeyServiceWatch
+
+    watch = KeyServiceWatch(commands)
+
+    async def check() -> None:
+        await alerts.set("key_service", active=not await watch.check())
+
+    return [check]

@@ -135,6 +135,8 @@ class Identity:
         """Opens messages of CipherMQ 1.x; None: the identity accepts none."""
         self.told = False
         """Whether the user has seen `warnings` already."""
+        self.key_commands: dict[str, str] = {}
+        """The command that has given its passphrase, if any, by the name of its variable."""
         self._secret = secret
         self._token = token
         self._outdated: tuple[tuple[bytes, ...], set[bytes]] | None = None

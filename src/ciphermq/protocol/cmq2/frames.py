@@ -519,7 +519,7 @@ class CheckAccess(Packed, frozen=True):
     """``queue:NAME``, ``exchange:NAME`` or ``broker``."""
 
 
-CLIENT_ALERTS: Final = ("state_directory", "mount", "key_retention")
+CLIENT_ALERTS: Final = ("state_directory", "mount", "key_retention", "key_service")
 """The names that ALERTS can have. A server ignores others."""
 
 

@@ -378,6 +378,16 @@ class ServerSettings(BaseSettings):
         return self._left_out
 
     @property
+    def secret_commands(self) -> dict[str, str]:
+        """The commands that give secrets, by the names of their settings."""
+        commands = {
+            "storage.at_rest_key_command": self.storage.at_rest_key_command,
+            "database.password_command": self.database.password_command if self.database else None,
+            "engine.password_command": self.engine.password_command,
+        }
+        return {name: each.get_secret_value() for name, each in commands.items() if each}
+
+    @property
     def makes_at_rest_key(self) -> bool:
         """Whether the server creates its at-rest key if that is missing.
 

@@ -1,0 +1,61 @@
+"""Runs a process's commands for secrets again, so that an outage is known before the next start.
+
+A running process has its secrets in memory, and would not notice that it can't get them any more.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from functools import partial
+from typing import Final
+
+from ciphermq._common.key_service import fetch_secret
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_daemon_thread
+from ciphermq.errors import KeyServiceFailed
+
+KEY_SERVICE_CHECK: Final = 3600.0  # limit
+"""How often a broker runs its commands for secrets again, to learn of an outage."""
+
+KEY_SERVICE_RETRY: Final = 60.0  # limit
+"""Seconds after which such a check is repeated, before its failure raises an alert."""
+
+_log = get_logger("key_service")
+
+
+class KeyServiceWatch:
+    """Checks `commands`, which are given by the names of their settings."""
+
+    def __init__(self, commands: Mapping[str, str]) -> None:
+        self.commands = commands
+        self.faults: dict[str, str | None] = dict.fromkeys(commands)
+        """For each setting: why its command failed at the last check, or None."""
+
+    async def run(self) -> None:
+        """Check every hour, until cancelled."""
+        while True:
+            await asyncio.sleep(KEY_SERVICE_CHECK)
+            await self.check()
+
+    async def check(self) -> bool:
+        """Run each command, and log what fails. Returns whether all work."""
+        for setting, before in self.faults.items():
+            fault = await self._fault(setting)
+            if fault and not before:
+                await asyncio.sleep(KEY_SERVICE_RETRY)  # a key service's restart needs no person
+                fault = await self._fault(setting)
+            self.faults[setting] = fault
+            if fault:
+                _log.error("the key service fails: this process could not start now", reason=fault)
+            elif before:
+                _log.info("the key service works again", setting=setting)
+        return not any(self.faults.values())
+
+    async def _fault(self, setting: str) -> str | None:
+        try:
+            # The process doesn't wait for this thread when it ends.
+            await in_daemon_thread(partial(fetch_secret, self.commands[setting], setting))
+        except KeyServiceFailed as error:
+            return str(error)
+        return None
