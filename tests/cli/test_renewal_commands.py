@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from ciphermq import sync
 from ciphermq.cli.main import run
 from ciphermq.client.identity import files
 from ciphermq.crypto.keystore.passphrase import CHEAP
@@ -92,6 +93,29 @@ def test_a_run_reports_and_writes_the_files_of_mounts(tmp_path: Path, capsys: Ca
     assert len(logged(made)) == 4
 
 
+def test_nothing_but_its_own_commands_stops_when_the_administrator_has_expired(
+    tmp_path: Path, capsys: Capture
+) -> None:
+    made = enrolled_deployment(tmp_path, ["alice"], days_ago=21, founded_days_ago=800)
+    with background_broker(made, on=taking_crls()) as broker:
+
+        def passes() -> None:
+            with sync.connect(broker.url, identity=made.identity("alice")) as alice:
+                alice.register_key()
+                alice.sender("alice").send(b"x")
+
+        passes()
+        done = result(capsys, made, "ca", "renew", "--url", broker.url)
+        assert ("renewed", "alice") in {(one["result"], one["name"]) for one in done["requests"]}
+        passes()
+        assert days_left(certificate_of(made, "alice")) == 30
+        status = ["status", "--url", broker.url, "--home", str(made.home)]
+        assert run(status) == 5
+        assert "identity renew admin" in capsys.readouterr().err
+        result(capsys, made, "identity", "renew", "admin")
+        assert run(status) == 0
+
+
 @pytest.mark.parametrize(("reason", "count"), [("keyCompromise", 2), ("superseded", 1)])
 def test_revoking_a_former_file_revokes_its_renewals(
     tmp_path: Path, capsys: Capture, reason: str, count: int
@@ -140,6 +164,15 @@ def test_the_timer(tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("CIPHERMQ_PASSPHRASE_COMMAND", 'cat "100%"')
     assert run([*words, "--print"]) == 0
     assert 'Environment="CIPHERMQ_PASSPHRASE_COMMAND=cat \\"100%%\\""' in capsys.readouterr().out
+    with monkeypatch.context() as patch:
+        patch.setenv("CIPHERMQ_PASSPHRASE", "secret")  # the unit won't have it
+        for command, status in {"false": 4, "echo mistyped": 2}.items():
+            patch.setenv("CIPHERMQ_PASSPHRASE_COMMAND", command)
+            assert run(words) == status
+            assert "CIPHERMQ_PASSPHRASE_COMMAND" in capsys.readouterr().err
+        patch.setenv("CIPHERMQ_PASSPHRASE_COMMAND", "echo secret")
+        (units := tmp_path / "units").mkdir()
+        assert run([*words, "--directory", str(units)]) == 0
     (secret := tmp_path / "passphrase").write_text("mistyped\n")
     assert run([*words, "--passphrase-file", str(secret)]) == 2
     assert str(secret) in capsys.readouterr().err

@@ -27,11 +27,16 @@ def ago(days: float) -> int:
 
 
 def enrolled_deployment(
-    directory: Path, clients: Sequence[str], *, days_ago: float, crl_days: int = 0
+    directory: Path,
+    clients: Sequence[str],
+    *,
+    days_ago: float,
+    crl_days: int = 0,
+    founded_days_ago: float = 100,
 ) -> Deployment:
     """Clients and server are enrolled, with certificates of 30 days from then."""
     at_ms = ago(days_ago)
-    made = make_deployment(directory, at_ms=ago(100))
+    made = make_deployment(directory, at_ms=ago(founded_days_ago))
     authority = made.authority
     authority.enrol(lambda _: Enrolment(tuple(clients), real.DEFAULT_HOSTS, days=30))
     authority.choose(structs.replace(authority.policy, list_days=crl_days))

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
+from ciphermq._common import key_service
 from ciphermq.cli.broker import systemd
-from ciphermq.errors import UsageError
+from ciphermq.errors import PassphraseError, SecretDamaged, UsageError
+
+if TYPE_CHECKING:
+    from ciphermq.deployment import Deployment
 
 TIMER: Final = """\
 [Unit]
@@ -49,8 +53,12 @@ def service_unit(
     url: str | None,
     passphrase_file: Path | None,
     mounts: Path | None,
+    runs_command: bool,
 ) -> str:
-    """Return the service's unit. Its `user` is by default the owner of the CA's directory."""
+    """Return the service's unit. Its `user` is by default the owner of the CA's directory.
+
+    `runs_command`: whether a command for the passphrase is checked, as a file always is.
+    """
     from ciphermq.cli.common.identities import open_authority
     from ciphermq.cli.identities.renewal import broker_of, check_mounts
     from ciphermq.deployment import Deployment
@@ -70,9 +78,11 @@ def service_unit(
     if deployment.authority().encrypted:
         secret, option = _passphrase(passphrase_file)
         command += option
+        # Otherwise a wrong passphrase shows only in the journal, at the next full hour.
         if passphrase_file is not None:
-            # Otherwise a wrong passphrase shows only in the journal, at the next full hour.
             open_authority(deployment, passphrase_file)
+        elif runs_command:
+            _check_command(deployment)
     user = user or _owner(deployment.ca)
     protection = systemd.hardening([Path(words[0]), *writable])
     if "PrivateTmp" not in protection:
@@ -100,6 +110,19 @@ def _passphrase(file: Path | None) -> tuple[str, str]:
     raise UsageError(
         f"the timer needs the CA's passphrase: give --passphrase-file, or set {_PASSPHRASE_COMMAND}"
     )
+
+
+def _check_command(deployment: Deployment) -> None:
+    """Open the CA as the unit will: with the command, even if $CIPHERMQ_PASSPHRASE is set here."""
+    passphrase = key_service.fetch_secret(os.environ[_PASSPHRASE_COMMAND], _PASSPHRASE_COMMAND)
+    try:
+        deployment.open_authority(passphrase)
+    except SecretDamaged:
+        raise
+    except PassphraseError:
+        raise PassphraseError(
+            f"the first line that {_PASSPHRASE_COMMAND} has printed is not the CA's passphrase"
+        ) from None
 
 
 def _owner(path: Path) -> str:

@@ -14,6 +14,7 @@ import typer
 
 from ciphermq._common.extensions import Seam
 from ciphermq.cli.broker import renewal_timer, systemd
+from ciphermq.cli.common.identities import BrokerUrlOption, MountsOption
 from ciphermq.cli.common.options import HomeOption, home_directory
 from ciphermq.errors import Unfinished, UsageError
 
@@ -111,12 +112,7 @@ def install(
         bool, typer.Option("--now", help="Also run the commands that start it.")
     ] = False,
     home: HomeOption = None,
-    url: Annotated[
-        str | None,
-        typer.Option(
-            help="For renewal: the broker's URL.  [default: the deployment's]", show_default=False
-        ),
-    ] = None,
+    url: BrokerUrlOption = None,
     passphrase_file: Annotated[
         Path | None,
         typer.Option(
@@ -125,18 +121,13 @@ def install(
             show_default=False,
         ),
     ] = None,
-    mounts: Annotated[
-        Path | None,
-        typer.Option(
-            help="For renewal: see `ciphermq ca renew --mounts`.", metavar="DIR", show_default=False
-        ),
-    ] = None,
+    mounts: MountsOption = None,
 ) -> None:
     """Write a systemd unit, and print the commands that start it.
 
     A broker needs `--config`, the path of its config.toml. A proxy keeps its configuration in
     /var/lib/ciphermq-proxy unless `--config` names another file. `renewal`, on the CA's machine,
-    is a timer that runs `ciphermq ca renew` every hour.
+    is a timer that runs `ciphermq ca renew` every hour; `--url` and `--mounts` are for that.
 
     Without `--now` it starts nothing, makes no user and changes no owner.
     """
@@ -146,7 +137,12 @@ def install(
         _check_name(user, "--user")
     if program is Program.RENEWAL:
         text = renewal_timer.service_unit(
-            home_directory(home), user=user, url=url, passphrase_file=passphrase_file, mounts=mounts
+            home_directory(home),
+            user=user,
+            url=url,
+            passphrase_file=passphrase_file,
+            mounts=mounts,
+            runs_command=not show,
         )
         units = {f"{name}.service": text, f"{name}.timer": renewal_timer.TIMER}
         steps = _start(f"{name}.timer")

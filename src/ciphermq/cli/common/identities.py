@@ -35,6 +35,15 @@ BrokerUrlOption = Annotated[
         "--url", help="The broker's URL.  [default: the deployment's]", show_default=False
     ),
 ]
+MountsOption = Annotated[
+    Path | None,
+    typer.Option(
+        help="Also replace the certificates and CRLs in this directory and its subdirectories, "
+        "from which read-only mounts are made.",
+        metavar="DIR",
+        show_default=False,
+    ),
+]
 ReplaceOption = Annotated[
     bool,
     typer.Option(

@@ -12,7 +12,12 @@ import typer
 from ciphermq._common.clock import now_ms
 from ciphermq._common.limits import DAY
 from ciphermq.cli.common import passphrases
-from ciphermq.cli.common.identities import BrokerUrlOption, home_option, open_authority
+from ciphermq.cli.common.identities import (
+    BrokerUrlOption,
+    MountsOption,
+    home_option,
+    open_authority,
+)
 from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
 from ciphermq.cli.common.output import counted, print_fields, print_json, printable
 from ciphermq.cli.common.values import DurationParser
@@ -27,16 +32,6 @@ if TYPE_CHECKING:
     from ciphermq.deployment import Deployment
 
 _YEAR: Final = 365
-
-MountsOption = Annotated[
-    Path | None,
-    typer.Option(
-        help="Also replace the certificates and CRLs in this directory and its subdirectories, "
-        "from which read-only mounts are made.",
-        metavar="DIR",
-        show_default=False,
-    ),
-]
 
 
 def _days_option(text: str, least: int) -> Any:

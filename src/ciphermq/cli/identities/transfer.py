@@ -142,7 +142,7 @@ def mount(
 
 @contextmanager
 def _uninterrupted() -> Iterator[None]:
-    """Put off SIGTERM and SIGHUP, which would leave private keys in a hidden directory. After
+    """Defer SIGTERM and SIGHUP, which would leave private keys in a hidden directory. After
     SIGKILL, the next command that makes a directory there deletes it."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGHUP})
     try:
