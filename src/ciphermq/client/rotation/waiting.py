@@ -19,7 +19,7 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 
 _SURVEY_TIMEOUT: Final = 300.0
-"""Seconds for all requests together, so that endless answers can't put off the hard limit."""
+"""Seconds for all requests together, so that endless answers can't delay the hard limit."""
 
 
 class OldestWaiting(NamedTuple):
