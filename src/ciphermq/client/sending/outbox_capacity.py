@@ -79,7 +79,7 @@ def _count(number: int, route: Route, most: int, now_ms: int) -> Operation[_Rout
         if sent
         else f"None of them was sent. {IF_WAITING}"
     )
-    since = dates.to_text(int.from_bytes((oldest or b"")[:6], "big"))
+    since = dates.to_text(min(now_ms, int.from_bytes((oldest or b"")[:6], "big")))
     return _RouteCount(
         now_ms,
         min(_COUNT_AFTER_MS, rows // _ROWS_PER_MS),

@@ -178,7 +178,7 @@ def cancel(message_ids: Iterable[str], now_ms: int) -> Operation[int]:
         for seq, route, count, unsettled in rows:
             if bits := wanted & _bits(unsettled):
                 found |= bits
-                yield from _leave(seq, count, _bits(unsettled) & ~bits)
+                yield from _leave(seq, count, _bits(unsettled) & ~bits, len(unsettled))
                 yield Sql(
                     "INSERT INTO ciphermq_outbox_failed"
                     " (route, count, code, detail, at_ms, id, bits) VALUES ($1::bigint, $2::bigint,"
@@ -194,8 +194,8 @@ def cancel(message_ids: Iterable[str], now_ms: int) -> Operation[int]:
     return cancelled
 
 
-def _leave(seq: int, count: int, bits: Bitmap) -> Operation[None]:
-    """Only these messages of a row are still unsettled."""
+def _leave(seq: int, count: int, bits: Bitmap, size: int) -> Operation[None]:
+    """Only these messages of a row are still unsettled. Its stored bitmap has `size` bytes."""
     if not bits:
         yield Sql("DELETE FROM ciphermq_outbox_waiting WHERE seq = $1::bigint", seq)
         return
@@ -203,8 +203,8 @@ def _leave(seq: int, count: int, bits: Bitmap) -> Operation[None]:
         "UPDATE ciphermq_outbox_waiting SET unsettled = $1::bytea, settled = $2::bigint"
         " WHERE seq = $3::bigint",
         # The length stays, so that SQLite need not write the row's body again.
-        bits.to_bytes((count + 7) // 8, "little"),
-        count - bits.bit_count(),
+        bits.to_bytes(size, "little"),
+        max(0, count - bits.bit_count()),
         seq,
     )
 
@@ -243,7 +243,7 @@ def settle(receipt: VerifiedReceipt, routes: Mapping[int, Route], now_ms: int) -
         if has_failed:
             yield from _leave_failed(seq, left)
         elif left:
-            yield from _leave(seq, count, left)
+            yield from _leave(seq, count, left, len(unsettled))
         else:
             finished.append(seq)
     if finished:

@@ -159,11 +159,19 @@ class OutboxTables:
             "UPDATE ciphermq_outbox_relay SET token = $1::text WHERE token = ''",
             chance.ids.randbytes(12).hex(),
         )
-        ((token, store),) = yield Sql("SELECT token, store FROM ciphermq_outbox_relay")
-        sealed = [
-            SealedRow(seq, route, count, due, at, tuple(map(int, filter(None, kept.split(",")))))
-            for seq, route, count, due, at, kept in found
-        ]
+        relays = yield Sql("SELECT token, store FROM ciphermq_outbox_relay")
+        try:
+            ((token, store),) = relays
+            sealed = [
+                SealedRow(
+                    seq, route, count, due, at, tuple(map(int, filter(None, kept.split(","))))
+                )
+                for seq, route, count, due, at, kept in found
+            ]
+        except ValueError as error:
+            raise StoreError(
+                f"the outbox {self.database.place} is damaged ({error}): restore it from a backup"
+            ) from error
         # The later batches of a route go with a stale one, which they must not overtake.
         stale = {row.route for row in sealed if row.is_stale}
         again = [row for row in sealed if row.route in stale and row.kept]
