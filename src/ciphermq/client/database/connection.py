@@ -36,7 +36,7 @@ next."""
 DATABASE_MIGRATION: Final = 3600.0  # limit
 """How long a statement of `create_tables` may take: an upgrade may have to rewrite a table."""
 
-PASSWORD_COMMAND: Final = "CIPHERMQ_POSTGRES_PASSWORD_COMMAND"  # noqa: S105 - a variable's name
+PASSWORD_COMMAND: Final = key_service.POSTGRES_PASSWORD_COMMAND
 
 T = TypeVar("T")
 
