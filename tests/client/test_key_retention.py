@@ -52,6 +52,12 @@ GROUP = "bob/jobs"
 ARRIVED = [("alice", SECRET)]
 
 
+async def started(client: Client) -> None:
+    """Wait for the check at its start. Of two checks at one time of day, only one deletes keys."""
+    assert client._context._starting is not None
+    await client._context._starting
+
+
 class Scene:
     """Alice has no schedule, and sends to Bob, who has one."""
 
@@ -63,6 +69,7 @@ class Scene:
     async def client(self, who: str | Path) -> AsyncIterator[Client]:
         path = self.deployment.identity(who) if isinstance(who, str) else who
         async with connect(self.broker.url, identity=path, close_timeout=60) as client:
+            await started(client)
             yield client
 
     async def recorded(self, to: str = "bob") -> bytes:
@@ -311,10 +318,10 @@ async def test_the_hard_limit_ends_that_with_an_error_in_the_log(
 
 async def test_the_broker_gets_an_alert_for_as_long_as_keys_are_overdue(scene: Scene) -> None:
     await scene.send()
+    scene.calendar.go_to(40)
     async with scene.client("bob") as bob:
         check = bob._context.delete_old_keys
         assert check is not None
-        scene.calendar.go_to(40)
         for expected in ([], [], ["key_retention"]):
             await check()
             assert bob._context.alerts._reported[1] == expected
@@ -405,6 +412,7 @@ async def test_a_broker_that_stays_away_stops_the_deletion_only_until_the_hard_l
     identity = Identity.load(scene.bob)
     assert identity.scheduled_keys is not None
     async with connect(scene.broker.url, identity=identity, close_timeout=0.1) as bob:
+        await started(bob)
         retention = KeyRetention(bob._context, identity.scheduled_keys)
         await scene.broker.crash()
         await scene.broker.until(lambda _: not bob.connected)

@@ -204,8 +204,12 @@ async def test_the_event_loop_runs_while_the_database_keeps_the_inbox_waiting(
     await alice.sender("bob").send("one")
     receiver = bob.receiver(inbox=inbox)
     message = await locked_during(receiver.next)
-    message.ack()
-    await locked_during(receiver.close)
+
+    async def finish() -> None:
+        message.ack()  # only under the lock: the receiver's timer would commit it
+        await receiver.close()
+
+    await locked_during(finish)
     assert await pool.fetchval("SELECT count(*) FROM ciphermq_inbox_done") == 1
     assert (await bob.queue_info("bob"))["messages_unacked"] == 0
 

@@ -67,14 +67,17 @@ def test_a_command_that_hangs_is_ended_with_its_pipeline(
     reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
 
     class Clock:
-        """Stands still until the command hangs."""
+        """Stands still until the deadline is set and the command hangs."""
+
+        was_read = False
 
         def monotonic(self) -> float:
-            return key_service.KEY_SERVICE_TIMEOUT if started.exists() else 0.0
+            is_late, self.was_read = self.was_read and started.exists(), True
+            return key_service.KEY_SERVICE_TIMEOUT if is_late else 0.0
 
     monkeypatch.setattr(key_service.clock, "source", Clock())
     with pytest.raises(KeyServiceFailed, match="did not end"):
-        fetch_secret(f"(sleep 0.1; touch {started}; exec sleep 600) 3>{pipe} | cat", "x")
+        fetch_secret(f"(touch {started}; exec sleep 600) 3>{pipe} | cat", "x")
     assert select.select([reader], [], [], 60)[0]
     assert os.read(reader, 1) == b""  # no process has it open any more
     os.close(reader)

@@ -15,10 +15,13 @@ from ciphermq.client.identity import bundle
 
 DATA = "..data"
 _generations = itertools.count()
-# The shell remounts the file system with each line of options that it reads.
+# The shell remounts the file system with each line of options that it reads. The kernel refuses
+# `ro` while a file is open for writing, as a client's thread may have one for a moment.
 _MOUNT = (
     'mount -t tmpfs -o size="$2" none "$1" && echo mounted && '
-    'while read -r options; do mount -o "remount,bind,$options" "$1" && echo done || exit; done'
+    "while read -r options; do tries=0; "
+    'until mount -o "remount,bind,$options" "$1"; do '
+    "[ $((tries += 1)) -lt 600 ] || exit; sleep 0.1; done; echo done; done"
 )
 
 

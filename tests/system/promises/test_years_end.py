@@ -6,6 +6,7 @@ import os
 import re
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -35,6 +36,14 @@ def wait_until(condition: Callable[[], object], *processes: CommandProcess) -> N
         time.sleep(0.05)
 
 
+def is_busy(process: CommandProcess) -> bool:
+    """Whether one of its threads runs, or waits for a core or for the disk."""
+    with suppress(OSError):  # a thread has just ended
+        threads = Path(f"/proc/{process.pid}/task").glob("*/stat")
+        return any(each.read_text().rpartition(") ")[2][0] in "RD" for each in threads)
+    return True
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not LIBRARY, reason="needs libfaketime")
@@ -57,10 +66,11 @@ def test_a_years_end_passes_without_a_restart(tmp_path: Path) -> None:
 
         def jump(seconds: int) -> None:
             """All clocks jump, so all timers fire. A handshake that it cuts in two would make the
-            clocks look wrong, so the broker must have been quiet."""
+            clocks look wrong, so the broker must have been quiet, and no process only slow."""
             before = None
             while before != (before := broker.output):
                 time.sleep(1.5)
+                wait_until(lambda: not any(map(is_busy, running)), *running)
             (new := tmp_path / "new").write_text(f"+{seconds}\n")
             new.replace(clock)
 
