@@ -206,8 +206,8 @@ class ScheduledKeys(SealingKeys):
         if made_ms < signed.record.not_before_ms if key is None else made_ms == key.made_ms:
             raise IdentityError(
                 f"{signed.record.client!r} has a new certificate key, but the seed in "
-                f"{self.directory} is still the former one, which a thief may have: put the new "
-                f"{files.SEALING}/ there, or run `ciphermq keys renew --new-key` here"
+                f"{self.directory} was in use with the former one, and a thief may have it: put a "
+                f"newer {files.SEALING}/ there, or run `ciphermq keys renew --new-key` here"
             )
 
     def prefers(self, known: KeyRecord, own: bytes) -> bool:
