@@ -3,8 +3,8 @@
 The first part has the sizes of the reads. Each other part is a byte of flags, then a frame's type
 and body, whose length is filled in unless the flags say otherwise. The same frames and the same
 fault must come out however the stream is split, and each frame must survive a round trip.
-Then the broker decodes the declarations among them, and a client takes each OK as the answer to a
-call, which its request number chooses.
+Then the broker decodes the declarations among them. A client takes each OK as the answer to a call,
+which its request number chooses, and each DROPPED while a transient request is open.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ import msgspec
 
 from ciphermq.client.administration import Administration
 from ciphermq.client.connection.broker_connection import BrokerConnection
+from ciphermq.client.receiving.queue_evidence import QueueEvidence
+from ciphermq.client.transient_requests import TransientRequests
 from ciphermq.errors import CipherMQError, LocalProtocolError
+from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import codec, frames
 from ciphermq.protocol.cmq2.machine import Cmq2Machine, new_scratch
 from ciphermq.protocol.cmq2.rules import Role
@@ -34,6 +37,8 @@ from fuzz.targets._frames import ANSWERS, REQUESTS, body
 COVERS = (
     "ciphermq.protocol.cmq2",
     "ciphermq.client.queue_properties",
+    "ciphermq.client.receiving.queue_evidence",
+    "ciphermq.client.transient_requests",
     "ciphermq.server.broker.topology",
 )
 
@@ -53,6 +58,8 @@ def run(data: bytes) -> None:
                 _declare(frame)
             elif isinstance(frame, frames.Ok) and frame.result is not None:
                 asyncio.run(_answer(frame))
+            elif isinstance(frame, frames.Dropped):
+                asyncio.run(_drop(frame))
 
 
 def _converse(parts: list[bytes], sizes: bytes) -> tuple[list[frames.Frame], list[object]]:
@@ -102,7 +109,7 @@ async def _answer(ok: frames.Ok) -> None:
     client._context = SimpleNamespace(
         request=lambda kind, again=False, **members: connection.request(kind, **members)
     )
-    match ok.request % 5:
+    match ok.request % 6:
         case 0:
             assert (await client.queue_info("orders"))["name"] == "orders"
         case 1:
@@ -111,8 +118,31 @@ async def _answer(ok: frames.Ok) -> None:
             assert all(isinstance(part, dict) for part in (await client.status()).values())
         case 3:
             assert isinstance(await client.purge("orders"), int)
-        case _:
+        case 4:
             assert isinstance(await client.trace("id"), dict)
+        case _:
+            await _look(connection, ok.switches)
+
+
+async def _look(connection: BrokerConnection, switches: int | None) -> None:
+    """Ask about a queue, as a receiver does that misses a message."""
+    hello = frames.Hello(guarantees={"counts": True})
+    link = SimpleNamespace(alive=True, skew_ms=0, hello=hello, request=connection.request)
+    evidence = QueueEvidence("orders")
+    for _ in range(2):
+        evidence.follow(SimpleNamespace(connection=link, switches=switches, had_delivery=False))
+        assert all(isinstance(each, bool) for each in await evidence.look())
+
+
+async def _drop(frame: frames.Dropped) -> None:
+    requests, connection = TransientRequests(), SimpleNamespace()
+    requests.attach(connection)
+    with requests.watching(connection) as early, requests.watching(connection) as late:
+        requests.confirmed(early, ids.message_id(bytes(16), 0))
+        connection.on_dropped(frame)
+        requests.confirmed(late, ids.message_id(bytes(16), 1))
+    for each in (early, late):
+        assert not each.failure.done() or str(each.failure.result()).isprintable()
 
 
 def seeds() -> Iterator[bytes]:
@@ -125,6 +155,16 @@ def seeds() -> Iterator[bytes]:
     row = {"name": "orders", "queue": "orders", "exchange": "events", "routing_key": "#"}
     for request, result in enumerate([[row], [row], {"server": row}, 7, row]):
         yield inputs.join(b"", *hellos, b"\1" + body(frames.Ok(request, result)))
+    counts = {
+        "messages_ready": 0,
+        "messages_unacked": 0,
+        "consumers": 1,
+        "ttl_ms": 5,
+        "switches": 2,
+    }
+    for switches in (None, 1):
+        looked = frames.Ok(5, [row | counts], switches=switches)
+        yield inputs.join(b"", *hellos, b"\1" + body(looked))
     part = frames.DeliverFrame(1, 2, 0, False, 3, b"\1", b"\x80", b"sealed")
     first, again = (b"".join(codec.encode_deliver(part, flags)) for flags in (0, codec.REPEAT))
     yield inputs.join(b"\x20", *hellos, b"\3" + first + again, b"\0" + body(frames.Close()))

@@ -46,6 +46,7 @@ COVERS = (
     "ciphermq.protocol.envelope",
     "ciphermq.protocol.body",
     "ciphermq.protocol.bitmap",
+    "ciphermq.protocol.numbering",
     "ciphermq.protocol.signedrecord",
     "ciphermq.protocol.keyrecord",
     "ciphermq.protocol.grouprecord",
@@ -76,6 +77,7 @@ _GROUP = "alice/jobs"
 _GROUP_KEY = groups.GroupKey(Suite.X25519, bytes(range(32)))
 _GROUP_KEY_ID = _GROUP_KEY.opener().key_id
 _GENUINE = Recipe(_ALICE, [_BOB])
+_BATCH_ID = _GENUINE.header().batch_id
 
 
 def run(data: bytes) -> None:
@@ -125,19 +127,26 @@ def _signed_batch(data: bytes) -> None:
     opened = open_batch(
         sealed, receiver=receiver.name, keyring=receiver.keyring, verifier=_VERIFIER, now_ms=NOW_MS
     )
-    assert (opened.header.sender, opened.messages.plaintext) == ("alice", plaintext)
+    assert opened.header.sender == "alice"
+    if opened.messages.numbering is None:
+        assert opened.messages.plaintext == plaintext
     last = header.count - 1
     with no_refusal():
         assert ids.parse_message_id(ids.message_id(header.batch_id, last)) == (
             header.batch_id,
             last,
         )
-    _plaintext(plaintext)
+    _plaintext(opened.messages.plaintext)
 
 
 def _plaintext(data: bytes) -> None:
-    messages = body.decode(data)
+    messages = body.decode(data, _BATCH_ID)
     assert messages.payloads() == [each.payload for each in messages]
+    if messages.numbering is not None:
+        with no_refusal():  # an Inbox stores the messages without their numbering
+            stored = body.decode(messages.plaintext)
+        assert list(stored) == list(messages)
+        data = messages.plaintext
     outgoing = [
         OutgoingMessage(content, properties.headers, properties.content_type, sent_ms)
         for content, properties, sent_ms in messages
@@ -264,6 +273,17 @@ def seeds() -> Iterator[bytes]:
         plain.with_crl(b"crl"),
         Body.of_payloads([b"one", b""], 1).with_crl_numbers({"a" * 16: 1, "b" * 16: 22}),
     ]
+    runs = (numbering.Run(_STREAM, 2, 9, 0b10), numbering.Run(_STREAM[:-2] + bytes(2), 1))
+    given = numbering.Numbering(_STREAM, runs, ((1, 4), (6, 9)), "ab" * 12, again=True)
+    own = numbering.Numbering(_STREAM, (numbering.Run(b"", 1, 1),))
+    one = Body.of([OutgoingMessage(b"one", {"a": "b"})]).with_numbering(_BATCH_ID, own)
+    assert one is not None
+    plaintexts += [
+        one,
+        Body.of([announced], body.MANIFEST_LAYOUT).with_numbering(_BATCH_ID, own),
+        Body.of_payloads([b"a", b"b", b""], NOW_MS).with_numbering(_BATCH_ID, given),
+    ]
+    yield b"\3" + inputs.join(body._first_properties(one.data, 1), b"payload")
     everybody = list(_RECEIVERS.values())
     for number, plaintext in enumerate(plaintexts):
         assert plaintext is not None
@@ -283,8 +303,6 @@ def seeds() -> Iterator[bytes]:
     yield b"\7" + _group_seed()
     yield b"\x08\0\x20\2" + bitmap.encode(0b1011, 33)
     yield b"\x09" + DEAD
-    runs = (numbering.Run(_STREAM, 2, 9, 0b10), numbering.Run(_STREAM[:-2] + bytes(2), 1))
-    given = numbering.Numbering(_STREAM, runs, ((1, 4), (6, 9)), "ab" * 12, again=True)
     yield b"\x0a" + base64.b64decode(numbering.encode(given, 3))
 
 

@@ -2,11 +2,13 @@
 
 The first part chooses what is done. Each other part replaces one file of a valid identity: a byte
 for the file, a byte for its form, and its content. The target can armour the content, and have the
-CA sign it first.
+CA sign it first; in the file of seeds it repairs the checks instead. For a mount, the form also
+says whether the file is in the state directory.
 """
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -18,20 +20,32 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq.client.identity import bundle, enrol, files, pem_files, view
+from ciphermq._common.decoding import UNDECODABLE
+from ciphermq.client.identity import bundle, enrol, files, pem_files, seed_file, view
 from ciphermq.client.identity.bundle import Bundle
-from ciphermq.client.identity.files import IdentitySettings, TokenSettings, V1IdentitySettings
+from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory
+from ciphermq.client.identity.files import (
+    IdentitySettings,
+    RotationSettings,
+    TokenSettings,
+    V1IdentitySettings,
+)
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.sealing_keys import SealingKeysState
+from ciphermq.client.identity.seed_file import HeldSeed
 from ciphermq.client.identity.trust import KnownClient, TrustContent
-from ciphermq.crypto import key_records
+from ciphermq.crypto import group_records, key_records
 from ciphermq.crypto.keystore import files as key_files
 from ciphermq.crypto.keystore import formats, passphrase
 from ciphermq.crypto.keystore.armour import armour, label_of, strip_armour
-from ciphermq.crypto.pki import authority, crl_file, names, renewal_request
-from ciphermq.crypto.pki.verify import ChainVerifier, key_sha256
+from ciphermq.crypto.keystore.seeds import KeySeed
+from ciphermq.crypto.pki import authority, crl_file, dates, names
+from ciphermq.crypto.pki.verify import key_sha256
+from ciphermq.crypto.sealing import groups
 from ciphermq.errors import CipherMQError
 from ciphermq.protocol import ids
+from ciphermq.protocol.grouprecord import GroupMember, GroupRecord
+from ciphermq.protocol.suites import Suite
 from ciphermq.protocol.v1_format import SessionSeal
 from fuzz import inputs
 from fuzz.outcome import no_refusal
@@ -42,9 +56,14 @@ COVERS = (
     "ciphermq.client.identity.files",
     "ciphermq.client.identity.identity",
     "ciphermq.client.identity.bundle",
+    "ciphermq.client.identity.directory",
     "ciphermq.client.identity.enrol",
+    "ciphermq.client.identity.group_files",
+    "ciphermq.client.identity.mounted_trust",
     "ciphermq.client.identity.pem_files",
+    "ciphermq.client.identity.scheduled_keys",
     "ciphermq.client.identity.sealing_keys",
+    "ciphermq.client.identity.seed_file",
     "ciphermq.client.identity.trust",
     "ciphermq.client.identity.view",
     "ciphermq.crypto.keystore.armour",
@@ -55,7 +74,6 @@ COVERS = (
     "ciphermq.crypto.pki.keyfile",
     "ciphermq.crypto.pki.names",
     "ciphermq.crypto.pki.pem",
-    "ciphermq.crypto.pki.renewal_request",
     "ciphermq.crypto.pki.verify",
 )
 MAX_LENGTH = 8192
@@ -66,11 +84,14 @@ WORDS = (
     b"\r\n",
     b"[token]\n",
     b"[one_x]\n",
+    b"[rotation]\n",
+    b"dedicated_issuer = true\n",
     b"spiffe://",
     b"\\u007f",
 )
 
 _AS_IT_IS, _ARMOURED, _SIGNED, _MISSING = range(4)
+_IN_STATE = 4
 _ALICE, _BOB = _pki.party("alice"), _pki.party("bob")
 _KEY, _TLS_KEY = _pki.private_key("alice"), _pki.private_key("tls")
 _KEY_ID = _ALICE.opener.key_id.hex()
@@ -78,6 +99,29 @@ _SETTINGS = IdentitySettings("alice", "cmq://broker.example:5671")
 _NEWER_CRL = _pki.crl(1, number=5)
 _BUNDLE, _BOX = "exported", "box"
 """Files that are no part of the identity."""
+_KEYS, _SEEDS = "sealing/keys.json", "sealing/seeds.json"
+_GROUP, _REMOVED = "groups/jobs.pem", "groups/jobs.removed"
+_STATE = "state/"
+"""The prefix of the files in a mount's state directory."""
+_OLDEST_DAY = NOW_MS // DAY_MS - 100
+"""A seed costs a key for each day since its own, so an older one gets no valid check."""
+
+
+def _group_record() -> bytes:
+    key, signer = groups.GroupKey(Suite.X25519, bytes(32)), _ALICE.signer
+    record = GroupRecord(
+        group="alice/jobs",
+        suite=key.suite,
+        public_key=key.opener().public_key,
+        version=5,
+        not_before_ms=NOW_MS,
+        not_after_ms=NOW_MS + DAY_MS,
+        certificate_sha256=signer.certificate_sha256,
+        members=(GroupMember("alice", None),),
+        former_keys=groups.encrypt_former("alice/jobs", key, []),
+        certificates=(1,),
+    )
+    return group_records.make(signer, record)
 
 
 def _record(party: Party) -> bytes:
@@ -109,7 +153,7 @@ def _box() -> bytes:
         return passphrase.seal(b"phrase", b"secret", b"label", passphrase.CHEAP)
 
 
-_BOBS_RECORD = _record(_BOB)
+_BOBS_RECORD, _GROUP_RECORD = _record(_BOB), _group_record()
 _REQUEST, _COMPANION = _requests()
 _TRUST = TrustContent(
     format=1,
@@ -129,7 +173,7 @@ _VALID: dict[str, tuple[str, bytes]] = {
     files.CRL: ("X509 CRL", _pki.crl(1, 2)),
     files.KEY: ("PRIVATE KEY", _PKCS8),
     files.TRUST: ("", msgspec.json.encode(_TRUST)),
-    "sealing/keys.json": ("", msgspec.json.encode(SealingKeysState(_KEY_ID, 5, {_KEY_ID: NOW_MS}))),
+    _KEYS: ("", msgspec.json.encode(SealingKeysState(_KEY_ID, 5, {_KEY_ID: NOW_MS}))),
     f"sealing/{_KEY_ID}.key": _unarmoured(
         key_files.encode_key(_ALICE.opener.suite, _ALICE.opener.private_bytes())
     ),
@@ -139,37 +183,72 @@ _VALID: dict[str, tuple[str, bytes]] = {
     _BOX: ("", _box()),
 }
 """The label and the content of each file."""
-_NAMES = list(_VALID)
+_LABELS = {name: label for name, (label, _) in _VALID.items()}
+_LABELS |= {_SEEDS: "", _GROUP: "CIPHERMQ GROUP RECORD", _REMOVED: "CIPHERMQ GROUP RECORD"}
+_NAMES = list(_LABELS)
 _TEXTS = {name: armour(label, data) if label else data for name, (label, data) in _VALID.items()}
 
 Texts = dict[str, bytes]
 
 
 def run(data: bytes) -> None:
-    action, *parts = inputs.split(data)
-    texts = dict(_TEXTS)
+    first, *parts = inputs.split(data)
+    action, texts = _ACTIONS[sum(first) % len(_ACTIONS)], dict(_TEXTS)
     for part in (each for each in parts if len(each) > 1):
         name, form, content = _NAMES[part[0] % len(_NAMES)], part[1] % 4, part[2:]
-        if form == _SIGNED:
+        if form == _SIGNED and name == _SEEDS:
+            form, content = _AS_IT_IS, _with_checks(content)
+        elif form == _SIGNED:
             content = _pki.sign(content, _KEY if name == files.REQUEST else _pki.CA_KEY)
-        texts[name] = content if form == _AS_IT_IS else armour(_VALID[name][0], content)
+        path = _STATE + name if action is _mount and part[1] & _IN_STATE else name
+        texts[path] = content if form == _AS_IT_IS else armour(_LABELS[name], content)
         if form == _MISSING:
-            del texts[name]
+            del texts[path]
     # Syncs would take most of the time, and nothing here crashes.
-    with tempfile.TemporaryDirectory() as folder, mock.patch("os.fsync"):
-        _ACTIONS[sum(action) % len(_ACTIONS)](texts, Path(folder))
+    with tempfile.TemporaryDirectory() as folder, mock.patch("os.fsync"), _pki.at():
+        action(texts, Path(folder))
+
+
+def _with_checks(text: bytes) -> bytes:
+    try:
+        stored = msgspec.json.decode(text, type=seed_file._StoredSeeds)
+    except UNDECODABLE:
+        return text
+    for each in stored.seeds[:3]:
+        if each.day >= _OLDEST_DAY:
+            each.check = KeySeed(each.suite, each.day, each.secret).check()
+    return msgspec.json.encode(stored)
 
 
 def _write(texts: Texts, directory: Path) -> None:
-    (directory / files.SEALING).mkdir(mode=0o700)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     for name, text in texts.items():
         if name not in (_BUNDLE, _BOX):
+            (directory / name).parent.mkdir(mode=0o700, exist_ok=True)
             (directory / name).touch(0o600)
             (directory / name).write_bytes(text)
 
 
+def _mount(texts: Texts, folder: Path) -> None:
+    """A read-only identity. With seeds, its sealing keys are in the state directory."""
+    moved = f"{files.SEALING}/" if _STATE + _SEEDS in texts else _STATE
+    mounted = {name: text for name, text in texts.items() if not name.startswith((_STATE, moved))}
+    state = {name.removeprefix(_STATE): texts[name] for name in texts if name not in mounted}
+    directory = folder / "mount"
+    _write(mounted, directory)
+    with mock.patch.dict(os.environ, {STATE_VARIABLE: str(folder / "state")}):
+        _write(state, IdentityDirectory(directory).state)
+        with suppress(CipherMQError):
+            bundle.collect(directory)
+        _use(directory)
+
+
 def _open(texts: Texts, directory: Path) -> None:
     _write(texts, directory)
+    _use(directory)
+
+
+def _use(directory: Path) -> None:
     with suppress(CipherMQError):
         view.describe(directory, NOW_MS)
     with suppress(CipherMQError):
@@ -183,6 +262,12 @@ def _open(texts: Texts, directory: Path) -> None:
     identity.accept(_BOBS_RECORD, "bob", NOW_MS)
     identity.key_record(NOW_MS)
     identity.keys.lost()
+    identity.groups.own_keys()
+    if (keys := identity.scheduled_keys) is not None:
+        keys.reload()
+        keys.note_check(NOW_MS)
+        keys.delete_before(NOW_MS // DAY_MS - 2, NOW_MS // DAY_MS)
+        dates.to_text(seed_file.first_day(keys.directory) * DAY_MS)  # as `ciphermq keys` does
     identity.install_crl(_NEWER_CRL)
     with no_refusal():
         identity.refresh()
@@ -260,18 +345,6 @@ def _open_box(texts: Texts, _: Path) -> None:
         assert passphrase.open_with("phrase", box, b"label", "the input") == b"secret"
 
 
-def _renewal(texts: Texts, _directory: Path) -> None:
-    """The box stands for a request for a renewal, and the certificate for its answer."""
-    with suppress(CipherMQError):
-        request = renewal_request.RenewalRequest.parse(texts.get(_BOX, b""))
-        request.why_not_current(NOW_MS)
-        request.check_signature()
-    with suppress(CipherMQError):
-        present = [names.load(_ALICE.signer.chain[0])]
-        verifier = ChainVerifier([_pki.CA], _NEWER_CRL)
-        renewal_request.check_answer(texts.get(files.CERTIFICATE, b""), present, verifier, NOW_MS)
-
-
 _ACTIONS: tuple[Callable[[Texts, Path], None], ...] = (
     _open,
     _settings,
@@ -281,12 +354,16 @@ _ACTIONS: tuple[Callable[[Texts, Path], None], ...] = (
     _answer_of_another_ca,
     _request,
     _open_box,
-    _renewal,
+    _mount,
 )
 
 
 def _input(action: Callable[[Texts, Path], None], name: str, form: int, content: bytes) -> bytes:
-    return inputs.join(bytes([_ACTIONS.index(action)]), bytes([_NAMES.index(name), form]) + content)
+    return inputs.join(bytes([_ACTIONS.index(action)]), _part(name, form, content))
+
+
+def _part(name: str, form: int, content: bytes) -> bytes:
+    return bytes([_NAMES.index(name), form]) + content
 
 
 def _other_names() -> Iterator[bytes]:
@@ -344,6 +421,34 @@ def seeds() -> Iterator[bytes]:
     second = armour("CERTIFICATE REQUEST", _pki.sign(_COMPANION, _TLS_KEY))
     yield _input(_request, files.REQUEST, _AS_IT_IS, _TEXTS[files.REQUEST] + second)
     yield _input(_open_box, _BOX, _AS_IT_IS, _TEXTS[_BOX])
-    asked = renewal_request.make(_ALICE.signer, [names.load(_ALICE.signer.chain[0])], NOW_MS)
-    yield _input(_renewal, _BOX, _AS_IT_IS, asked)
-    yield _input(_renewal, files.CERTIFICATE, _SIGNED, to_be_signed[files.CERTIFICATE])
+    yield from _scheduled_and_mounted(to_be_signed)
+
+
+def _scheduled_and_mounted(to_be_signed: dict[str, bytes]) -> Iterator[bytes]:
+    rotation = RotationSettings(every_days=2, offline_days=1, retention_days=4)
+    toml = msgspec.structs.replace(_SETTINGS, rotation=rotation, numbering=True).to_toml()
+    schedule = _part(files.SETTINGS, _AS_IT_IS, toml)
+    yield _input(_settings, files.SETTINGS, _AS_IT_IS, toml)
+    yield _input(_open, files.SETTINGS, _AS_IT_IS, toml)
+    day = NOW_MS // DAY_MS
+    held = [
+        seed_file._stored(HeldSeed(KeySeed(suite, day - age, bytes(32)), NOW_MS - age), None)
+        for suite, age in ((Suite.P256, 6), (Suite.X25519, 1))
+    ]
+    text = msgspec.json.encode(seed_file._StoredSeeds(1, NOW_MS - DAY_MS, held))
+    for action in (_open, _import):
+        yield inputs.join(_input(action, _SEEDS, _SIGNED, text), schedule)
+    yield inputs.join(_input(_mount, _SEEDS, _SIGNED | _IN_STATE, text), schedule)
+    yield _input(_open, _GROUP, _ARMOURED, _GROUP_RECORD)
+    for place in (0, _IN_STATE):
+        for name in (files.TRUST, _KEYS):
+            yield _input(_mount, name, place, _TEXTS[name])
+        for name in (files.CERTIFICATE, files.CRL):
+            yield _input(_mount, name, _SIGNED | place, to_be_signed[name])
+        yield _input(_mount, _GROUP, _ARMOURED | place, _GROUP_RECORD)
+    renewed = names.load(_pki.certificate("alice", issued_ms=NOW_MS)).tbs_certificate_bytes
+    yield _input(_mount, files.CERTIFICATE, _SIGNED | _IN_STATE, renewed)
+    yield inputs.join(
+        _input(_mount, _GROUP, _ARMOURED, _GROUP_RECORD),
+        _part(_REMOVED, _ARMOURED | _IN_STATE, _GROUP_RECORD),
+    )
