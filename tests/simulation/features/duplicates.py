@@ -1,36 +1,23 @@
-"""Watches both places that drop duplicates, also where a later check would hide their failure."""
+"""Watches the Inbox drop duplicates, also where its transaction would hide a failure."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Final
 
 import ciphermq
-from ciphermq.errors import BatchError
-from ciphermq.protocol import payload
-from ciphermq.protocol.cmq2.frames import ConfirmFrame, ConfirmKind, Frame, PublishFrame, Return
-from ciphermq.protocol.envelope import read_header
-from ciphermq.server.engine.embedded import EmbeddedEngine
-from ciphermq.server.server import Server
 from simulation.applications import Application
-from simulation.broker import TappedConnection
 from simulation.features import Feature
 from simulation.ledger import Ledger, Sent
-from simulation.promises import breach_of, with_an_honest_broker, with_any_broker
+from simulation.promises import breach_of, with_any_broker
 from simulation.world import World
-
-_REMEMBERED: Final = 300.0
-"""Seconds for which an id must be known: ten minutes, less the steps of the broker's clock."""
 
 
 @dataclass
 class MissedDuplicates:
-    """What an Inbox or the broker has failed to remember."""
+    """What an Inbox has failed to remember."""
 
     delivered_again: list[str] = field(default_factory=list)
-    forgotten: list[str] = field(default_factory=list)
 
 
 class Duplicates(Feature):
@@ -40,9 +27,6 @@ class Duplicates(Feature):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._record = world.ledger.record(MissedDuplicates)
-        self._published: dict[tuple[TappedConnection, int], bytes] = {}
-        self._first_seen: dict[tuple[str, bytes], float] = {}
-        self._confirmed: dict[tuple[str, bytes], None] = {}
 
     async def handling(
         self, application: Application, message: ciphermq.Message, sent: Sent | None
@@ -55,33 +39,6 @@ class Duplicates(Feature):
             self._record.delivered_again.append(f"{application.name} got {sent} again")
         return False
 
-    def from_client(self, connection: TappedConnection, frame: Frame) -> Iterable[Frame]:
-        if isinstance(frame, PublishFrame) and not (frame.transient or self.world.plan.hostile):
-            with suppress(BatchError):  # a hostile client's bytes may be no batch
-                header = read_header(frame.sealed)
-                if payload.parse_queue(header.routing_key):
-                    return (frame,)  # a chunk is known by its number, whatever its id
-                batch_id = header.batch_id
-                self._published[connection, frame.seq] = batch_id
-                self._first_seen.setdefault((connection.client, batch_id), self.world.scheduler.now)
-        return (frame,)
-
-    def to_client(self, connection: TappedConnection, frame: Frame) -> Iterable[Frame]:
-        if isinstance(frame, Return):
-            self._published.pop((connection, frame.seq), None)
-        elif isinstance(frame, ConfirmFrame) and frame.kind is ConfirmKind.PUBLISH:
-            for each, seq in list(self._published):
-                if each is connection and seq <= frame.number:
-                    self._confirmed[each.client, self._published.pop((each, seq))] = None
-        return (frame,)
-
-    def broker_started(self, server: Server, engine: EmbeddedEngine) -> None:
-        for client, batch_id in self._confirmed:
-            age = self.world.scheduler.now - self._first_seen[client, batch_id]
-            known = engine._broker.state.dedup.find(client, int.from_bytes(batch_id)) is not None
-            if age < _REMEMBERED and not known:
-                self._record.forgotten.append(f"batch {batch_id.hex()} of {client}")
-
 
 @with_any_broker
 def the_application_doesnt_get_a_done_message_again(ledger: Ledger) -> Iterator[str]:
@@ -89,18 +46,6 @@ def the_application_doesnt_get_a_done_message_again(ledger: Ledger) -> Iterator[
     yield from ledger.record(MissedDuplicates).delivered_again
 
 
-@with_an_honest_broker
-def the_broker_remembers_a_batchs_id_through_restarts(ledger: Ledger) -> Iterator[str]:
-    """It does for ten minutes, so that it would not store a batch again that is resent."""
-    for batch in ledger.record(MissedDuplicates).forgotten:
-        yield f"{batch} was confirmed, and is unknown after a start"
-
-
 @breach_of(the_application_doesnt_get_a_done_message_again)
 def _delivered_again(ledger: Ledger) -> None:
     ledger.record(MissedDuplicates).delivered_again.append("bob got a message again")
-
-
-@breach_of(the_broker_remembers_a_batchs_id_through_restarts)
-def _id_forgotten(ledger: Ledger) -> None:
-    ledger.record(MissedDuplicates).forgotten.append("a batch")

@@ -30,7 +30,10 @@ _CAUSES: Final = ("queue", "disk", "binding")
 class Overload(Feature):
     share = 0.12
     broker = "honest"
-    only_with = ("audit-trail", "cancels", "counts", "duplicates", "relays", "settlements")
+    only_with = (
+        *("audit-trail", "cancels", "counts", "duplicates", "known-ids"),
+        *("relays", "settlements"),
+    )
 
     @classmethod
     def adjust(cls, plan: Plan, choices: random.Random) -> Plan:

@@ -15,6 +15,7 @@ from support.journal_faults import SimDisk
 
 _SLOW: Final = frozenset({"pwritev", "sync", "sync_directory", "rename", "unlink", "truncate"})
 _UNLIMITED: Final = 1 << 40
+_STALL: Final = 3
 
 
 class Drive:
@@ -30,10 +31,16 @@ class Drive:
         """Whether it was full or has reported an error during the life of this process."""
         self.on_new_name: Callable[[], None] = lambda: None
         """Called after a file was renamed or deleted, which ends most kinds of upkeep."""
+        self.stalls: Callable[[Path], bool] = lambda _: False
+        """Whether the next change in a directory takes several times as long as a sync."""
+        self.stalled = 0
+        """How many such calls are under way."""
+        self._opened: dict[int, Path] = {}
 
     def mount(self, process: Process) -> Any:
         """The `Files` of a process. When that dies in a power cut, unsynced writes are torn."""
         process.on_kill.append(self._process_ended)
+        self.stalled = 0
         self.has_failed = self._disk.capacity != _UNLIMITED
         return _Mounted(self, process)
 
@@ -84,8 +91,14 @@ class Drive:
                 if not left:
                     self._scheduler.after(0, call)
             share = self._scheduler.random("disk").random() * (1 if "sync" in name else 0.05)
-            sleep(self._scheduler, self._latency * share)
+            path = self._opened.get(arguments[0], arguments[0])
+            stalls = self.stalls(path if name == "sync_directory" else path.parent)
+            self.stalled += stalls
+            sleep(self._scheduler, self._latency * (share + _STALL * stalls))
+            self.stalled -= stalls
         result = getattr(self._disk, name)(*arguments, **options)
+        if name == "open":
+            self._opened[result] = arguments[0]
         if name in ("rename", "unlink"):
             self.on_new_name()
         return result
