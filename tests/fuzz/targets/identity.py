@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common.decoding import UNDECODABLE
+from ciphermq.cli.identities import rotation as cli_rotation
 from ciphermq.client.identity import bundle, enrol, files, pem_files, seed_file, view
 from ciphermq.client.identity.bundle import Bundle
 from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory
@@ -39,7 +40,7 @@ from ciphermq.crypto.keystore import files as key_files
 from ciphermq.crypto.keystore import formats, passphrase
 from ciphermq.crypto.keystore.armour import armour, label_of, strip_armour
 from ciphermq.crypto.keystore.seeds import KeySeed
-from ciphermq.crypto.pki import authority, crl_file, dates, names
+from ciphermq.crypto.pki import authority, crl_file, names
 from ciphermq.crypto.pki.verify import key_sha256
 from ciphermq.crypto.sealing import groups
 from ciphermq.errors import CipherMQError
@@ -251,6 +252,7 @@ def _open(texts: Texts, directory: Path) -> None:
 def _use(directory: Path) -> None:
     with suppress(CipherMQError):
         view.describe(directory, NOW_MS)
+        cli_rotation.describe(directory, NOW_MS)
     with suppress(CipherMQError):
         crl_file.read(directory / files.CRL, [_pki.ISSUER.certificate])
     if IdentitySettings.read(directory).one_x is not None:
@@ -267,7 +269,6 @@ def _use(directory: Path) -> None:
         keys.reload()
         keys.note_check(NOW_MS)
         keys.delete_before(NOW_MS // DAY_MS - 2, NOW_MS // DAY_MS)
-        dates.to_text(seed_file.first_day(keys.directory) * DAY_MS)  # as `ciphermq keys` does
     identity.install_crl(_NEWER_CRL)
     with no_refusal():
         identity.refresh()

@@ -44,6 +44,7 @@ from support.sealing import DAY_MS, NOW_MS
 
 COVERS = (
     "ciphermq.crypto.sealing.rows",
+    "ciphermq.client.sending.outbox_capacity",
     "ciphermq.client.sending.outbox_keys",
     "ciphermq.client.sending.outbox_rows",
     "ciphermq.client.sending.outbox_states",
@@ -55,8 +56,13 @@ MUTATIONS = 60
 
 _BOB = _pki.party("bob")
 _POLICY = Receipts(max_attempts=2, max_messages=5)
-_TABLES = ("waiting", "route", "key", "sealed", "stream", "failed", "outcome", "relay")
+TABLES = ("waiting", "route", "key", "sealed", "stream", "failed", "outcome", "relay")
 _TYPES = {"INTEGER": int, "TEXT": str, "BLOB": bytes}
+_EXTREMES = {
+    "INTEGER": (-1, 0, 2**63 - 1),
+    "TEXT": ("", "x\0,"),
+    "BLOB": (None, b"", b"\xff" * 200),
+}
 
 _Cell = tuple[int, int, int, Any]
 """A table, a row, a column and its new value."""
@@ -104,7 +110,7 @@ class _Steps:
 
     def _row(self, table: int, number: int) -> tuple[str, int, list[Any]]:
         """A table's name, the id of one of its rows, and its columns."""
-        name = f"ciphermq_outbox_{_TABLES[table % len(_TABLES)]}"
+        name = f"ciphermq_outbox_{TABLES[table % len(TABLES)]}"
         found = self._database.execute(f"SELECT rowid FROM {name}").fetchall() or [(0,)]
         columns = self._database.execute(f"PRAGMA table_info({name})").fetchall()
         return name, found[number % len(found)][0], columns
@@ -171,7 +177,7 @@ class _Steps:
 
     async def send(self, _: bytes) -> None:
         tables, sealed, lost = self._tables, [], []
-        for waiting in tables.waiting({}, 8):
+        for waiting in tables.waiting({}, 8, 8):
             if waiting.error is not None:
                 lost.append(FailedRows([row.seq for row in waiting.rows], waiting.error))
                 continue
@@ -251,14 +257,21 @@ def _step(step: Callable[[_Steps, bytes], Awaitable[None]], data: bytes = b"") -
 
 
 def _cell(table: str, column: int, value: object) -> bytes:
-    return _step(_Steps.set_cell, msgspec.msgpack.encode((_TABLES.index(table), 0, column, value)))
+    return _step(_Steps.set_cell, msgspec.msgpack.encode((TABLES.index(table), 0, column, value)))
+
+
+def _first_id() -> bytes:
+    return ids.parse_message_id(next(iter(_original()[1])))[0]
+
+
+def _receipt() -> bytes:
+    ranges = (*ranges_of(_first_id(), 0b1, done=True), *ranges_of(_first_id(), 0b100, done=False))
+    said = Receipt(bytes(32), NOW_MS, NOW_MS, "alice", "bob", "bob", ranges)
+    return _step(_Steps.take_receipt, receipt.encode_body(said))
 
 
 def seeds() -> Iterator[bytes]:
-    first = ids.parse_message_id(next(iter(_original()[1])))[0]
-    ranges = (*ranges_of(first, 0b1, done=True), *ranges_of(first, 0b100, done=False))
-    said = Receipt(bytes(32), NOW_MS, NOW_MS, "alice", "bob", "bob", ranges)
-    signed = _step(_Steps.take_receipt, receipt.encode_body(said))
+    signed = _receipt()
     send, start, confirm = map(_step, (_Steps.send, _Steps.start, _Steps.answer))
     cancel, review = _step(_Steps.cancel, b"\0"), _step(_Steps.review, b"1")
     yield inputs.join(send, confirm, signed, review, send, review, _step(_Steps.add, b"h"))
@@ -269,7 +282,8 @@ def seeds() -> Iterator[bytes]:
         yield _step(_Steps.sign_key, maker + bytes(32))
     for cell in (
         _cell("waiting", 2, 3),
-        _cell("waiting", 6, first),
+        _cell("waiting", 6, _first_id()),
+        _cell("waiting", 7, None),
         _cell("waiting", 9, b"\3"),
         _cell("route", 1, "bob"),
         _cell("sealed", 5, "1, 2"),
@@ -277,3 +291,19 @@ def seeds() -> Iterator[bytes]:
     ):
         yield inputs.join(cell, start, cancel, _step(_Steps.add))
         yield inputs.join(send, cell, start, confirm, signed, review)
+
+
+def extremes(table: str) -> Iterator[bytes]:
+    """Inputs that copy or delete a row of `table`, or put an extreme value into one of its cells:
+    before the first batch is sealed, and while it is in flight."""
+    number, original = TABLES.index(table), _original()[0]
+    changes = [_step(each, bytes([number, 0])) for each in (_Steps.copy_row, _Steps.delete_row)]
+    for column, _, kind, *_ in original.execute(f"PRAGMA table_info(ciphermq_outbox_{table})"):
+        changes += [_cell(table, column, value) for value in _EXTREMES[kind]]
+    send, start, add, confirm = map(_step, (_Steps.send, _Steps.start, _Steps.add, _Steps.answer))
+    settle = _step(_Steps.cancel, b"\0"), _receipt()
+    review = _step(_Steps.review, b"1")
+    for change in changes:
+        yield inputs.join(send, *settle, change, start, add, confirm, review, send, review)
+        if table in ("waiting", "route", "key"):  # the others are empty or unused until then
+            yield inputs.join(change, add, add, *settle, start)

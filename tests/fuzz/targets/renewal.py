@@ -54,7 +54,7 @@ _SIGN_FIRST, _SIGN_SECOND, _WHOLE, _ENROLMENT = 1, 2, 4, 8
 """Flags. With `_WHOLE`, the other bytes are the whole request, and with `_ENROLMENT` that file."""
 _DAYS = 2
 """The unit of the date."""
-_DUE = 150
+_DUE, _EXPIRED = 150, 190
 
 _SIGNER = _pki.party("alice").signer
 _PRESENT = _pki.certificate("alice"), _pki.certificate("alice", only_connects=True)
@@ -192,5 +192,7 @@ def seeds() -> Iterator[bytes]:
     for place in (_broker, _ca):
         yield _input(place, _WHOLE, other=request)
     yield _input(_ca, 0, other=msgspec.msgpack.encode(frames.RenewalPage((request,), "last")))
+    expired = bytes([_PLACES.index(_ca), _ENROLMENT, _EXPIRED])
+    yield inputs.join(expired, b"\1", _PRESENT[0], b"", _ENROLLED)
     yield _input(_ca, _ENROLMENT, _PRESENT[0], other=_ENROLLED)
     yield _input(_client, 0, other=pem.block("CERTIFICATE", renewed[0]))
