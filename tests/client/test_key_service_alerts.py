@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import shutil
 from pathlib import Path
@@ -61,6 +62,25 @@ async def test_a_client_alerts_for_as_long_as_its_command_fails(
         each.levelno == logging.ERROR and variable in str(vars(each)) for each in caplog.records
     )
     assert "sesame" not in str([vars(each) for each in caplog.records])
+
+
+async def test_a_client_with_short_certificates_runs_its_command_only_every_hour(
+    deployment: Deployment, broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its other checks come twelve times in its certificate's life."""
+    monkeypatch.setattr(key_service_watch, "KEY_SERVICE_CHECK", 3600.0)
+    monkeypatch.setenv(COMMAND, f"echo run >> {tmp_path / 'runs'}; echo open sesame")
+    rounds = asyncio.Semaphore(0)
+
+    async def count() -> None:
+        rounds.release()
+
+    carol = deployment.add("carol", passphrase="open sesame")
+    async with connect(broker.url, identity=carol) as client, asyncio.timeout(TIMEOUT):
+        client._context.hourly.append(count)
+        for _ in range(2):
+            await rounds.acquire()
+    assert (tmp_path / "runs").read_text() == "run\n"
 
 
 async def test_only_a_command_that_has_opened_the_identity_is_checked(

@@ -10,13 +10,14 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
+from ciphermq._common import clock
 from ciphermq._common.key_service import fetch_secret
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_daemon_thread
 from ciphermq.errors import KeyServiceFailed
 
 KEY_SERVICE_CHECK: Final = 3600.0  # limit
-"""How often a broker runs its commands for secrets again, to learn of an outage."""
+"""How often a process runs its commands for secrets again, to learn of an outage."""
 
 KEY_SERVICE_RETRY: Final = 60.0  # limit
 """Seconds after which such a check is repeated, before its failure raises an alert."""
@@ -31,6 +32,12 @@ class KeyServiceWatch:
         self.commands = commands
         self.faults: dict[str, str | None] = dict.fromkeys(commands)
         """For each setting: why its command failed at the last check, or None."""
+        self._checked_at = clock.source.monotonic()
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the last check began an hour ago."""
+        return clock.source.monotonic() - self._checked_at >= KEY_SERVICE_CHECK
 
     async def run(self) -> None:
         """Check every hour, until cancelled."""
@@ -40,6 +47,7 @@ class KeyServiceWatch:
 
     async def check(self) -> bool:
         """Run each command, and log what fails. Returns whether all work."""
+        self._checked_at = clock.source.monotonic()
         for setting, before in self.faults.items():
             fault = await self._fault(setting)
             if fault and not before:

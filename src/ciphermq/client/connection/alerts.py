@@ -49,6 +49,7 @@ def key_service_checks(
     watch = KeyServiceWatch(commands)
 
     async def check() -> None:
-        await alerts.set("key_service", active=not await watch.check())
+        if watch.is_due:  # with short certificates, the other checks come every few minutes
+            await alerts.set("key_service", active=not await watch.check())
 
     return [check]
