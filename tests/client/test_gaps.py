@@ -19,7 +19,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.receiving import gaps as gap_watch
 from ciphermq.client.receiving.deliveries import ConsumerDeliveries
-from ciphermq.errors import Unroutable, UsageError
+from ciphermq.errors import BadRequest, Unroutable, UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.body import MAX_HEADERS
 from ciphermq.protocol.numbering import Numbering, Run, new_stream
@@ -445,6 +445,60 @@ async def test_receivers_that_alternate_with_an_inbox_each_report_only_losses(
     await send(alice, "6", "-7", "8")
     await run("one", 2)
     assert gaps == [[7]]
+
+
+async def test_a_run_without_numbered_messages_does_not_pass_for_another_consumer(
+    alice: Client, bob: Client, gaps: Reports, tmp_path: Path
+) -> None:
+    with Inbox(tmp_path / "inbox") as inbox:
+        await send(alice, "1")
+        await receive(bob, 1, inbox=inbox)
+        async with bob.receiver(inbox=inbox) as receiver:
+            await idle(receiver, lambda: receiver._gaps.next_due() is None)
+            await alice.sender("bob").send("has no number", ttl=3600)
+            await take(receiver, 1)
+        await send(alice, "-2", "3")
+        await asyncio.sleep(0.01)  # so that the next receiver is clearly younger
+        await receive(bob, 1, inbox=inbox, on_gap=gaps)
+    assert gaps == [[2]]
+
+
+async def test_an_inbox_stores_any_count_of_switches_that_a_broker_gives(
+    alice: Client, bob: Client, gaps: Reports, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started = ConsumerDeliveries.started
+    monkeypatch.setattr(ConsumerDeliveries, "started", lambda *it: started(*it[:-1], 2**64 - 1))
+    await send(alice, "1")
+    with Inbox(tmp_path / "inbox") as inbox:
+        assert await receive(bob, 1, inbox=inbox, on_gap=gaps) == ["1"]
+
+
+async def test_an_outbox_names_no_number_from_before_a_batch_that_has_failed(
+    alice: Client, bob: Client, gaps: Reports, tmp_path: Path
+) -> None:
+    """The guide states this limit."""
+
+    def refuse(_stream: Any, _sealed: bytes, on_done: Any, **_: Any) -> object:
+        return asyncio.get_running_loop().call_soon(on_done, BadRequest("made up"))
+
+    async def relay(text: str) -> None:
+        outbox.add(text, to="bob")
+        await alice.drain(outbox, limit=TIMEOUT)
+
+    with Outbox(tmp_path / "outbox") as outbox, Inbox(tmp_path / "inbox") as inbox:
+        await relay("1")
+        await receive(bob, 1, inbox=inbox, whole_stream=True)
+        await relay("2")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(alice._publisher, "send", refuse)
+            with pytest.raises(BadRequest):
+                await relay("3")
+        await relay("4")
+        await bob.purge("bob")
+        await relay("5")
+        assert await receive(bob, 1, inbox=inbox, on_gap=gaps, whole_stream=True) == ["5"]
+        assert [each.code for each in outbox.failed()] == [BadRequest.code]
+    assert gaps == [[4]]
 
 
 async def test_a_message_that_was_left_for_another_consumer_is_no_gap(

@@ -146,6 +146,7 @@ class GapWatch:
             self._off = True  # other members take messages, also while this one is not running
         self._wake = wake
         self._reviewed = False
+        self._stored_switches: int | None = None
         self._reader = 0
         self._streams = SeenStreams()
         """Used without an Inbox."""
@@ -243,6 +244,12 @@ class GapWatch:
         """Seconds until `check` should be called; None: there is nothing to check."""
         return None if self._due is None else max(0.0, self._due - clock.source.monotonic())
 
+    @property
+    def needs_last_check(self) -> bool:
+        """Whether a receiver that closes should call `check`."""
+        # A delivery that starts no check would pass for another consumer's at the next start.
+        return self._due is not None or self._stored_switches not in (None, self._counts.switches)
+
     def check(self, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
         """Report the gaps that are certain now. `run` runs a coroutine in the client's event loop.
 
@@ -327,6 +334,8 @@ class GapWatch:
             # They may also have gone to a receiver of this Inbox that was killed at once.
             streams.restart(clock.now_ms(), certain=False)
         streams.switches = counts.switches
+        if streams.since_ms:  # otherwise no numbered message has come, and nothing is stored
+            self._stored_switches = streams.switches
 
     def _overdue(self, look: QueueLook, missing: Missing) -> Missing:
         """The missing numbers that can't be expected any more."""

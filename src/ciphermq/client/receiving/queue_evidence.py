@@ -18,6 +18,9 @@ from ciphermq.protocol.cmq2 import frames
 _TIMEOUT: Final = 10.0
 """Seconds for the broker's answer, during which the receiver delivers nothing."""
 
+_MOST_SWITCHES: Final = 2**64 - 1
+"""An Inbox can't store more, whatever the broker says."""
+
 
 class QueueLook(NamedTuple):
     """A queue at one moment."""
@@ -72,7 +75,7 @@ class QueueEvidence:
         """The queue's switches now, if this receiver is alone; None: the broker counts none."""
         if self._consumer is None or not self.sees_others:
             return None
-        return self._most - (not self._consumer.had_delivery)
+        return min(self._most - (not self._consumer.had_delivery), _MOST_SWITCHES)
 
     def _live_consumer(self) -> ConsumerDeliveries | None:
         consumer = self._consumer

@@ -292,7 +292,7 @@ class Receiver:
             await self._source.close()
         # A task that still asks for a message may be checking.
         checks = isinstance(error, Exception | None) and not self._asking.locked()
-        if checks and self._gaps.next_due() is not None:
+        if checks and self._gaps.needs_last_check:
             await self._gaps.check_async()
 
     async def __aenter__(self) -> Self:

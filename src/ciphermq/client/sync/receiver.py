@@ -425,7 +425,7 @@ class Receiver:
         # A thread that still asks for a message may be checking.
         if isinstance(error, Exception | None) and self._asking.acquire(blocking=False):
             try:
-                if self._gaps.next_due() is not None:
+                if self._gaps.needs_last_check:
                     self._gaps.check(self._loop.run)
             finally:
                 self._asking.release()
