@@ -516,6 +516,7 @@ class Client(Administration):
             StoreError: The Outbox can't be used, or is in SQLite and has a relay already.
             NoReceipt: A message has used up its attempts.
             RowForged: A row of an encrypted Outbox doesn't verify.
+            IdentityError: Another identity has added messages. They stay in the Outbox.
 
         Cancellation:
             Waits up to `close_timeout` for the batches in flight. Unconfirmed messages stay in the
