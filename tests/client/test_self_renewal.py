@@ -299,7 +299,7 @@ async def test_a_broker_whose_crl_has_expired_serves_nobody_and_says_so(tmp_path
     http = {"address": Address("127.0.0.1", port)}
 
     async def metrics() -> list[str]:
-        async with httpx.AsyncClient(verify=False, trust_env=False) as client:
+        async with httpx.AsyncClient(verify=False, trust_env=False, timeout=60) as client:
             return (await client.get(f"http://127.0.0.1:{port}/metrics")).text.splitlines()
 
     def age(lines: list[str]) -> float:

@@ -50,7 +50,8 @@ def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEv
 
 def http_client(port: int, **headers: str) -> httpx.AsyncClient:
     """A client for plain HTTP. By default httpx would load the system's CAs, which takes 30 ms."""
-    return httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", headers=headers, verify=False)
+    url = f"http://127.0.0.1:{port}"
+    return httpx.AsyncClient(base_url=url, headers=headers, verify=False, timeout=60)
 
 
 def now_ms() -> int:

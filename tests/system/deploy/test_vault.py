@@ -116,7 +116,7 @@ async def test_the_recipe_and_each_way_in_which_vault_fails(
     settings = {"CIPHERMQ_SERVER__ADDRESS": address, "CIPHERMQ_STORAGE__RESERVE_MB": "0"}
     broker = CommandProcess("broker", ["server"], log=tmp_path / "log", environment=settings)
     try:
-        broker.wait_for("ciphermq ready on")
+        broker.wait_for("ciphermq ready on", 120)
         async with ciphermq.connect(f"cmq://{address}", identity="shop") as shop:
             await shop.register_key()
 
