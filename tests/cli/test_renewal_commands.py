@@ -68,6 +68,21 @@ def test_enrolment(tmp_path: Path, capsys: Capture) -> None:
     assert result(capsys, made, "ca", "enrol", "--remove", "bob")["clients"] == ["alice"]
 
 
+def test_a_name_that_was_mistyped_at_enrolment_shows(tmp_path: Path, capsys: Capture) -> None:
+    made = make_deployment(tmp_path, [])
+
+    def printed(*words: str) -> str:
+        capsys.readouterr()
+        assert run([*words, "--home", str(made.home)]) == 0
+        return capsys.readouterr().out
+
+    assert "ca enrol" not in printed("identity", "add", "early", "--no-passphrase")
+    printed("ca", "enrol", "shop", "biling")
+    added = printed("identity", "add", "shop", "billing", "--no-passphrase")
+    assert "ciphermq ca enrol billing --home" in added
+    assert printed("ca", "enrol").endswith("Not certified yet: biling\n")
+
+
 def test_a_run_reports_and_writes_the_files_of_mounts(tmp_path: Path, capsys: Capture) -> None:
     made = enrolled_deployment(tmp_path, ["alice", "bob"], days_ago=31)
     mounts = tmp_path / "mounts"

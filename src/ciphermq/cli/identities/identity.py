@@ -105,6 +105,11 @@ def add(
     tokens.print_kept_keys(plan)
     name = shlex.quote(names[-1])
     at = home_option(home)
+    # A name that was mistyped in `ca enrol` would otherwise show only when the certificate expires.
+    enrolled = authority.enrolment.clients
+    if enrolled and (others := [each for each in paths if each not in enrolled]):
+        print(f"\nNot enrolled, so the timer won't renew: {', '.join(others)}. To change that:")
+        print(f"  ciphermq ca enrol {shlex.join(others)}{at}")
     print(f"\nNext:\n  ciphermq receive --identity {name}{at}")
     print(f"  ciphermq identity export {name}{at}       to take it to another machine")
 

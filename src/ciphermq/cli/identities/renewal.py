@@ -91,7 +91,10 @@ def enrol(
     clients = _clients(deployment, names or [], everybody=everybody)
     hosts = _hosts(deployment, host or [], server=server)
     if not (clients or hosts or everybody) and (days, crl_days, grace) == (None, None, None):
-        _print_enrolment(deployment.authority(), as_json=as_json)
+        authority = deployment.authority()
+        _print_enrolment(authority, as_json=as_json)
+        if not as_json:
+            _print_uncertified(authority, authority.enrolment.clients)
         return
     authority = open_authority(deployment, passphrase_file)
 
@@ -111,8 +114,7 @@ def enrol(
     _, missed = distribute_crl(deployment, authority)
     _print_enrolment(authority, as_json=as_json)
     if not as_json and not remove:
-        if unknown := [name for name in clients if not authority.issued_to(name)]:
-            print(f"\nNot certified yet: {', '.join(unknown)}")
+        _print_uncertified(authority, clients)
         if new.active:
             print("\nNothing is renewed without the timer:")
             print(f"  ciphermq service install renewal{home_option(home)}")
@@ -171,6 +173,11 @@ def _print_enrolment(authority: CaDirectory, *, as_json: bool) -> None:
         print_json(about)
     else:
         print_fields(about | {key: ", ".join(about[key]) or None for key in ("clients", "hosts")})
+
+
+def _print_uncertified(authority: CaDirectory, clients: Iterable[str]) -> None:
+    if unknown := [name for name in clients if not authority.issued_to(name)]:
+        print(f"\nNot certified yet: {', '.join(unknown)}")
 
 
 def renew(
