@@ -72,6 +72,23 @@ def test_a_mistake_changes_nothing(deployment: Deployment, words: str) -> None:
     assert deployment.load("alice").settings.rotation is None
 
 
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        ("[rotation]\nnumbering = true", "above all sections"),
+        ("every_days = 7", "below a line [rotation]"),
+        ("[rotaton]", " rotation,"),
+    ],
+)
+def test_a_misplaced_setting_is_told_its_place(
+    deployment: Deployment, capsys: Capture, text: str, advice: str
+) -> None:
+    with (deployment.identity("alice") / "identity.toml").open("a") as file:
+        file.write(text)
+    assert run(["keys", "show"]) == 2
+    assert advice in capsys.readouterr().err
+
+
 def test_off_leaves_the_keys_as_released_clients_read_them(deployment: Deployment) -> None:
     assert run(["keys", "schedule"]) == 0
     scheduled = deployment.load("alice")

@@ -170,6 +170,13 @@ class RotationSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return day - day % self.every_days
 
 
+_SECTIONS: Final[dict[str, type[msgspec.Struct]]] = {
+    "token": TokenSettings,
+    "one_x": V1IdentitySettings,
+    "rotation": RotationSettings,
+}
+
+
 class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """``identity.toml``. A setting with a default is written only if it has another value; one that
     is a struct becomes a section. The file may come from others, so it names no command."""
@@ -219,6 +226,7 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Raises `ConfigError`, which names `where`."""
         try:
             values = tomllib.loads(textfile.decode(content))
+            _check_names(values)
             _check_days(values.get("rotation"))
             settings = msgspec.convert(values, cls)
         except UnicodeDecodeError as error:
@@ -266,6 +274,21 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             if self.parse(edited, str(path)) == self:
                 content = edited
         disk.write_file(path, content, mode=disk.PUBLIC, replace=True)
+
+
+def _check_names(values: dict[str, Any]) -> None:
+    """Raise `ValueError` for an unknown setting, or one on the wrong side of a section's header."""
+    known = IdentitySettings.__struct_fields__
+    for key in values:
+        if key in RotationSettings.__struct_fields__:
+            raise ValueError(f"{key} must be below a line [rotation]")
+        if key not in known:
+            raise ValueError(f"there is no setting or section {key!r:.40}, only {', '.join(known)}")
+    # A line that is appended to the file ends up in its last section.
+    for name, section in _SECTIONS.items():
+        for key in values[name] if isinstance(values.get(name), dict) else ():
+            if key in known and key not in section.__struct_fields__:
+                raise ValueError(f"{key} is no setting of [{name}]: move it above all sections")
 
 
 def _check_days(rotation: object) -> None:
