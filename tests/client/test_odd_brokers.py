@@ -95,6 +95,26 @@ async def odd_broker(
         odd.stop()
 
 
+async def test_a_broker_that_stalls_before_its_hello_is_waited_for(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    odd = Odd(deployment)
+    with monkeypatch.context() as patch:
+        patch.setattr(odd, "_hear", lambda _link, frame: odd.heard.append(frame))
+        opening = asyncio.ensure_future(
+            connect(odd.start(), identity=deployment.load("alice"), wait=60, connect_timeout=5)
+        )
+        while not (odd.heard or opening.done()):
+            await asyncio.sleep(0.01)
+    try:
+        client = await opening
+        assert client.connected
+        assert len(odd.links) > 1
+        await client.close()
+    finally:
+        odd.stop()
+
+
 async def test_a_broker_that_never_answers(deployment: Deployment) -> None:
     async with odd_broker(deployment) as (_, alice):
         waits: list[Awaitable[object]] = [

@@ -37,7 +37,8 @@ _log = get_logger("client")
 _user_log = get_logger("client.connection")
 """The log for what a waiting user should see."""
 
-_UNREACHABLE: Final = (ConnectFailed, ConnectionLost, Unavailable)
+_UNREACHABLE: Final = (ConnectFailed, ConnectionLost, Unavailable, WaitTimeout)
+"""`WaitTimeout` comes only after the TLS handshake, and so from the right port."""
 
 
 def is_unreachable(error: BaseException) -> bool:
