@@ -57,7 +57,7 @@ faults: $(VENV)/.dev services ## random kills, cuts, full disks and restarts in 
 simulate: $(VENV)/.dev ## the queue under seeded faults, on virtual time, until Ctrl-C (ARGS='--replay 17')
 	@PYTHONPATH=tests $(BIN)/python -m simulation $(ARGS)
 
-simulate-years: $(VENV)/.dev ## 20 identities through five simulated years of renewals and rotations, in about five CPU-minutes
+simulate-years: $(VENV)/.dev ## 20 identities through five simulated years of renewals and rotations, in about seven CPU-minutes
 	@PYTHONPATH=tests $(BIN)/python -m simulation.years $(ARGS)
 
 simulate-history: $(VENV)/.dev ## put back faults of the past, one at a time, and count the seeds until each is found
