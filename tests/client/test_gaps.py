@@ -473,11 +473,10 @@ async def test_an_inbox_stores_any_count_of_switches_that_a_broker_gives(
         assert await receive(bob, 1, inbox=inbox, on_gap=gaps) == ["1"]
 
 
-async def test_an_outbox_names_no_number_from_before_a_batch_that_has_failed(
-    alice: Client, bob: Client, gaps: Reports, tmp_path: Path
+@pytest.mark.parametrize("refusals", [1, 15, 16])
+async def test_a_refusal_hides_none_of_the_last_ranges_that_an_outbox_has_sent(
+    alice: Client, bob: Client, gaps: Reports, tmp_path: Path, refusals: int
 ) -> None:
-    """The guide states this limit."""
-
     def refuse(_stream: Any, _sealed: bytes, on_done: Any, **_: Any) -> object:
         return asyncio.get_running_loop().call_soon(on_done, BadRequest("made up"))
 
@@ -488,17 +487,18 @@ async def test_an_outbox_names_no_number_from_before_a_batch_that_has_failed(
     with Outbox(tmp_path / "outbox") as outbox, Inbox(tmp_path / "inbox") as inbox:
         await relay("1")
         await receive(bob, 1, inbox=inbox, whole_stream=True)
-        await relay("2")
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(alice._publisher, "send", refuse)
-            with pytest.raises(BadRequest):
-                await relay("3")
-        await relay("4")
+        await relay("lost")
+        for _ in range(refusals):
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(alice._publisher, "send", refuse)
+                with pytest.raises(BadRequest):
+                    await relay("refused")
+            await relay("lost")
         await bob.purge("bob")
-        await relay("5")
-        assert await receive(bob, 1, inbox=inbox, on_gap=gaps, whole_stream=True) == ["5"]
-        assert [each.code for each in outbox.failed()] == [BadRequest.code]
-    assert gaps == [[4]]
+        await relay("last")
+        assert await receive(bob, 1, inbox=inbox, on_gap=gaps, whole_stream=True) == ["last"]
+        assert [each.code for each in outbox.failed()] == [BadRequest.code] * refusals
+    assert gaps == [list(range(2, 2 * refusals + 3, 2))[-16:]]
 
 
 async def test_a_message_that_was_left_for_another_consumer_is_no_gap(

@@ -91,7 +91,8 @@ _RECEIPTS: Final = """
         route INTEGER PRIMARY KEY,
         stream BLOB NOT NULL,
         since INTEGER NOT NULL,
-        next_number INTEGER NOT NULL
+        next_number INTEGER NOT NULL,
+        dropped TEXT NOT NULL DEFAULT ''
     );
     CREATE TABLE ciphermq_outbox_outcome (
         id BLOB NOT NULL,

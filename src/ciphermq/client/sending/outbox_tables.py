@@ -10,6 +10,7 @@
              sent_ms        when it last entered its queue, if it awaits a receipt
     sealed   batches that are not confirmed; `kept` lists their encrypted rows
     stream   a route's numbers. Those from `since` on are confirmed, up to the first in `sealed`
+             dropped        the ranges among them whose batches were deleted without a confirm
 
 Rows leave the state "to be sealed" one by one, and nothing remembers a position: a transaction can
 commit a lower `seq` long after a higher one.
@@ -17,9 +18,11 @@ commit a lower `seq` long after a higher one.
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Final, NamedTuple
 
 import msgspec
@@ -34,7 +37,8 @@ from ciphermq.client.sending.outbox_states import fail_where, numbers, routes_wh
 from ciphermq.client.sending.resending import Receipts, backoff_ms
 from ciphermq.client.sending.sealing import Route
 from ciphermq.errors import CipherMQError, StoreError, UsageError
-from ciphermq.protocol.numbering import new_stream
+from ciphermq.protocol import spans
+from ciphermq.protocol.numbering import MAX_CONFIRMED, new_stream
 from ciphermq.protocol.spans import Spans
 
 # ruff: noqa: S608 - only numbers are put into statements
@@ -46,6 +50,8 @@ since their receiver may have deleted its former key."""
 _FEW_ROUTES: Final = 64
 """A longer list of routes with messages is used up before it is read again: reading it for each
 commit would take quadratic time."""
+
+_RANGES: Final = re.compile(r"([0-9]{1,18}, [0-9]{1,18}(, |\Z))*")
 
 
 class SealedRow(msgspec.Struct, frozen=True, order=True):
@@ -221,15 +227,16 @@ class OutboxTables:
         """A route's stream, and whether some of its numbers await a confirm."""
         rows = self.database.read(
             query(
-                "SELECT stream, since, next_number, (SELECT min(first_number)"
+                "SELECT stream, since, dropped, next_number, (SELECT min(first_number)"
                 " FROM ciphermq_outbox_sealed WHERE route = $1::bigint AND first_number > 0)"
                 " FROM ciphermq_outbox_stream WHERE route = $1::bigint",
                 route,
             )
         )
-        stream, since, following, unconfirmed = rows[0] if rows else (new_stream(now_ms()), 1, 1, 0)
-        until = unconfirmed or following
-        confirmed = ((since, until),) if since < until else ()
+        if not rows:
+            return RouteStream(new_stream(now_ms()), 1, ()), False
+        stream, since, dropped, following, unconfirmed = rows[0]
+        confirmed = spans.without(spans.of([(since, unconfirmed or following)]), _ranges(dropped))
         return RouteStream(stream, following, confirmed), bool(unconfirmed)
 
     def move(
@@ -288,7 +295,8 @@ class OutboxTables:
         ((seq,),) = yield Sql("SELECT max(seq) FROM ciphermq_outbox_sealed")
         if stream is not None:
             yield Sql(
-                "INSERT INTO ciphermq_outbox_stream VALUES ($1::bigint, $2::bytea, 1, $3::bigint)"
+                "INSERT INTO ciphermq_outbox_stream (route, stream, since, next_number)"
+                " VALUES ($1::bigint, $2::bytea, 1, $3::bigint)"
                 " ON CONFLICT (route) DO UPDATE SET next_number = excluded.next_number",
                 *(waiting.route, stream.id, stream.next),
             )
@@ -316,15 +324,35 @@ def _without_receipts(seqs: Iterable[int]) -> str:
     return f"seq IN ({numbers(seqs)}) AND receipts = 0"
 
 
+def _ranges(dropped: str) -> Spans:
+    """Read the column `dropped`: the start and the end of each range, between commas."""
+    if _RANGES.fullmatch(dropped) is None:
+        raise StoreError("the outbox has a damaged stream: restore it from a backup")
+    ends = [int(each) for each in dropped.split(", ") if each]
+    return spans.of(zip(ends[::2], ends[1::2], strict=True))
+
+
 def _drop_sealed(row: SealedRow) -> Operation[None]:
-    """Delete a batch that was not confirmed. No later batch may name its numbers as confirmed."""
-    # Not `UPDATE ... FROM`: an Outbox without an identity also runs on SQLite before 3.33.
-    following = "(SELECT s.next_number FROM ciphermq_outbox_sealed s WHERE s.seq = $1::bigint)"
-    yield Sql(
-        f"UPDATE ciphermq_outbox_stream SET since = {following}"
-        f" WHERE route = $2::bigint AND since < {following}",
-        *(row.seq, row.route),
+    """Delete a batch that was not confirmed. No later batch may name its numbers as confirmed.
+
+    Later batches go on naming the earlier numbers, or a broker could hide their loss by a refusal.
+    """
+    found = yield Sql(
+        "SELECT t.since, t.dropped, s.first_number, s.next_number"
+        " FROM ciphermq_outbox_sealed s JOIN ciphermq_outbox_stream t ON t.route = s.route"
+        " WHERE s.seq = $1::bigint AND s.first_number > 0",
+        row.seq,
     )
+    if found:
+        since, earlier, first, following = found[0]
+        dropped = spans.of([*_ranges(earlier), (first, following)])
+        if len(dropped) >= MAX_CONFIRMED:
+            since, dropped = max(since, dropped[-MAX_CONFIRMED][1]), dropped[1 - MAX_CONFIRMED :]
+        yield Sql(
+            "UPDATE ciphermq_outbox_stream SET since = $1::bigint, dropped = $2::text"
+            " WHERE route = $3::bigint",
+            *(since, numbers(chain.from_iterable(dropped)), row.route),
+        )
     yield Sql("DELETE FROM ciphermq_outbox_sealed WHERE seq = $1::bigint", row.seq)
 
 

@@ -99,7 +99,8 @@ _FIRST: Final = """
         route bigint PRIMARY KEY,
         stream bytea NOT NULL,
         since bigint NOT NULL,
-        next_number bigint NOT NULL
+        next_number bigint NOT NULL,
+        dropped text NOT NULL DEFAULT ''
     );
     CREATE TABLE ciphermq_outbox_outcome (
         seq bigint GENERATED ALWAYS AS IDENTITY,
