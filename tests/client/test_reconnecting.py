@@ -181,7 +181,7 @@ async def test_a_registration_is_repeated_on_the_next_connection(
         alice = await join("alice", proxy.url)
         proxy.answers = False
         registering = asyncio.create_task(alice.register_key())
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(0)  # it has taken this connection
         proxy.cut()
         proxy.answers = True
         assert await registering == await alice.ask(frames.KeyGet, client="alice")

@@ -57,17 +57,22 @@ class PoisonMessage(Feature):
         if self._poison is None and self.chance(0.2):
             self._poison = sent
             sent.excuse(_SET_ASIDE)
+        if self._cured and self._has_other_crashes():
+            sent.excuse(_SET_ASIDE)  # a connection lost with it alone in flight looks the same
         if sent is self._poison and not self._cured:
             self.world.happened("crashes at a poison message", str(sent))
             self.world.scheduler.after(0, current(self.world.scheduler).kill)
             await idle()
         return False
 
+    def _has_other_crashes(self) -> bool:
+        return any(each.kind in _CRASHING_FAULTS for each in self.world.plan.faults)
+
     async def conclude(self) -> None:
         self._cured, dead = True, f"dead.{_QUEUE}"
         async with as_receiver(self.world) as client:
             rows = await dead_letters(client, dead)
-            if not any(each.kind in _CRASHING_FAULTS for each in self.world.plan.faults):
+            if not self._has_other_crashes():
                 reasons = [row["dead"]["reason"] for row in rows for _ in row["indexes"]]
                 self.world.ledger.record(Poisoned).reasons += reasons
             if rows:
