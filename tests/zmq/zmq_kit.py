@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import ssl
 import threading
 import time
@@ -100,7 +101,8 @@ class Clock:
     sleep = staticmethod(time.sleep)
 
     def __init__(self) -> None:
-        self.now = time.monotonic()
+        # A whole number: otherwise `now + 300 - now` is above 300 on some machines, by rounding.
+        self.now = float(math.ceil(time.monotonic()))
 
     def monotonic(self) -> float:
         return self.now
