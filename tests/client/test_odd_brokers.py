@@ -76,7 +76,7 @@ class Odd:
 
 @asynccontextmanager
 async def odd_broker(
-    deployment: Deployment, answer: Answer | None = None
+    deployment: Deployment, answer: Answer | None = None, *, request_timeout: float = 0.3
 ) -> AsyncIterator[tuple[Odd, Client]]:
     odd = Odd(deployment)
     if answer is not None:
@@ -84,7 +84,7 @@ async def odd_broker(
     client = await connect(
         odd.start(),
         identity=deployment.load("alice"),
-        request_timeout=0.3,
+        request_timeout=request_timeout,
         send_timeout=0.5,
         close_timeout=0.3,
     )
@@ -324,13 +324,18 @@ async def test_a_broker_that_answers_with_the_wrong_type(
         if isinstance(frame, frames.KeyGet | frames.CrlGet):
             link.send(frames.Ok(request=frame.request, result=result))
 
-    async with odd_broker(deployment, answer) as (odd, alice):
-        with pytest.raises(WaitTimeout, match="KEYGET"):
-            await alice.key_record("bob")
-        with pytest.raises(ConnectionLost, match="KEYGET"):
-            await alice.register_key()
-        ends = [frame for frame in odd.heard if isinstance(frame, frames.Close) and frame.code]
-        assert {frame.code for frame in ends} == {RemoteProtocolError.code}
+    async def ends(call: Callable[[Client], Awaitable[object]], error: type[Exception]) -> set[str]:
+        # A client for each call: after such an answer, the next connection comes at any time.
+        async with odd_broker(deployment, answer, request_timeout=2) as (odd, alice):
+            with pytest.raises(error, match="KEYGET"):
+                await call(alice)
+            return {each.code for each in odd.heard if isinstance(each, frames.Close) and each.code}
+
+    codes = await asyncio.gather(
+        ends(lambda alice: alice.key_record("bob"), WaitTimeout),
+        ends(lambda alice: alice.register_key(), ConnectionLost),
+    )
+    assert codes == [{RemoteProtocolError.code}] * 2
 
 
 def _consuming(then: Callable[[FrameConnection], None]) -> Answer:
