@@ -88,6 +88,20 @@ async def test_another_copy_relays_and_the_passphrase_opens_it(
     assert await received(bob, 1) == [(sent, b"x")]
 
 
+async def test_a_process_that_lacks_the_identity_adds_no_plaintext(
+    alice: Client, bob: Client, tmp_path: Path
+) -> None:
+    path = tmp_path / "outbox.db"
+    with Outbox(path) as forgetful, Outbox(path, identity=alice.identity) as outbox:
+        sent = outbox.add(b"encrypted", to="bob")
+        for waiting in (1, 0):
+            with pytest.raises(UsageError, match="`identity`"):
+                forgetful.add(b"a secret", to="bob")
+            assert await alice.drain(outbox) == waiting
+        assert not any(b"a secret" in file.read_bytes() for file in tmp_path.glob("outbox.db*"))
+    assert await received(bob, 1) == [(sent, b"encrypted")]
+
+
 async def test_a_token_is_asked_once_for_many_rows(
     monkeypatch: pytest.MonkeyPatch, deployment: Deployment, bob: Client, join: Join, tmp_path: Path
 ) -> None:

@@ -170,8 +170,9 @@ class Outbox(OutboxBase):
             The `Message.id` that its receivers will see; None if the Outbox has no `identity`.
 
         Raises:
-            UsageError: An argument is invalid, or no transaction is open on an application's
-                connection that is in autocommit mode.
+            UsageError: An argument is invalid, no transaction is open on an application's
+                connection that is in autocommit mode, or the Outbox is encrypted and was opened
+                without `identity`.
             BatchTooLarge: A message has more than 1 MiB with its headers, or the names don't fit a
                 batch's header.
             OutboxFull: Too many messages for this destination lack a receipt.
@@ -231,8 +232,9 @@ class Outbox(OutboxBase):
             The number of stored messages.
 
         Raises:
-            UsageError: An argument is invalid, or no transaction is open on an application's
-                connection that is in autocommit mode.
+            UsageError: An argument is invalid, no transaction is open on an application's
+                connection that is in autocommit mode, or the Outbox is encrypted and was opened
+                without `identity`.
             BatchTooLarge: A message has more than 1 MiB with its headers, or the names don't fit a
                 batch's header.
             OutboxFull: Too many messages for this destination lack a receipt.
@@ -246,6 +248,7 @@ class Outbox(OutboxBase):
         added = 0
         with self._store.joined():
             number = self._route(addition.routes[0])
+            self._check_not_encrypted()
             for body in bodies(messages, most=limits.COMMON_PLAINTEXT):
                 self._store.run(
                     "INSERT INTO ciphermq_outbox_waiting (route, count, expires_ms, body, due_ms)"
@@ -256,6 +259,14 @@ class Outbox(OutboxBase):
             if source is not None:
                 perform_on(self._store, note_position(source, position))
         return added
+
+    def _check_not_encrypted(self) -> None:
+        """Stop one process that lacks `identity` from writing plaintext among encrypted rows."""
+        if self._store.ask("SELECT 1 FROM ciphermq_outbox_key LIMIT 1"):
+            raise UsageError(
+                f"the outbox {self._store.place} is encrypted, and this message would not be: open "
+                "it with its `identity`, or use another file"
+            )
 
     @property
     def path(self) -> Path:
