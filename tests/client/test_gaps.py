@@ -27,6 +27,9 @@ from support.broker import TIMEOUT, Broker
 from support.clients import Join
 from support.deployment import Deployment
 from support.numbered import publish
+from support.outboxes import MakeOutbox, make_outbox
+
+__all__ = ["make_outbox"]
 
 Found = list[list[int]]
 
@@ -499,6 +502,35 @@ async def test_a_refusal_hides_none_of_the_last_ranges_that_an_outbox_has_sent(
         assert await receive(bob, 1, inbox=inbox, on_gap=gaps, whole_stream=True) == ["last"]
         assert [each.code for each in outbox.failed()] == [BadRequest.code] * refusals
     assert gaps == [list(range(2, 2 * refusals + 3, 2))[-16:]]
+
+
+async def test_a_batch_that_is_sealed_again_hides_no_loss_but_its_own(
+    alice: Client, bob: Client, gaps: Reports, make_outbox: MakeOutbox, tmp_path: Path
+) -> None:
+    """The guide states this limit."""
+
+    def hold(_stream: Any, _sealed: bytes, on_done: Any, **_: Any) -> object:
+        return asyncio.get_running_loop().call_soon(on_done, Unroutable("made up"))
+
+    async def relay(text: bytes) -> None:
+        stored.add(text)
+        await alice.drain(stored.outbox, limit=TIMEOUT)
+
+    stored = make_outbox()
+    with Inbox(tmp_path / "inbox") as inbox:
+        await relay(b"1")
+        await receive(bob, 1, inbox=inbox, whole_stream=True)
+        await relay(b"2")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(alice._publisher, "send", hold)
+            with pytest.raises(Unroutable):
+                await relay(b"3")
+        stored.sql("UPDATE @sealed SET sealed_ms = sealed_ms - 86400001")
+        await relay(b"4")
+        assert await bob.purge("bob") == 3
+        await relay(b"5")
+        assert await receive(bob, 1, inbox=inbox, on_gap=gaps, whole_stream=True) == ["5"]
+    assert gaps == [[2, 4]]
 
 
 async def test_a_message_that_was_left_for_another_consumer_is_no_gap(
