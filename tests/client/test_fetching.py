@@ -10,6 +10,7 @@ import pytest
 from ciphermq.client import Client
 from ciphermq.errors import WaitTimeout
 from support.broker import Broker
+from support.clients import set_timeouts
 from support.engines import short_timeouts
 from support.lossy_proxy import LossyProxy
 
@@ -41,12 +42,14 @@ async def test_a_fetch_behind_an_unanswered_one_does_not_wait_for_ever(
     broker: Broker, bob: Client, join: Join
 ) -> None:
     async with LossyProxy(broker.port) as proxy:
-        client = await join("bob", proxy.url, request_timeout=0.2, close_timeout=0.1)
+        client = await join("bob", proxy.url, close_timeout=0.1)
         assert await client.fetch() == []
+        set_timeouts(client, request=0.2)
         proxy.answers = False
         for _ in range(2):
             with pytest.raises(WaitTimeout, match=r"FETCH.* 0\.2 s"):
                 await client.fetch()
+        set_timeouts(client, request=60)
         proxy.answers = True
         proxy.cut()
         await broker.until(lambda _: client.connections == 2)

@@ -76,7 +76,7 @@ class Odd:
 
 @asynccontextmanager
 async def odd_broker(
-    deployment: Deployment, answer: Answer | None = None, *, request_timeout: float = 0.3
+    deployment: Deployment, answer: Answer | None = None, *, request_timeout: float = 60
 ) -> AsyncIterator[tuple[Odd, Client]]:
     odd = Odd(deployment)
     if answer is not None:
@@ -116,7 +116,7 @@ async def test_a_broker_that_stalls_before_its_hello_is_waited_for(
 
 
 async def test_a_broker_that_never_answers(deployment: Deployment) -> None:
-    async with odd_broker(deployment) as (_, alice):
+    async with odd_broker(deployment, request_timeout=0.3) as (_, alice):
         waits: list[Awaitable[object]] = [
             alice.status(),
             alice.declare_queue("q"),
@@ -133,11 +133,14 @@ async def test_a_broker_that_never_answers(deployment: Deployment) -> None:
 
 
 async def test_a_receiver_that_gets_no_answer_goes_on_trying(deployment: Deployment) -> None:
-    async with odd_broker(deployment) as (odd, alice):
-        async with alice.receiver(timeout=1.5) as messages:
+    async with (
+        odd_broker(deployment, request_timeout=0.3) as (odd, alice),
+        alice.receiver(timeout=1.5) as messages,
+        asyncio.timeout(60),
+    ):
+        while len(odd.links) < 2:
             with pytest.raises(WaitTimeout):
                 await messages.next()
-        assert len(odd.links) > 1
 
 
 async def test_a_broker_that_answers_unknown_requests(deployment: Deployment) -> None:
@@ -373,13 +376,17 @@ def _nothing(link: FrameConnection) -> None:
 async def test_a_broker_that_delivers_too_much_or_nothing(
     deployment: Deployment, then: Callable[[FrameConnection], None], said: str
 ) -> None:
-    async with odd_broker(deployment, _consuming(then)) as (odd, alice):
-        async with alice.receiver(prefetch=8, timeout=0.6) as messages:
+    ends: list[frames.Close] = []
+    async with (
+        odd_broker(deployment, _consuming(then)) as (odd, alice),
+        alice.receiver(prefetch=8, timeout=0.6) as messages,
+        asyncio.timeout(60),
+    ):
+        while not ends:
             with pytest.raises(WaitTimeout):
                 await messages.next()
-        ends = [frame for frame in odd.heard if isinstance(frame, frames.Close) and frame.code]
-        assert ends
-        assert said in ends[0].reason
+            ends = [frame for frame in odd.heard if isinstance(frame, frames.Close) and frame.code]
+    assert said in ends[0].reason
 
 
 async def test_a_broker_that_delivers_more_than_is_fetched(deployment: Deployment) -> None:

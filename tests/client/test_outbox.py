@@ -34,6 +34,7 @@ from ciphermq.errors import (
 from ciphermq.protocol.message import OutgoingMessage
 from support.broker import Broker
 from support.lossy_proxy import LossyProxy
+from support.outboxes import until
 
 Join = Callable[..., Awaitable[Client]]
 
@@ -285,6 +286,7 @@ async def test_an_outbox_whose_receiver_is_unknown_is_not_drained(
     with Outbox(path) as outbox:
         async with alice.relay(outbox) as relay:
             outbox.add(b"x", to="carol")
+            await until(lambda: relay._paused)
             with pytest.raises(WaitTimeout, match=r"0\.4 s.*'carol'"):
                 await relay.drained(0.4)
         assert outbox.promised == 1

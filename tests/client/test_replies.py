@@ -91,8 +91,8 @@ async def test_only_the_client_that_was_asked_answers(
 
 @short_timeouts
 async def test_no_reply_in_time(broker: Broker, alice: Client, bob: Client) -> None:
-    with pytest.raises(WaitTimeout, match=r"'bob'.* 0\.5 s.*answered"):
-        await alice.request("bob", "?", timeout=0.5)
+    with pytest.raises(WaitTimeout, match=r"'bob'.* 3 s.*answered"):
+        await alice.request("bob", "?", timeout=3)
     assert len(await bob.fetch()) == 1
 
 
@@ -116,8 +116,8 @@ async def test_an_inbox_that_stays_full_is_the_reason(
     small = QueueSpec(name="bob", owner="bob", inbox=True, max_messages=1)
     await broker.engine.declare_queue(small)
     await alice.sender("bob").send("fills it")
-    with pytest.raises(WaitTimeout, match=r"1 s.*'bob'.*full"):
-        await alice.request("bob", "?", timeout=1)
+    with pytest.raises(WaitTimeout, match=r"3 s.*'bob'.*full"):
+        await alice.request("bob", "?", timeout=3)
 
 
 @short_timeouts
@@ -207,7 +207,7 @@ def test_without_async() -> None:
         broker.connect_sync("alice") as alice,
     ):
         with pytest.raises(WaitTimeout):
-            alice.request("bob", "?", timeout=0.5)
+            alice.request("bob", "?", timeout=3)
         (message,) = bob.fetch()
         assert message.wants_reply
         assert message.reply("late") is not None

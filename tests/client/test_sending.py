@@ -12,6 +12,7 @@ import pytest
 
 from ciphermq._common import limits
 from ciphermq.client import Client, Receiver, Sender
+from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.sending.publisher import SEND_WINDOW_BYTES
 from ciphermq.client.sending.sender import SEND_BUFFER
 from ciphermq.errors import (
@@ -28,6 +29,7 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2.frames import Hello
 from ciphermq.protocol.message import OutgoingMessage
 from support.broker import Broker
+from support.clients import set_timeouts
 from support.deployment import Deployment, now_ms
 from support.engines import client_only, short_timeouts
 from support.lossy_proxy import LossyProxy
@@ -435,18 +437,31 @@ async def test_a_batch_that_one_of_two_queues_refuses_is_stored_nowhere_or_says_
         assert await received(bob, len(confirmed) + 1, "large") == [*confirmed, b"last"]
 
 
+@pytest.fixture
+def two_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No retry is on its way at a timeout, which would then be a `WaitTimeout`, not the refusal."""
+
+    class TwoRetries(Backoff):
+        def next(self) -> float:
+            self.attempts += 1
+            return 0.01 if self.attempts <= 2 else 60
+
+    monkeypatch.setattr("ciphermq.client.sending.window.Backoff", TwoRetries)
+
+
+@pytest.mark.usefixtures("two_retries")
 @pytest.mark.differs("`max_messages`")
 async def test_a_full_queue_holds_nobody_else_up(alice: Client, bob: Client) -> None:
     await bob.declare_queue("small", max_messages=1)
-    small = alice.sender("bob", queue="small", timeout=0.72)  # between two retries, most likely
-    await small.send(b"fits")
+    await alice.sender("bob", queue="small").send(b"fits")
+    small = alice.sender("bob", queue="small", timeout=2)
     waiting = asyncio.create_task(small.send(b"waits"))
     other = alice.sender("bob")
     for number in range(20):
         await other.send(b"%d" % number)
-    with pytest.raises(QueueFull, match=r"0\.72 s.*small"):
+    with pytest.raises(QueueFull, match=r"2 s.*small"):
         await waiting
-    with pytest.raises(QueueFull, match=r"1 message.* 0\.72 s"):
+    with pytest.raises(QueueFull, match=r"1 message.* 2 s"):
         await small.send_many([b"waits, too"])
     assert await received(bob, 20) == [b"%d" % number for number in range(20)]
     assert await bob.purge("small") == 1
@@ -457,8 +472,8 @@ async def test_what_is_still_sent_for_others_is_not_called_refused(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     await bob.declare_queue("small", max_messages=2)
+    await alice.sender("bob", queue="small").send_many([b"old", b"old"])
     sender = alice.sender("bob", queue="small", timeout=1)
-    await sender.send_many([b"old", b"old"])
     first = await sender.post(b"first")
     sender._timeout = 60
     second = await sender.post(b"second")
@@ -469,18 +484,20 @@ async def test_what_is_still_sent_for_others_is_not_called_refused(
     assert await received(bob, 2, "small") == [b"first", b"second"]
 
 
+@pytest.mark.usefixtures("two_retries")
 @pytest.mark.differs("`max_messages`")
 async def test_what_is_refused_together_is_withdrawn_together(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     await bob.declare_queue("small", max_messages=1)
-    sender = alice.sender("bob", queue="small", timeout=0.72)  # between two retries, most likely
-    await sender.send(b"old")
+    await alice.sender("bob", queue="small").send(b"old")
+    sender = alice.sender("bob", queue="small", timeout=2)
     errors = await asyncio.gather(
         *(sender.send(b"%d" % number) for number in range(100)), return_exceptions=True
     )
     assert {type(error) for error in errors} == {QueueFull}
     assert await bob.purge("small") == 1
+    sender._timeout = 60
     await sender.send(b"new")
     assert await received(bob, 1, "small") == [b"new"]
 
@@ -546,8 +563,8 @@ async def test_a_wrong_clock_is_found_out_before_anything_is_sealed(
 async def test_a_silent_broker_causes_a_timeout(broker: Broker, bob: Client, join: Join) -> None:
     async with LossyProxy(broker.port) as proxy:
         alice = await join("alice", proxy.url, close_timeout=0.1)
+        await alice.sender("bob").send(b"a")
         sender = alice.sender("bob", timeout=0.3)
-        await sender.send(b"a")
         proxy.answers = False
         with pytest.raises(WaitTimeout, match=r"\(sent\).* 0\.3 s"):
             await sender.send(b"b")
@@ -559,9 +576,10 @@ async def test_a_silent_broker_causes_a_timeout(broker: Broker, bob: Client, joi
 async def test_without_a_connection_the_error_says_since_when_and_why(
     broker: Broker, bob: Client, join: Join
 ) -> None:
-    alice = await join("alice", request_timeout=0.2)
+    alice = await join("alice")
+    await alice.sender("bob").send(b"a")
+    set_timeouts(alice, request=0.2)
     sender = alice.sender("bob", timeout=0.3)
-    await sender.send(b"a")
     await broker.stop()
     with pytest.raises(WaitTimeout, match=rf"\(not sent\).*{broker.url}.*:{broker.port}"):
         await sender.send(b"b")

@@ -44,6 +44,7 @@ from ciphermq.errors import (
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.suites import Suite
 from support.broker import Broker
+from support.clients import set_timeouts
 from support.deployment import Deployment, now_ms
 from support.faulty import Faults, put_between
 from support.softhsm import PIN, SoftHsm, make_softhsm
@@ -414,6 +415,7 @@ async def test_sending_fails_after_its_timeout(
     with pytest.raises((WaitTimeout, TokenAway)):
         await carol.sender("bob").send_many([b"in vain"])
     faults.mend()
+    set_timeouts(carol, send=60)
     await carol.sender("bob").send(b"at last")
     async with bob.receiver(limit=1) as messages:
         assert [message.payload async for message in messages] == [b"at last"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import socket
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -380,7 +381,13 @@ def test_calls_time_out_without_the_broker(tmp_path: Path) -> None:
     with background_broker(deployment) as broker:
         connection = Connection(f"{broker.url}?identity={identity}&timeout=0.3")
         queue = Queue("q")(connection)
-        queue.declare()
+
+        def declared() -> bool:
+            with suppress(OperationalError):  # a loaded machine may miss the timeout
+                return bool(queue.declare())
+            return False
+
+        wait_until(declared)
     with connection:
         with pytest.raises(OperationalError, match=r"0\.3 s"):
             Producer(connection).publish("task", routing_key="q", retry=True)

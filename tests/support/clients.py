@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,15 @@ from support.broker import Broker
 from support.deployment import Deployment, make_deployment
 
 Join = Callable[..., Awaitable[Client]]
+
+
+def set_timeouts(client: Client, **seconds: float) -> None:
+    """Change a client's `request` or `send` timeout. A short one is only for calls that must fail:
+    on a loaded machine, those that must succeed would miss it."""
+    context = client._context
+    context.timeouts = replace(context.timeouts, **seconds)
+    if (connection := context.connection.current) is not None:
+        connection._timeout = context.timeouts.request
 
 
 @pytest.fixture(scope="session")

@@ -219,7 +219,8 @@ async def test_an_ack_that_nobody_confirms_is_sent_again(
     async with run.running():
         await run.until(lambda: run.count("ack_failed") == 1)
         assert server.acks == ["m-1"] * 3
-        # It comes again, and so does its ack.
+        # It comes again, and so does its ack. The second attempt is answered.
+        monkeypatch.setattr(module, "ACK_TIMEOUT", 2)
         server.push(message("one", "m-1"))
         await run.until(lambda: run.count("confirmed") == 1)
     assert run.texts == ["one"]
