@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from ciphermq.client.payloads.assembly import FileAssembly
 from ciphermq.server.broker.queues import Queue
 from simulation.checkers import Violation, violations
 from simulation.deployments import copy_of_deployment
@@ -97,3 +98,5 @@ def _dispose(world: World) -> None:
     for each in gc.get_objects(0) + gc.get_objects(1):
         if type(each) is Queue:
             vars(each).clear()
+        elif type(each) is FileAssembly:
+            each.close()  # its finaliser would close the number later, when it is another file's
