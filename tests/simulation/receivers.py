@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 import ciphermq
+from ciphermq._common.limits import NACK_BACKOFF_INITIAL, NACK_BACKOFF_MAX
 from ciphermq.errors import AlreadyDone, PartlyDone, Requeue
 from simulation.applications import Application
 from simulation.ledger import Handled
@@ -15,7 +17,7 @@ from simulation.plan import EXCHANGE
 from simulation.world import World
 
 _QUIET: Final = 3.0
-"""Seconds without work, after which an Inbox holds no stored messages."""
+"""Seconds without work, after which an Inbox holds no stored messages but those in a back-off."""
 _Work = TypeVar("_Work")
 
 
@@ -41,9 +43,14 @@ class InboxReceiver(Application):
         self._work_time = self.choices.choice((0, 0.002, 0.05))
         self._last_active = 0.0
         self._working = 0
+        self._deliveries: Counter[tuple[str, str]] = Counter()
+        """By queue and id, for the messages that have had no effect yet."""
 
     def unfinished(self) -> str | None:
-        quiet = _QUIET if self.settings.store_payloads else 0.25
+        quiet = 0.25
+        if self.settings.store_payloads:
+            backoff = NACK_BACKOFF_INITIAL * 2 ** (max(self._deliveries.values(), default=0) - 1)
+            quiet = max(_QUIET, 1 + min(backoff, NACK_BACKOFF_MAX))
         if self._working or self.world.scheduler.now - self._last_active < quiet:
             return f"{self.name} is still working, or keeps restarting"
         return None
@@ -155,6 +162,7 @@ class InboxReceiver(Application):
         """Have the effects of the messages in one transaction. Features may settle some before."""
         world = self.world
         self._working += 1
+        self._deliveries.update((each.queue, each.id) for each in messages)
         process = world.scheduler.actor
         try:
             await asyncio.sleep(self._work_time * self.choices.random())
@@ -169,6 +177,7 @@ class InboxReceiver(Application):
                 for message, record in zip(left, records, strict=True):
                     self._commit(inbox, [message], [record])
             for message in left:
+                del self._deliveries[message.queue, message.id]
                 for feature in world.features:
                     await feature.handled(self, message)
             await asyncio.sleep(self._work_time * self.choices.random())
