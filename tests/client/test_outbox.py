@@ -13,10 +13,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from ciphermq._common import limits
 from ciphermq.client import Client, Inbox, Outbox
 from ciphermq.client.database.operations import query
+from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.sending.outbox_tables import OutboxTables, SealedRow
 from ciphermq.client.sending.publisher import OrderedPublisher
 from ciphermq.client.sending.relay import Relay
@@ -33,10 +35,18 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.message import OutgoingMessage
 from support.broker import Broker
+from support.deployment import Deployment
 from support.lossy_proxy import LossyProxy
 from support.outboxes import until
 
 Join = Callable[..., Awaitable[Client]]
+
+
+@pytest.fixture(autouse=True, params=["numbered", "unnumbered"])
+def numbering(request: pytest.FixtureRequest, deployment: Deployment) -> None:
+    """Identities of the releases don't number, and their relays have more batches in flight."""
+    files = deployment.identity("alice")
+    replace(IdentitySettings.read(files), numbering=request.param == "numbered").write(files)
 
 
 @pytest.fixture
@@ -406,14 +416,15 @@ async def test_a_refused_batch_is_not_overtaken_by_later_ones(
         declaring[0].add_done_callback(lambda _: returned(*args))
 
     monkeypatch.setattr(OrderedPublisher, "returned", returned_later)
-    payloads = [b"%d" % number * 300_000 for number in range(5)]
+    # Three batches: with numbering, the last one waits for the others' confirms anyway.
+    payloads = [b"%d" % number * 300_000 for number in range(8)]
     with Outbox(path) as outbox:
         for payload in payloads:
             outbox.add(payload, to="bob", queue="later")
         async with alice.relay(outbox) as relay:
             await relay.drained(10)
-    async with bob.receiver("later", limit=5, timeout=10) as messages:
-        assert [message.payload[:1] async for message in messages] == [b"0", b"1", b"2", b"3", b"4"]
+    async with bob.receiver("later", limit=8, timeout=10) as messages:
+        assert b"".join([message.payload[:1] async for message in messages]) == b"01234567"
 
 
 async def test_a_relay_outlives_a_full_disk(

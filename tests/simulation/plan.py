@@ -60,6 +60,8 @@ class Settings:
     network_latency: float
     network_window: int
     disk_latency: float
+    numbering: bool
+    """Whether the senders number their messages. Without it, a relay has more batches in flight."""
 
 
 @dataclass(frozen=True)
@@ -173,4 +175,5 @@ def _settings(choices: random.Random) -> Settings:
         network_latency=pick((0.000_2, 0.005, 0.03)),
         network_window=pick((64 * KIB, MIB)),
         disk_latency=pick((0.000_5, 0.01, 0.04)),
+        numbering=pick((True, False)),
     )

@@ -12,6 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
+from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.payloads.assembly import FileAssembly
 from ciphermq.server.broker.queues import Queue
 from simulation.checkers import Violation, violations
@@ -54,6 +57,9 @@ def run(plan: Plan, watch: Callable[[Entry], None] | None = None) -> Result:
         others = [name for feature in world.features for name in feature.identities()]
         clients = dict.fromkeys([*world.plan.actors, *others])
         world.deployment = copy_of_deployment(directory, clients)
+        for name in () if world.plan.settings.numbering else world.plan.senders:
+            path = world.deployment.identity(name)
+            replace(IdentitySettings.read(path), numbering=False).write(path)
         if real := uses_openssl(plan.seed):
             world.network.whole_writes = _HANDSHAKE_WRITES
         with (

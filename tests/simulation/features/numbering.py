@@ -46,7 +46,7 @@ class WatchedGaps(Feature):
 
     @classmethod
     def adjust(cls, plan: Plan, choices: random.Random) -> Plan:
-        return plan.with_actors(DIRECT_SENDER)
+        return plan.with_actors(DIRECT_SENDER).with_settings(numbering=True)
 
     def prepare(self) -> None:
         self._record = self.world.ledger.record(Gaps)

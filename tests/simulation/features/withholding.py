@@ -64,7 +64,7 @@ class Withholding(Tricks):
         # After a step of a clock, a receiver may take new messages for an earlier consumer's.
         faults = tuple(each for each in plan.faults if "clock" not in each.kind)
         plan = dataclasses.replace(plan, faults=faults, messages=max(plan.messages, 60))
-        return plan.with_actors(DIRECT_SENDER)
+        return plan.with_actors(DIRECT_SENDER).with_settings(numbering=True)
 
     def receiver_options(
         self, application: Application, queue: str, options: dict[str, Any]
