@@ -196,10 +196,8 @@ def test_dead_letters_come_back(deployment: Deployment, capsys: Capture, kind: s
     capsys.readouterr()
 
     def is_dead() -> bool:
-        # The status is 1 if a loaded machine hasn't begun to consume in that time.
-        status = run(["receive", "--wait", "0.05", *bob])
-        assert status in (0, 1)
-        return status == 0 and bool(run_json(capsys, "dead", "list", "bob")[1])
+        assert run(["receive", "--wait", "1", *bob]) == 0
+        return bool(run_json(capsys, "dead", "list", "bob")[1])
 
     until(is_dead)
     _, (dead,) = run_json(capsys, "dead", "list", "bob")
