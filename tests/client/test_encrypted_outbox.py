@@ -102,6 +102,30 @@ async def test_a_process_that_lacks_the_identity_adds_no_plaintext(
     assert await received(bob, 1) == [(sent, b"encrypted")]
 
 
+async def test_plaintext_is_accepted_again_once_the_last_data_key_is_a_week_old(
+    alice: Client, bob: Client, tmp_path: Path
+) -> None:
+    path = tmp_path / "outbox.db"
+    with Outbox(path, identity=alice.identity) as outbox:
+        outbox.add(b"encrypted", to="bob")
+        await alice.drain(outbox)
+
+    async def relay_after(days: int) -> None:
+        with closing(sqlite3.connect(path)) as database, database:
+            made_ms = now_ms() - days * limits.DAY * 1000 - 1000
+            database.execute("UPDATE ciphermq_outbox_key SET made_ms = ?", (made_ms,))
+        await alice.drain(outbox)
+
+    with Outbox(path) as outbox:
+        await relay_after(6)
+        with pytest.raises(UsageError, match="`identity`"):
+            outbox.add(b"plain", to="bob")
+        await relay_after(7)
+        outbox.add(b"plain", to="bob")
+        await alice.drain(outbox)
+    assert [payload for _, payload in await received(bob, 2)] == [b"encrypted", b"plain"]
+
+
 async def test_a_token_is_asked_once_for_many_rows(
     monkeypatch: pytest.MonkeyPatch, deployment: Deployment, bob: Client, join: Join, tmp_path: Path
 ) -> None:
