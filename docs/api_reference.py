@@ -24,13 +24,13 @@ from typing import Any
 
 MODULES = {
     "ciphermq": (
-        "ciphermq.client.sending.relay.Relay",
+        "ciphermq.client.outbox.relay.Relay",
         "ciphermq.client.groups.Groups",
         "ciphermq.client.v1_peers.V1Peers",
-        "ciphermq.client.sending.outbox_states.FailedMessages",
-        "ciphermq.client.sending.outbox_states.MessageState",
-        "ciphermq.client.sending.proofs.DeliveryProof",
-        "ciphermq.client.receiving.pending.Rejected",
+        "ciphermq.client.outbox.outcomes.FailedMessages",
+        "ciphermq.client.outbox.outcomes.MessageState",
+        "ciphermq.client.outbox.proofs.DeliveryProof",
+        "ciphermq.client.inbox.pending.Rejected",
     ),
     "ciphermq.sync": (
         "ciphermq.client.sync.groups.Groups",

@@ -34,15 +34,15 @@ if TYPE_CHECKING:
     from ciphermq.client.client import Client
     from ciphermq.client.connecting import connect
     from ciphermq.client.identity.identity import Identity
+    from ciphermq.client.inbox.postgres_inbox import PostgresInbox
+    from ciphermq.client.inbox.sqlite_inbox import Inbox
+    from ciphermq.client.outbox.postgres_outbox import PostgresOutbox
+    from ciphermq.client.outbox.proofs import verify_receipt
+    from ciphermq.client.outbox.resending import Receipts
+    from ciphermq.client.outbox.sqlite_outbox import Outbox
     from ciphermq.client.receiving.gaps import MessageGap
-    from ciphermq.client.receiving.inbox import Inbox
     from ciphermq.client.receiving.messages import Batch, Message
-    from ciphermq.client.receiving.postgres_inbox import PostgresInbox
     from ciphermq.client.receiving.receiver import Receiver
-    from ciphermq.client.sending.outbox import Outbox
-    from ciphermq.client.sending.postgres_outbox import PostgresOutbox
-    from ciphermq.client.sending.proofs import verify_receipt
-    from ciphermq.client.sending.resending import Receipts
     from ciphermq.client.sending.sender import Sender
     from ciphermq.crypto.keystore.guarded import Guarded
     from ciphermq.errors import CipherMQError, Requeue
@@ -93,10 +93,10 @@ _HOMES: Final = {
     "CipherMQError": "ciphermq.errors",
     "Guarded": "ciphermq.crypto.keystore.guarded",
     "OutgoingMessage": "ciphermq.protocol.message",
-    "PostgresOutbox": "ciphermq.client.sending.postgres_outbox",
-    "Receipts": "ciphermq.client.sending.resending",
+    "PostgresOutbox": "ciphermq.client.outbox.postgres_outbox",
+    "Receipts": "ciphermq.client.outbox.resending",
     "Requeue": "ciphermq.errors",
-    "verify_receipt": "ciphermq.client.sending.proofs",
+    "verify_receipt": "ciphermq.client.outbox.proofs",
 }
 _MODULES: Final = frozenset({"errors", "hsm", "sync"})
 

@@ -20,8 +20,8 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, query
 from ciphermq.client.identity import enrol
-from ciphermq.client.sending import outbox as outboxes
-from ciphermq.client.sending import outbox_rows, outbox_tables, postgres_tables, relay
+from ciphermq.client.outbox import postgres_tables, relay, relay_operations, row_reader
+from ciphermq.client.outbox import sqlite_outbox as outboxes
 from ciphermq.errors import (
     CertificateError,
     IdentityError,
@@ -170,7 +170,7 @@ async def test_a_row_of_another_identity_stays_and_holds_up_nothing(
     foreign, cancelled = wrong.add(b"foreign"), wrong.add(b"cancelled")
     sent = [(stored.add(b"behind them"), b"behind them")]
     with monkeypatch.context() as too_many:
-        too_many.setattr(outbox_rows, "FOREIGN_ROWS", 1)
+        too_many.setattr(row_reader, "FOREIGN_ROWS", 1)
         with pytest.raises(IdentityError, match=cancelled):
             await alice.drain(stored.outbox, limit=TIMEOUT)
     assert stored.outbox.promised == 3
@@ -278,15 +278,15 @@ async def test_many_routes_are_not_listed_for_each_commit_and_can_be_deleted(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, join: Join, make_outbox: MakeOutbox
 ) -> None:
     listed: list[int] = []
-    routes_where = outbox_tables.routes_where
+    routes_where = relay_operations.routes_where
 
     def listing(condition: str) -> Operation[list[int]]:
         found = yield from routes_where(condition)
         listed.extend(found)
         return found
 
-    monkeypatch.setattr(outbox_tables, "routes_where", listing)
-    monkeypatch.setattr(outbox_tables, "_FEW_ROUTES", 0)
+    monkeypatch.setattr(relay_operations, "routes_where", listing)
+    monkeypatch.setattr(relay_operations, "_FEW_ROUTES", 0)
     await alice.declare_exchange("orders", "topic")
     await (await join("admin")).bind("orders", "bob", "#")
     stored = make_outbox()

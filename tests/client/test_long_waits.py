@@ -113,7 +113,7 @@ async def test_a_clock_that_jumps_loses_nothing_from_an_outbox(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
     """What is sealed with a date of the future, the broker refuses for good."""
-    monkeypatch.setattr("ciphermq.client.sending.relay.OUTBOX_HOLD", 0.05)
+    monkeypatch.setattr("ciphermq.client.outbox.relay.OUTBOX_HOLD", 0.05)
     await alice.sender("bob").send(b"while they agree")
     with Outbox(tmp_path / "outbox.db") as outbox:
         async with alice.relay(outbox) as relay:

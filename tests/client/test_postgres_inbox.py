@@ -15,7 +15,7 @@ import pytest
 from ciphermq import Client, Message, PostgresInbox, sync
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq.client.receiving import postgres_tables
+from ciphermq.client.inbox import postgres_tables
 from ciphermq.client.receiving.acks import AckFlusher, DeliveryInfo
 from ciphermq.client.receiving.messages import Batch
 from ciphermq.client.receiving.runs import UnsealedBatch

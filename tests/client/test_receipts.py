@@ -16,7 +16,7 @@ import ciphermq
 from ciphermq import Client, Inbox, Outbox, Receipts, verify_receipt
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq.client.sending import outbox_capacity
+from ciphermq.client.outbox import capacity
 from ciphermq.crypto import receipts
 from ciphermq.errors import (
     AccessRefused,
@@ -354,7 +354,7 @@ async def test_a_full_outbox_says_why(
     inbox: Inbox,
     make_outbox: MakeOutbox,
 ) -> None:
-    monkeypatch.setattr(outbox_capacity, "_COUNT_AFTER_MS", 10**9)
+    monkeypatch.setattr(capacity, "_COUNT_AFTER_MS", 10**9)
     stored = make_outbox(receipts=Receipts(resend_after=3600, max_messages=40))
     for _ in range(40):
         stored.add(b"x")
@@ -374,8 +374,8 @@ async def test_a_full_outbox_says_why(
 async def test_a_large_outbox_is_not_counted_for_each_add(
     monkeypatch: pytest.MonkeyPatch, alice: Client, make_outbox: MakeOutbox
 ) -> None:
-    count, counts, now = outbox_capacity._count, [], [now_ms() / 1000]
-    monkeypatch.setattr(outbox_capacity, "_count", lambda *it: counts.append(it) or count(*it))
+    count, counts, now = capacity._count, [], [now_ms() / 1000]
+    monkeypatch.setattr(capacity, "_count", lambda *it: counts.append(it) or count(*it))
     make_outbox(receipts=True).add(b"x")
     stored = make_outbox(receipts=Receipts(max_messages=2**14 + 16), clock=lambda: now[0])
     columns = "route, count, expires_ms, due_ms, body, id, data_key, receipts, unsettled"

@@ -7,7 +7,7 @@ from contextlib import suppress
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ciphermq.client.sending.resending import (
+from ciphermq.client.outbox.resending import (
     Evidence,
     Receipts,
     ResendSchedule,

@@ -11,8 +11,8 @@ import pytest
 
 from ciphermq.cli.messages.kept_files import keep
 from ciphermq.client import Client, Inbox
-from ciphermq.client.receiving import inbox_store
-from ciphermq.client.receiving.pending import Rejected
+from ciphermq.client.inbox import sqlite_tables
+from ciphermq.client.inbox.pending import Rejected
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import InboxError
 from ciphermq.protocol import ids
@@ -39,7 +39,7 @@ async def test_an_inbox_keeps_what_each_sender_has_sent_under_one_id(
 
 def test_what_was_rejected_under_the_former_key_stays(tmp_path: Path) -> None:
     path = tmp_path / "inbox"
-    SqliteStore(path, name="inbox", schema=inbox_store.SCHEMA, failure=InboxError).close()
+    SqliteStore(path, name="inbox", schema=sqlite_tables.SCHEMA, failure=InboxError).close()
     row = (ID, "alice", "bob", "why", "more", 7, b"payload")
     with closing(sqlite3.connect(path)) as database, database:
         database.execute("INSERT INTO ciphermq_inbox_rejected VALUES (?, ?, ?, ?, ?, ?, ?)", row)

@@ -11,8 +11,8 @@ from ciphermq import __version__
 from ciphermq.amqp import format as amqp_format
 from ciphermq.cli.broker import archive
 from ciphermq.cli.main import run
-from ciphermq.client.receiving import inbox_store
-from ciphermq.client.sending import outbox_sqlite
+from ciphermq.client.inbox import sqlite_tables as inbox_tables
+from ciphermq.client.outbox import sqlite_tables as outbox_tables
 from ciphermq.protocol import envelope, grouprecord, keyrecord
 from ciphermq.server.catalog import postgres_schema, sqlite_schema
 from ciphermq.server.journal import format as journal_format
@@ -32,8 +32,8 @@ PAGE = DOCS / "guides/upgrading.md"
         ("catalog in SQLite", sqlite_schema.VERSION),
         ("catalog in PostgreSQL", postgres_schema.VERSION),
         ("backup", archive.FORMAT),
-        ("Inbox", len(inbox_store.SCHEMA)),
-        ("Outbox", len(outbox_sqlite.SCHEMA)),
+        ("Inbox", len(inbox_tables.SCHEMA)),
+        ("Outbox", len(outbox_tables.SCHEMA)),
     ],
 )
 def test_the_present_version_of_a_format_has_its_commit(name: str, version: int) -> None:

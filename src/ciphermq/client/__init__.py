@@ -9,12 +9,12 @@ if TYPE_CHECKING:
     from ciphermq.client.client import Client
     from ciphermq.client.connecting import connect
     from ciphermq.client.identity.identity import Identity
+    from ciphermq.client.inbox.postgres_inbox import PostgresInbox
+    from ciphermq.client.inbox.sqlite_inbox import Inbox
+    from ciphermq.client.outbox.sqlite_outbox import Outbox
     from ciphermq.client.receiving.gaps import MessageGap
-    from ciphermq.client.receiving.inbox import Inbox
     from ciphermq.client.receiving.messages import Batch, Message
-    from ciphermq.client.receiving.postgres_inbox import PostgresInbox
     from ciphermq.client.receiving.receiver import Receiver
-    from ciphermq.client.sending.outbox import Outbox
     from ciphermq.client.sending.sender import Sender
 
 __all__ = [
@@ -35,11 +35,11 @@ _HOMES: Final = {
     "Batch": "receiving.messages",
     "Client": "client",
     "Identity": "identity.identity",
-    "Inbox": "receiving.inbox",
+    "Inbox": "inbox.sqlite_inbox",
     "Message": "receiving.messages",
     "MessageGap": "receiving.gaps",
-    "Outbox": "sending.outbox",
-    "PostgresInbox": "receiving.postgres_inbox",
+    "Outbox": "outbox.sqlite_outbox",
+    "PostgresInbox": "inbox.postgres_inbox",
     "Receiver": "receiving.receiver",
     "Sender": "sending.sender",
     "connect": "connecting",

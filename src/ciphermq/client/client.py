@@ -31,12 +31,12 @@ from ciphermq.client.context import ClientContext
 from ciphermq.client.finaliser import Finaliser
 from ciphermq.client.groups import Groups
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.inbox.sqlite_inbox import Inbox, UnsealedBatch
 from ciphermq.client.payloads.receiving import ArrivalQueue
 from ciphermq.client.payloads.sending import PayloadSender
 from ciphermq.client.receiving.acceptance import Acceptance, Routes, Senders
 from ciphermq.client.receiving.fetching import fetch, messages_of
 from ciphermq.client.receiving.gaps import GAP_TIMEOUT, GapOptions, MessageGap
-from ciphermq.client.receiving.inbox import Inbox, UnsealedBatch
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.receipts import ReceiptSender
 from ciphermq.client.receiving.receiver import Receiver
@@ -54,9 +54,9 @@ from ciphermq.errors import UsageError
 from ciphermq.protocol.message import Payload
 
 if TYPE_CHECKING:
-    from ciphermq.client.receiving.postgres_inbox import PostgresInbox
-    from ciphermq.client.sending.outbox_base import OutboxBase
-    from ciphermq.client.sending.relay import Relay
+    from ciphermq.client.inbox.postgres_inbox import PostgresInbox
+    from ciphermq.client.outbox.base import OutboxBase
+    from ciphermq.client.outbox.relay import Relay
 
 T = TypeVar("T")
 
@@ -480,8 +480,8 @@ class Client(Administration):
             UsageError: The Outbox is in memory only.
         """
         self._context.connection.affinity.check()
-        from ciphermq.client.sending.relay import Relay
-        from ciphermq.client.sending.relay_receipts import RelayClient
+        from ciphermq.client.outbox.relay import Relay
+        from ciphermq.client.outbox.relay_receipts import RelayClient
 
         relay = Relay(
             self._publisher,

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.receiving.inbox import UnsealedBatch
+from ciphermq.client.inbox.sqlite_inbox import UnsealedBatch
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import MalformedBatch
 from ciphermq.kombu import celery_hooks

@@ -15,8 +15,8 @@ from typing import Final
 
 from ciphermq._common import limits
 from ciphermq.client.client import Client
+from ciphermq.client.inbox.sqlite_inbox import UnsealedBatch
 from ciphermq.client.receiving.fetching import messages_of
-from ciphermq.client.receiving.inbox import UnsealedBatch
 from ciphermq.client.receiving.messages import Message
 from ciphermq.kombu import celery_hooks
 from ciphermq.kombu.admission import AdmittedMessage, MessageAdmission

@@ -21,8 +21,8 @@ from ciphermq._common.installed import needing
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database import failures
 from ciphermq.client.database.drivers import ApplicationSide
-from ciphermq.client.receiving.postgres_tables import TABLES as INBOX_TABLES
-from ciphermq.client.sending.postgres_tables import TABLES as OUTBOX_TABLES
+from ciphermq.client.inbox.postgres_tables import TABLES as INBOX_TABLES
+from ciphermq.client.outbox.postgres_tables import TABLES as OUTBOX_TABLES
 from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.kombu import celery_hooks
 from ciphermq.kombu.connection import read_settings
@@ -36,8 +36,8 @@ with needing("a Celery task"):
     from kombu import Producer
 
 if TYPE_CHECKING:
-    from ciphermq.client.receiving.postgres_inbox import PostgresInbox
-    from ciphermq.client.sending.postgres_outbox import PostgresOutbox
+    from ciphermq.client.inbox.postgres_inbox import PostgresInbox
+    from ciphermq.client.outbox.postgres_outbox import PostgresOutbox
 
 __all__ = ["TransactionalTask"]
 

@@ -19,10 +19,10 @@ import msgspec
 
 from ciphermq._common import limits
 from ciphermq._common.decoding import UNDECODABLE
+from ciphermq.client.inbox.sqlite_inbox import Inbox
 from ciphermq.client.receiving import unseal
 from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.gaps import GapOptions, GapWatch, MessageGap
-from ciphermq.client.receiving.inbox import Inbox
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.queue_evidence import QueueEvidence, QueueLook
 from ciphermq.client.receiving.runs import UnsealedBatch
@@ -42,10 +42,10 @@ COVERS = (
     "ciphermq.client.receiving.runs",
     "ciphermq.client.receiving.seen",
     "ciphermq.client.receiving.gaps",
-    "ciphermq.client.receiving.inbox",
+    "ciphermq.client.inbox.sqlite_inbox",
     "ciphermq.client.receiving.inbox_base",
-    "ciphermq.client.receiving.inbox_store",
-    "ciphermq.client.receiving.pending",
+    "ciphermq.client.inbox.sqlite_tables",
+    "ciphermq.client.inbox.pending",
 )
 MAX_LENGTH = 2000
 MUTATIONS = 100

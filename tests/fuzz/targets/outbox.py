@@ -21,13 +21,13 @@ import msgspec
 
 from ciphermq._common import chance
 from ciphermq._common.decoding import UNDECODABLE
-from ciphermq.client.sending import outbox_states
-from ciphermq.client.sending.outbox import Outbox
-from ciphermq.client.sending.outbox_rows import WaitingMessages
-from ciphermq.client.sending.outbox_sqlite import SqliteRelayDatabase
-from ciphermq.client.sending.outbox_tables import FailedBatch, FailedRows, OutboxTables, SealedRow
-from ciphermq.client.sending.relay_sealing import seal_rows
-from ciphermq.client.sending.resending import Evidence, Receipts
+from ciphermq.client.outbox import outcomes
+from ciphermq.client.outbox.relay_operations import FailedBatch, FailedRows, OutboxTables, SealedRow
+from ciphermq.client.outbox.relay_sealing import seal_rows
+from ciphermq.client.outbox.resending import Evidence, Receipts
+from ciphermq.client.outbox.row_reader import WaitingMessages
+from ciphermq.client.outbox.sqlite_outbox import Outbox
+from ciphermq.client.outbox.sqlite_tables import SqliteRelayDatabase
 from ciphermq.client.sending.sealing import Sealer
 from ciphermq.crypto.receipts import VerifiedReceipt
 from ciphermq.crypto.sealing import rows as row_format
@@ -44,12 +44,12 @@ from support.sealing import DAY_MS, NOW_MS
 
 COVERS = (
     "ciphermq.crypto.sealing.rows",
-    "ciphermq.client.sending.outbox_capacity",
-    "ciphermq.client.sending.outbox_keys",
-    "ciphermq.client.sending.outbox_rows",
-    "ciphermq.client.sending.outbox_states",
-    "ciphermq.client.sending.outbox_tables",
-    "ciphermq.client.sending.relay_sealing",
+    "ciphermq.client.outbox.capacity",
+    "ciphermq.client.outbox.data_keys",
+    "ciphermq.client.outbox.row_reader",
+    "ciphermq.client.outbox.outcomes",
+    "ciphermq.client.outbox.relay_operations",
+    "ciphermq.client.outbox.relay_sealing",
 )
 MAX_LENGTH = 1000
 MUTATIONS = 60
@@ -211,13 +211,13 @@ class _Steps:
     async def take_receipt(self, data: bytes) -> None:
         """`data` is the body of a receipt; the target `receipts` has its signature."""
         verified = VerifiedReceipt(receipt._decode_body(data), "bob", data)
-        self._relays.write(outbox_states.settle(verified, self._tables.routes, NOW_MS))
+        self._relays.write(outcomes.settle(verified, self._tables.routes, NOW_MS))
 
     async def review(self, data: bytes) -> None:
         """The relay looks for overdue messages, a day later."""
         evidence, later_ms = Evidence(NOW_MS + 1 if data else 0, True), NOW_MS + DAY_MS
-        for route in self._relays.read(outbox_states.routes_where("again_ms > 0")):
-            self._relays.write(outbox_states.review(route, evidence, _POLICY, later_ms))
+        for route in self._relays.read(outcomes.routes_where("again_ms > 0")):
+            self._relays.write(outcomes.review(route, evidence, _POLICY, later_ms))
 
     async def cancel(self, data: bytes) -> None:
         known = list(self._added)

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from ciphermq.client.identity import files
-from ciphermq.client.sending.proofs import verify_receipt
+from ciphermq.client.outbox.proofs import verify_receipt
 from ciphermq.crypto import receipts
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import ReceiptInvalid
@@ -20,7 +20,7 @@ from fuzz.outcome import no_refusal
 from fuzz.targets import _pki
 from support.sealing import NOW_MS
 
-COVERS = ("ciphermq.protocol.receipt", "ciphermq.crypto.receipts", "ciphermq.client.sending.proofs")
+COVERS = ("ciphermq.protocol.receipt", "ciphermq.crypto.receipts", "ciphermq.client.outbox.proofs")
 
 _BOB = _pki.party("bob").signer
 _VERIFIER = ChainVerifier([_pki.CA], _pki.crl())

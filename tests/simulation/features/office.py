@@ -21,7 +21,7 @@ from unittest.mock import patch
 import ciphermq
 from ciphermq.client import context
 from ciphermq.client.connection.key_cache import KeyCache
-from ciphermq.client.sending import relay
+from ciphermq.client.outbox import relay
 from ciphermq.crypto.keystore.interface import Opener
 from ciphermq.errors import CipherMQError
 from ciphermq.protocol import grouprecord, keyrecord

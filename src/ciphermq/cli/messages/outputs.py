@@ -30,7 +30,7 @@ from ciphermq.cli.messages.formats import (
 from ciphermq.errors import AlreadyDone, StoreError
 
 if TYPE_CHECKING:
-    from ciphermq.client.receiving.inbox import Inbox
+    from ciphermq.client.inbox.sqlite_inbox import Inbox
     from ciphermq.client.receiving.messages import Batch
 
 

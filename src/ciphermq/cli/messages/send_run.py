@@ -27,8 +27,8 @@ from ciphermq.protocol.message import OutgoingMessage
 if TYPE_CHECKING:
     from ciphermq.cli.messages.input import Input
     from ciphermq.client import Client, Identity, Outbox, Sender
+    from ciphermq.client.outbox.relay import Relay
     from ciphermq.client.sending.bulk import Chunk
-    from ciphermq.client.sending.relay import Relay
 
 
 _MAX_BACKLOG: Final = 64 * limits.MIB

@@ -12,13 +12,13 @@ from ciphermq._common.quantities import Seconds
 from ciphermq.client import client as connection
 from ciphermq.client import connecting
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.inbox.sqlite_inbox import Inbox
+from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.receiving.acceptance import Routes, Senders
 from ciphermq.client.receiving.fetching import messages_of
 from ciphermq.client.receiving.gaps import GAP_TIMEOUT, GapOptions, MessageGap
-from ciphermq.client.receiving.inbox import Inbox
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.sending.bulk import Progress
-from ciphermq.client.sending.outbox_base import OutboxBase
 from ciphermq.client.sync.administration import BlockingAdministration
 from ciphermq.client.sync.groups import Groups
 from ciphermq.client.sync.loop import Loop, called, result_of, running_loop
@@ -30,7 +30,7 @@ from ciphermq.errors import UsageError
 from ciphermq.protocol.message import Payload
 
 if TYPE_CHECKING:
-    from ciphermq.client.receiving.postgres_inbox import PostgresInbox
+    from ciphermq.client.inbox.postgres_inbox import PostgresInbox
 
 
 class Client(BlockingAdministration):

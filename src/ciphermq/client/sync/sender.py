@@ -11,9 +11,9 @@ from itertools import islice
 from typing import Any, Self, TypeVar
 
 from ciphermq._common.quantities import Seconds
+from ciphermq.client.outbox import relay as relaying
 from ciphermq.client.payloads.reader import Readable
 from ciphermq.client.payloads.sending import ByteProgress
-from ciphermq.client.sending import relay as relaying
 from ciphermq.client.sending import sender as sending
 from ciphermq.client.sending.bulk import Chunk, Progress
 from ciphermq.client.sending.splitting import CHUNK

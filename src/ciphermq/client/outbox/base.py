@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 from ciphermq._common import clock, limits
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.client.database.operations import Operation, Sql, query
-from ciphermq.client.sending import outbox_states
-from ciphermq.client.sending.outbox_capacity import IF_SENT, IF_WAITING, OutboxCapacity
-from ciphermq.client.sending.outbox_states import FailedMessages, MessageState
+from ciphermq.client.outbox import outcomes
+from ciphermq.client.outbox.capacity import IF_SENT, IF_WAITING, OutboxCapacity
+from ciphermq.client.outbox.outcomes import FailedMessages, MessageState
+from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.sending.outgoing import due_ms, expiry_ms
-from ciphermq.client.sending.resending import Receipts
 from ciphermq.client.sending.sealing import Route
 from ciphermq.client.sending.splitting import bodies
 from ciphermq.crypto.sealing.rows import RowClaims, RowKey
@@ -25,7 +25,7 @@ from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.message import OutgoingMessage, Payload
 
 if TYPE_CHECKING:
-    from ciphermq.client.sending.outbox_keys import AddingKey
+    from ciphermq.client.outbox.data_keys import AddingKey
 
 T = TypeVar("T")
 
@@ -245,7 +245,7 @@ class OutboxBase(ABC):
         Raises:
             StoreError: The Outbox can't be read.
         """
-        return self._read(outbox_states.failed())
+        return self._read(outcomes.failed())
 
     def forget_failed(self, until_ms: int) -> None:
         """Remove entries from `failed`, once the application has dealt with them.
@@ -335,14 +335,14 @@ class OutboxBase(ABC):
             UsageError: One of them is no message id.
             StoreError: The Outbox can't be written.
         """
-        return self._write(outbox_states.cancel(message_ids, int(self._clock() * 1000)))
+        return self._write(outcomes.cancel(message_ids, int(self._clock() * 1000)))
 
     def _state(self, message_id: str) -> Operation[MessageState]:
         if self._receipts is None:
             raise UsageError(
                 "only an Outbox with receipts follows single messages: make it with receipts=True"
             )
-        return outbox_states.state(message_id)
+        return outcomes.state(message_id)
 
 
 def note_position(source: str, position: int) -> Operation[None]:

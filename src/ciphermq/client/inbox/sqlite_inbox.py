@@ -19,7 +19,7 @@ batch is then acked at once, and the broker may delete it. Pending messages are 
 after a crash, in order.
 
 A hostile broker can keep a batch and deliver it again at any time, so done batches are remembered
-forever, in some 40 bytes each (`inbox_store`). The user may set a limit: then older batches are
+forever, in some 40 bytes each (`sqlite_tables`). The user may set a limit: then older batches are
 refused, because they might have been done.
 """
 
@@ -39,7 +39,9 @@ from msgspec.structs import replace
 from ciphermq._common import disk, limits
 from ciphermq._common.clock import from_source
 from ciphermq._common.quantities import Seconds, to_seconds
-from ciphermq.client.receiving import inbox_store, inbox_streams
+from ciphermq.client.inbox import sqlite_streams, sqlite_tables
+from ciphermq.client.inbox.pending import PendingDelivery, PendingMessages, Rejected
+from ciphermq.client.inbox.sqlite_tables import InboxTables
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo, sightings_of
 from ciphermq.client.receiving.inbox_base import (
     STORE_PRUNE,
@@ -48,9 +50,7 @@ from ciphermq.client.receiving.inbox_base import (
     TransactionWork,
     refuse,
 )
-from ciphermq.client.receiving.inbox_store import InboxTables
 from ciphermq.client.receiving.messages import Batch, Message
-from ciphermq.client.receiving.pending import PendingDelivery, PendingMessages, Rejected
 from ciphermq.client.receiving.runs import UnsealedBatch as UnsealedBatch  # noqa: PLC0414
 from ciphermq.client.receiving.seen import SeenStreams, Sighting
 from ciphermq.client.sqlite import SqliteStore
@@ -104,7 +104,7 @@ class Inbox(InboxBase):
             self._store = SqliteStore(
                 where,
                 name="inbox",
-                schema=inbox_store.SCHEMA,
+                schema=sqlite_tables.SCHEMA,
                 failure=InboxError,
                 timeout=to_seconds(timeout),
                 claim=self._claim if store_payloads else None,
@@ -177,7 +177,7 @@ class Inbox(InboxBase):
             for origin, bits in todo.fresh:
                 if bits:
                     self._mark(origin, bits)
-            inbox_streams.add(self._store, sightings_of(todo.asked))
+            sqlite_streams.add(self._store, sightings_of(todo.asked))
 
     def apply(self, work: Message | Batch, effect: Callable[[sqlite3.Connection], object]) -> bool:
         """Call `effect` inside a `transaction`, unless `work` is already done.
@@ -264,7 +264,7 @@ class Inbox(InboxBase):
                 if isinstance(known, BatchError):
                     refuse(arrival, known)
                     continue
-                inbox_streams.add(self._store, sightings_of([(arrival.origin, arrival.live)]))
+                sqlite_streams.add(self._store, sightings_of([(arrival.origin, arrival.live)]))
                 origin = replace(arrival.origin, sighting=None)
                 fresh = arrival.live & ~known
                 if (seq := self._mark(origin, 0)) is not None:  # otherwise all of it is done
@@ -296,12 +296,12 @@ class Inbox(InboxBase):
                 # sender must not undo the commit of the other messages.
                 with suppress(DuplicateConflict):
                     self._mark(origin, bits)
-            inbox_streams.add(self._store, [*sightings_of(work), *sightings])
+            sqlite_streams.add(self._store, [*sightings_of(work), *sightings])
 
     def review(
         self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
     ) -> T:
-        return inbox_streams.review(self._store, queue, sightings, change)
+        return sqlite_streams.review(self._store, queue, sightings, change)
 
     def next_due(self, queue: str) -> float | None:
         at = self._kept.next_due(queue) if self.store_payloads else None

@@ -27,9 +27,8 @@ from typing import Final, NamedTuple, ParamSpec, Self, TypeVar
 from ciphermq._common import threads
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.sending.outbox_base import OutboxBase
-from ciphermq.client.sending.outbox_rows import WaitingMessages
-from ciphermq.client.sending.outbox_tables import (
+from ciphermq.client.outbox.base import OutboxBase
+from ciphermq.client.outbox.relay_operations import (
     BatchToStore,
     FailedBatch,
     FailedRows,
@@ -37,10 +36,11 @@ from ciphermq.client.sending.outbox_tables import (
     RouteStream,
     SealedRow,
 )
+from ciphermq.client.outbox.relay_receipts import ReceiptTracker, RelayClient
+from ciphermq.client.outbox.relay_sealing import seal_rows, takes_numbers
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.outbox.row_reader import WaitingMessages
 from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
-from ciphermq.client.sending.relay_receipts import ReceiptTracker, RelayClient
-from ciphermq.client.sending.relay_sealing import seal_rows, takes_numbers
-from ciphermq.client.sending.resending import Receipts
 from ciphermq.client.sending.sealing import Sealer
 from ciphermq.client.sending.window import InFlightBatch
 from ciphermq.errors import (

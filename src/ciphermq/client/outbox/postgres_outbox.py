@@ -1,4 +1,4 @@
-"""The Outbox in PostgreSQL, as an application uses it. `outbox` explains an Outbox."""
+"""The Outbox in PostgreSQL, as an application uses it. `sqlite_outbox` explains an Outbox."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.drivers import ApplicationSide
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.sending.outbox import adding_key
-from ciphermq.client.sending.outbox_base import OutboxBase, RelayDatabase
+from ciphermq.client.outbox.base import OutboxBase, RelayDatabase
+from ciphermq.client.outbox.postgres_tables import TABLES, PostgresRelayDatabase
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.outbox.sqlite_outbox import adding_key
 from ciphermq.client.sending.outgoing import outgoing_message
-from ciphermq.client.sending.postgres_tables import TABLES, PostgresRelayDatabase
-from ciphermq.client.sending.resending import Receipts
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.sealing.rows import RowKey
 from ciphermq.errors import UsageError

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ciphermq.client.sending.outbox_rows import WaitingMessages
-from ciphermq.client.sending.outbox_tables import BatchToStore, RouteStream
+from ciphermq.client.outbox.relay_operations import BatchToStore, RouteStream
+from ciphermq.client.outbox.row_reader import WaitingMessages
 from ciphermq.client.sending.sealing import Route, Sealer
 from ciphermq.protocol.numbering import Numbering, Run
 

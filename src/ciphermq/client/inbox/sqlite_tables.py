@@ -24,7 +24,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from ciphermq.client.receiving import pending
+from ciphermq.client.inbox import pending
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.inbox_base import (
     SHORT_DIGEST,

@@ -24,7 +24,7 @@ from ciphermq.client.database import failures
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.drivers import ApplicationSide
 from ciphermq.client.database.operations import Operation
-from ciphermq.client.receiving import postgres_tables as tables
+from ciphermq.client.inbox import postgres_tables as tables
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo, sightings_of
 from ciphermq.client.receiving.inbox_base import (
     STORE_PRUNE,

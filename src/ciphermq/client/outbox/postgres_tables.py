@@ -131,15 +131,15 @@ _FIRST: Final = """
     INSERT INTO ciphermq_outbox_relay DEFAULT VALUES;
 """
 TABLES: Final = TableSet("outbox", (_FIRST,), failure=StoreError)
-"""`outbox_tables` explains the columns. Each table has a primary key, which logical replication
-needs. Ciphertext doesn't compress, so PostgreSQL need not try."""
+"""`relay_operations` explains the columns. Each table has a primary key, which logical
+replication needs. Ciphertext doesn't compress, so PostgreSQL need not try."""
 
 _NOW_MS: Final = "(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
 _SERVER: Final = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint"
 
 
 class PostgresRelayDatabase:
-    """An `outbox_base.RelayDatabase`."""
+    """An `base.RelayDatabase`."""
 
     def __init__(self, connection: OwnConnection) -> None:
         self.place = connection.place

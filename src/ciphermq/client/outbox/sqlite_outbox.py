@@ -19,7 +19,7 @@ The broker remembers ids for ten minutes. Bytes that are sent again later may be
 time; a receiver's Inbox drops them. Sealed messages can be sent at any later time, unless they had
 a time to live and it is over: then they are moved to `failed`.
 
-With an `identity`, `add` encrypts each row (`outbox_keys`) and gives its messages their ids. Such a
+With an `identity`, `add` encrypts each row (`data_keys`) and gives its messages their ids. Such a
 row stays until its batch is confirmed or, with `receipts`, until its receiver has answered
 (`resending`). Without one, only the file's mode (0600) protects waiting messages. Sealing
 overwrites them in the file; in SQLite's log beside it they are overwritten when the relay is idle.
@@ -41,12 +41,12 @@ from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.client.connecting import load_identity
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.sending.outbox_base import OutboxBase, RelayDatabase, note_position
-from ciphermq.client.sending.outbox_keys import AddingKey
-from ciphermq.client.sending.outbox_sqlite import SCHEMA, SqliteRelayDatabase, perform_on
-from ciphermq.client.sending.outbox_states import FailedMessages
+from ciphermq.client.outbox.base import OutboxBase, RelayDatabase, note_position
+from ciphermq.client.outbox.data_keys import AddingKey
+from ciphermq.client.outbox.outcomes import FailedMessages
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.outbox.sqlite_tables import SCHEMA, SqliteRelayDatabase, perform_on
 from ciphermq.client.sending.outgoing import outgoing_message
-from ciphermq.client.sending.resending import Receipts
 from ciphermq.client.sending.sealing import Route
 from ciphermq.client.sending.splitting import bodies
 from ciphermq.client.sqlite import SqliteStore

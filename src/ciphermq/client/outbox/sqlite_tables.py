@@ -113,7 +113,7 @@ _RECEIPTS: Final = """
     INSERT INTO ciphermq_outbox_relay VALUES ('', '')
 """
 SCHEMA: Final = (_TABLES, _DELAYS, _RECEIPTS)
-"""A script for each version. `outbox_tables` explains the columns."""
+"""A script for each version. `relay_operations` explains the columns."""
 
 _CAST: Final = re.compile(r"::\w+")
 _PARAMETER: Final = re.compile(r"\$(\d+)")
@@ -141,7 +141,7 @@ def perform_on(store: SqliteStore, operation: Operation[T]) -> T:
 
 
 class SqliteRelayDatabase:
-    """An `outbox_base.RelayDatabase`. The active relay is the one that has a lock on a file, which
+    """An `base.RelayDatabase`. The active relay is the one that has a lock on a file, which
     ends with its process: so it needs neither a lease nor fencing."""
 
     deposed = False

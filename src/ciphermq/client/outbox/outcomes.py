@@ -14,7 +14,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.sending.resending import Evidence, Receipts, all_attempts_ms, destinations
+from ciphermq.client.outbox.resending import Evidence, Receipts, all_attempts_ms, destinations
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.receipts import VerifiedReceipt
 from ciphermq.errors import BatchExpired, CipherMQError, NoReceipt

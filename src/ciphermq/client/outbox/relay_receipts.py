@@ -17,9 +17,9 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.context import ClientContext
 from ciphermq.client.database.operations import Operation
-from ciphermq.client.sending import outbox_states
-from ciphermq.client.sending.outbox_tables import OutboxTables, RelayState
-from ciphermq.client.sending.resending import Evidence, Receipts, ResendSchedule
+from ciphermq.client.outbox import outcomes
+from ciphermq.client.outbox.relay_operations import OutboxTables, RelayState
+from ciphermq.client.outbox.resending import Evidence, Receipts, ResendSchedule
 from ciphermq.crypto import receipts
 from ciphermq.crypto.receipts import VerifiedReceipt
 from ciphermq.errors import CipherMQError, NotFound, ReceiptInvalid
@@ -116,7 +116,7 @@ class ReceiptTracker:
         lost = bool(self._store)
         if lost and not self._schedule.accepts_loss(self._loop.time()):
             return False
-        await self._write(outbox_states.use_store(store, lost=lost))
+        await self._write(outcomes.use_store(store, lost=lost))
         self._store, self._review_at = store, 0.0
         if lost:
             self._declared = False
@@ -154,10 +154,10 @@ class ReceiptTracker:
             self._schedule.not_listening(now)
         if now >= self._prune_at:
             before_ms = now_ms() - round(to_seconds(self._policy.keep) * 1000)
-            if await self._write(outbox_states.prune(before_ms)):
+            if await self._write(outcomes.prune(before_ms)):
                 self._prune_at = now + _PRUNE_INTERVAL
         evidence = {}
-        awaiting = outbox_states.routes_where("again_ms > 0 AND receipts = 1")
+        awaiting = outcomes.routes_where("again_ms > 0 AND receipts = 1")
         for number in await self._in_thread(self._tables.database.read, awaiting):
             route = self._tables.routes.get(number)
             found = Evidence(0, True) if route is None else self._schedule.evidence(route, now)
@@ -173,7 +173,7 @@ class ReceiptTracker:
     def _settle(self, arrived: list[VerifiedReceipt]) -> Operation[list[int]]:
         counts = []
         for receipt in arrived:
-            count = yield from outbox_states.settle(receipt, self._tables.routes, now_ms())
+            count = yield from outcomes.settle(receipt, self._tables.routes, now_ms())
             counts.append(count)
         return counts
 
@@ -182,7 +182,7 @@ class ReceiptTracker:
     ) -> Operation[list[tuple[int, int, CipherMQError]]]:
         failures = []
         for route, found in evidence.items():
-            ended = yield from outbox_states.review(route, found, self._policy, now_ms())
+            ended = yield from outcomes.review(route, found, self._policy, now_ms())
             failures += [(route, count, error) for count, error in ended]
         return failures
 

@@ -31,10 +31,10 @@ from ciphermq._common import chance, limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, Sql, query
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.sending.outbox_base import RelayDatabase
-from ciphermq.client.sending.outbox_rows import RowReader, StoredRow, WaitingMessages
-from ciphermq.client.sending.outbox_states import fail_where, numbers, routes_where
-from ciphermq.client.sending.resending import Receipts, backoff_ms
+from ciphermq.client.outbox.base import RelayDatabase
+from ciphermq.client.outbox.outcomes import fail_where, numbers, routes_where
+from ciphermq.client.outbox.resending import Receipts, backoff_ms
+from ciphermq.client.outbox.row_reader import RowReader, StoredRow, WaitingMessages
 from ciphermq.client.sending.sealing import Route
 from ciphermq.errors import CipherMQError, StoreError, UsageError
 from ciphermq.protocol import spans

@@ -1,0 +1,1 @@
+"""The Inboxes in SQLite and PostgreSQL. They implement `receiving.inbox_base`."""

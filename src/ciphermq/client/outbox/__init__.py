@@ -1,0 +1,1 @@
+"""The Outbox: stores messages in the application's transaction, and its relay sends them."""
