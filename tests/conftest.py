@@ -22,10 +22,10 @@ from hypothesis.internal.conjecture import providers
 from ciphermq.testing.processes import free_port as find_free_port
 from support import parts
 from support.certificates import certificates, certificates_template
-from support.released import each_release, latest_release
+from support.released import each_release, release_b1, release_b2
 from support.shuffle import shuffled
 
-__all__ = ["certificates", "certificates_template", "each_release", "latest_release"]
+__all__ = ["certificates", "certificates_template", "each_release", "release_b1", "release_b2"]
 
 # The suite must give one answer for one tree, on a busy machine as on an idle one: the same
 # examples every time, and no verdict from a clock.

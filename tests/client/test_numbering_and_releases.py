@@ -39,13 +39,13 @@ asyncio.run(main(*sys.argv[1:]))
 
 @pytest.fixture
 def released_receiver(
-    latest_release: Path, broker: Broker, deployment: Deployment, tmp_path: Path
+    release_b1: Path, broker: Broker, deployment: Deployment, tmp_path: Path
 ) -> Any:
     async def receive(limit: int) -> dict[str, list[str]]:
         arguments = broker.url, deployment.identity("bob"), tmp_path / "inbox", limit
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-c", RECEIVER, *map(str, arguments)),
-            env=environment(latest_release),
+            env=environment(release_b1),
             stdout=asyncio.subprocess.PIPE,
         )
         output, _ = await process.communicate()

@@ -51,7 +51,7 @@ async def test_a_queue_is_updated_and_described(deployment: Deployment) -> None:
 
 
 async def test_dead_letters_with_a_reason_each_cross_the_wire_once(
-    deployment: Deployment, monkeypatch: pytest.MonkeyPatch, latest_release: Path
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch, release_b1: Path
 ) -> None:
     send, sent = Cmq2Machine.send, []
 
@@ -82,14 +82,14 @@ async def test_dead_letters_with_a_reason_each_cross_the_wire_once(
         await broker.until(lambda _: broker.queue("dead.jobs") == (COUNT, 0))
         released = await asyncio.create_subprocess_exec(
             *(sys.executable, "-c", READ_DEAD_LETTERS, broker.url, deployment.identity("bob")),
-            env=environment(latest_release),
+            env=environment(release_b1),
             stdout=asyncio.subprocess.PIPE,
         )
         assert (await released.communicate())[0].decode().splitlines() == expected
 
 
 async def test_a_released_broker_shows_queues_and_updates_none(
-    deployment: Deployment, latest_release: Path
+    deployment: Deployment, release_b1: Path
 ) -> None:
     port = free_port()
     lines = deployment.config.read_text().splitlines()
@@ -100,7 +100,7 @@ async def test_a_released_broker_shows_queues_and_updates_none(
     }
     server = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "ciphermq", "server", "--config", deployment.config),
-        env={**environment(latest_release), **addresses},
+        env={**environment(release_b1), **addresses},
     )
     try:
         url = f"cmq://127.0.0.1:{port}"

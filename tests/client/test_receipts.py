@@ -198,7 +198,7 @@ async def test_the_receive_command_answers_and_a_released_one_repeats_nothing(
     is_released: bool,
 ) -> None:
     """A released receiver returns no receipts, and must not take a later attempt for new."""
-    source = request.getfixturevalue("latest_release") if is_released else TODAY
+    source = request.getfixturevalue("release_b1") if is_released else TODAY
     output = tmp_path / "received.txt"
     with Outbox(tmp_path / "outbox.db", identity=alice.identity, receipts=EAGER) as outbox:
         sent = outbox.add(b"once", to="bob") or ""

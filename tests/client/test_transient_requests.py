@@ -339,12 +339,12 @@ asyncio.run(main())
 
 @not_stored
 async def test_a_released_responder_answers(
-    deployment: Deployment, broker: Broker, alice: Client, latest_release: Path
+    deployment: Deployment, broker: Broker, alice: Client, release_b1: Path
 ) -> None:
     """The first release had no requests."""
     arguments = ("-c", RESPONDER, broker.url, deployment.identity("bob"))
     process = await asyncio.create_subprocess_exec(
-        sys.executable, *arguments, env=environment(latest_release)
+        sys.executable, *arguments, env=environment(release_b1)
     )
     try:
         await broker.until(lambda _: broker.consumers == 1 or process.returncode is not None)
@@ -357,7 +357,7 @@ async def test_a_released_responder_answers(
 
 
 async def test_a_released_broker_stores_the_request(
-    deployment: Deployment, latest_release: Path
+    deployment: Deployment, release_b1: Path
 ) -> None:
     port, config = free_port(), deployment.config.with_name("released.toml")
     files = ("cert_path", "key_path", "ca_cert_path", "crl_path")
@@ -368,7 +368,7 @@ async def test_a_released_broker_stores_the_request(
     )
     server = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "ciphermq", "server", "--config", config),
-        env=environment(latest_release),
+        env=environment(release_b1),
     )
     try:
         url = f"cmq://127.0.0.1:{port}"

@@ -62,14 +62,14 @@ async def test_a_group_is_known_at_every_server(servers: Servers) -> None:
                     await bob.sender("alice/work").send("for nobody")
 
 
-async def test_a_server_of_the_latest_release_works_beside_a_new_one(
-    servers: Servers, latest_release: Path
+async def test_a_server_of_release_b1_works_beside_a_new_one(
+    servers: Servers, release_b1: Path
 ) -> None:
     """Each declares, changes and deletes what the other one uses."""
     config = servers.stage.deployment.config  # as the release's `init` writes it
     config.write_text(re.sub(r"(?m)^foreign_dead_letters .*", "", config.read_text()))
     servers.running[0].kill()
-    await asyncio.to_thread(servers.start, 0, latest_release)
+    await asyncio.to_thread(servers.start, 0, release_b1)
     async with asyncio.timeout(200):
         for old, (here, there) in ((True, (0, 1)), (False, (1, 0))):
             async with servers.client("alice", here) as alice, servers.client("bob", there) as bob:

@@ -2,7 +2,7 @@
 
 Each fixture gives a `src` folder for PYTHONPATH::
 
-    subprocess.run([sys.executable, "-m", "ciphermq", ...], env=environment(latest_release))
+    subprocess.run([sys.executable, "-m", "ciphermq", ...], env=environment(release_b1))
 
 Without the repository's history there is no such code, and the test is skipped.
 """
@@ -17,7 +17,8 @@ from pathlib import Path
 import pytest
 
 RELEASED = "4deef4c"
-LATEST_RELEASE = "79108110"
+RELEASE_B1 = "79108110"
+RELEASE_B2 = "9ee9632b"
 TODAY = Path(__file__).resolve().parents[2] / "src"
 
 
@@ -36,7 +37,7 @@ def source_of(commit: str, factory: pytest.TempPathFactory) -> Path:
     if commit == RELEASED:
         # That release logs through structlog, which is not installed. The next release won't need
         # it.
-        logger = source_of(LATEST_RELEASE, factory) / "ciphermq/telemetry"
+        logger = source_of(RELEASE_B1, factory) / "ciphermq/telemetry"
         for module in ("logger.py", "record.py"):
             shutil.copy(logger / module, source / "ciphermq/telemetry")
     return source
@@ -54,12 +55,18 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="session")
-def latest_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The latest release."""
-    return source_of(LATEST_RELEASE, tmp_path_factory)
+def release_b1(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """2.0.0b1."""
+    return source_of(RELEASE_B1, tmp_path_factory)
 
 
-@pytest.fixture(scope="session", params=[RELEASED, LATEST_RELEASE])
+@pytest.fixture(scope="session")
+def release_b2(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """2.0.0b2."""
+    return source_of(RELEASE_B2, tmp_path_factory)
+
+
+@pytest.fixture(scope="session", params=[RELEASED, RELEASE_B1, RELEASE_B2])
 def each_release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Runs the test once for each release."""
     return source_of(request.param, tmp_path_factory)

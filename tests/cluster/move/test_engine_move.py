@@ -292,10 +292,10 @@ async def test_a_killed_server_resumes_the_move(
 
 @pytest.mark.long
 @pytest.mark.parametrize("back", [False, True])
-async def test_a_move_that_the_latest_release_began_resumes(
-    stopped: MovingServer, tmp_path: Path, latest_release: Path, back: bool
+async def test_a_move_that_release_b1_began_resumes(
+    stopped: MovingServer, tmp_path: Path, release_b1: Path, back: bool
 ) -> None:
-    await move_with_kills(stopped, tmp_path, KILL_DELAYS[:1], back=back, source=latest_release)
+    await move_with_kills(stopped, tmp_path, KILL_DELAYS[:1], back=back, source=release_b1)
 
 
 @pytest.mark.long

@@ -293,10 +293,10 @@ async def test_unsealed_sessions_are_logged_or_refused(
 
 
 async def test_strict_reaches_the_sessions_of_a_released_proxy_that_was_replaced(
-    latest_release: Path,
+    release_b1: Path,
 ) -> None:
     async with Broker() as broker:
-        with Proxy(code=latest_release) as proxy:
+        with Proxy(code=release_b1) as proxy:
             client = await connect(await serve(proxy, broker), "/")
             command = ["-m", "ciphermq.proxy.main", "--control", str(proxy.socket), "--take-over"]
             new = await asyncio.create_subprocess_exec(

@@ -123,7 +123,7 @@ def test_a_released_client_works_beside_it(tmp_path: Path, each_release: Path) -
 
 @pytest.mark.slow
 def test_a_released_server_serves_a_client_that_is_due(
-    tmp_path: Path, latest_release: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, release_b1: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     made = enrolled_deployment(tmp_path, ["bob"], days_ago=21)
     made.config.write_text("[storage]\nreserve_mb = 1.0\n")
@@ -133,7 +133,7 @@ def test_a_released_server_serves_a_client_that_is_due(
         "server",
         ["server", "--config", str(made.config)],
         log=tmp_path / "log",
-        environment={"PYTHONPATH": str(latest_release), **settings},
+        environment={"PYTHONPATH": str(release_b1), **settings},
     )
     try:
         server.wait_for("ciphermq ready on", TIMEOUT)

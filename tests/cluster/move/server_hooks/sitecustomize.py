@@ -25,7 +25,7 @@ CURRENT = {
     "cluster.engine.publisher._FAILOVER_TIMEOUT": NO_FAILOVER,
     "server.move_watch._POLL_INTERVAL": 0.05,
 }
-LATEST_RELEASE = {
+RELEASE_B1 = {
     "server.move.to_cluster._TOGETHER": WINDOW,
     "server.engine.rabbitmq.move.outgoing._PREFETCH": WINDOW,
     "server.engine.rabbitmq.publisher._SILENCE": NO_FAILOVER,
@@ -57,7 +57,7 @@ class InterruptingCounter:
 
 
 is_current = find_spec("ciphermq.cluster") is not None
-for path, value in (CURRENT if is_current else LATEST_RELEASE).items():
+for path, value in (CURRENT if is_current else RELEASE_B1).items():
     where, _, constant = path.rpartition(".")
     module = import_module(f"ciphermq.{where}")
     assert hasattr(module, constant), path
