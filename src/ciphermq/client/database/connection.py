@@ -22,7 +22,7 @@ from typing import Any, Final, TypeVar, cast
 
 import asyncpg
 
-from ciphermq._common import key_service, limits, threads
+from ciphermq._common import greenlets, key_service, limits, threads
 from ciphermq.client.database import failures
 from ciphermq.client.database.address import DatabaseAddress, host_text
 from ciphermq.client.database.operations import Operation, Rows, Sql, perform_async
@@ -125,7 +125,7 @@ class _DatabaseSession:
         """What the key service has answered, until the database refuses it."""
         self._checked = False
         self._lock = asyncio.Lock()
-        self._loop = asyncio.new_event_loop()
+        self._loop = greenlets.new_event_loop()
         threads.Thread(target=self._serve, name="ciphermq database", daemon=True).start()
         self.end = weakref.finalize(owner, lambda: self.submit(self._end()))
         """Ends the thread. It is also called if the owner is dropped without being closed."""

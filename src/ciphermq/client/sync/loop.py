@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
+from ciphermq._common import greenlets
 from ciphermq.client.finaliser import Finaliser
 from ciphermq.errors import UsageError
 from ciphermq.transport.forking import forked
@@ -27,8 +28,7 @@ class _LoopThread:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
-        self.users = 1
-        """The number of clients that have not stopped the loop."""
+        self.stopped = False
         self.process = os.getpid()
         self.ended = False
         # Reentrant: a signal handler may call `Loop.start` while it runs.
@@ -37,7 +37,6 @@ class _LoopThread:
         self.thread.start()
 
     def _run(self) -> None:
-        asyncio.set_event_loop(self.loop)
         self.loop.run_forever()
         with self.starting:
             self.ended = True
@@ -115,16 +114,16 @@ class Loop:
     # --- end ------------------------------------------------------------------------------------
 
     def stop(self) -> None:
-        """End the thread, unless other clients use it."""
-        self._running.users -= 1
-        if self._running.users or self.over:
+        """End the thread."""
+        stopped, self._running.stopped = self._running.stopped, True
+        if stopped or self.over:
             return
         self.call(self.loop.stop)
         self.join()
 
     def join(self) -> None:
         """Wait for the thread's end, if `stop` has ended it."""
-        if not self._running.users and not self.inside:
+        if self._running.stopped and not self.inside:
             self._running.thread.join()
 
     def stop_after(self, work: Coroutine[Any, Any, object]) -> None:
@@ -149,6 +148,8 @@ def _close_dropped(loop: Loop, close: Callable[[], Coroutine[Any, Any, object]])
 
 def _new_loop() -> asyncio.AbstractEventLoop:
     """Create an event loop: uvloop's, if that is installed."""
+    if greenlets.are_threads():  # uvloop's waiting would block them all
+        return greenlets.new_event_loop()
     try:
         import uvloop
     except ModuleNotFoundError:
@@ -157,30 +158,8 @@ def _new_loop() -> asyncio.AbstractEventLoop:
 
 
 def running_loop() -> Loop:
-    """A loop for one client.
-
-    Where gevent or eventlet has replaced threads by greenlets, all clients share one: a thread can
-    run only one event loop, and it must be asyncio's own, whose waiting they have replaced, too.
-    """
-    global _shared
-    if not _threads_are_greenlets():
-        return Loop(_LoopThread(_new_loop()))
-    if _shared is None or not _shared.users or Loop(_shared).over:
-        _shared = _LoopThread(asyncio.new_event_loop())
-    else:
-        _shared.users += 1
-    return Loop(_shared)
-
-
-_shared: _LoopThread | None = None
-
-
-def _threads_are_greenlets() -> bool:
-    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
-    return bool(
-        (gevent and gevent.is_module_patched("threading"))
-        or (eventlet and eventlet.is_monkey_patched("thread"))
-    )
+    """A loop for one client."""
+    return Loop(_LoopThread(_new_loop()))
 
 
 def wait_for_result(future: concurrent.futures.Future[T]) -> T:

@@ -1,0 +1,134 @@
+"""An event loop for a process in which gevent or eventlet has replaced threads by greenlets.
+
+asyncio keeps the running loop for each thread of the operating system, and all greenlets share one
+such thread. So a loop in one greenlet seems to run in all of them: Django then refuses every query,
+and no second loop can start. The loop here takes asyncio's state with it whenever its greenlet is
+suspended.
+
+A real thread is no alternative, since the loop's code shares locks and futures with the
+application's greenlets, and the patched ones don't work reliably across threads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import selectors
+import sys
+from collections.abc import Awaitable, Generator, Iterator
+from contextlib import contextmanager
+from typing import Any, TypeVar
+
+# ruff: noqa: SLF001 - asyncio exports these functions for the authors of event loops
+
+T = TypeVar("T")
+
+
+def are_threads() -> bool:
+    """Whether `threading` starts greenlets in this process."""
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    return bool(
+        (gevent and gevent.is_module_patched("threading"))
+        or (eventlet and eventlet.is_monkey_patched("thread"))
+    )
+
+
+def new_event_loop() -> asyncio.AbstractEventLoop:
+    """Create an asyncio loop for a thread of its own, which may be a greenlet."""
+    return _GreenletLoop() if are_threads() else asyncio.new_event_loop()
+
+
+class _GreenletLoop(asyncio.SelectorEventLoop):
+    def __init__(self) -> None:
+        state = self._greenlet_state = _AsyncioState()
+        selector: Any = selectors.DefaultSelector()
+        select = selector.select
+
+        def select_unseen(timeout: float | None = None) -> Any:
+            state.leave()
+            try:
+                return select(timeout)
+            finally:
+                state.enter()
+
+        selector.select = select_unseen
+        super().__init__(selector)
+
+    def run_forever(self) -> None:
+        with self._greenlet_state.entered():
+            super().run_forever()
+
+    def run_until_complete(self, future: Awaitable[T] | Generator[Any, None, T]) -> T:
+        with self._greenlet_state.entered():
+            return super().run_until_complete(future)
+
+
+class _AsyncioState:
+    """What asyncio keeps for a thread: the loop's state while the loop is suspended, and the other
+    greenlets' state while it runs."""
+
+    def __init__(self) -> None:
+        self._saved: tuple[Any, Any, Any] = None, None, (None, None)
+        self._tracer: _SwitchTracer | None = None
+
+    def swap(self) -> None:
+        loop = asyncio._get_running_loop()
+        task = None if loop is None else asyncio.current_task(loop)
+        if loop is not None and task is not None:  # since Python 3.14 a thread has only one
+            asyncio._leave_task(loop, task)
+        present = loop, task, sys.get_asyncgen_hooks()
+        (next_loop, next_task, hooks), self._saved = self._saved, present
+        asyncio._set_running_loop(next_loop)
+        sys.set_asyncgen_hooks(*hooks)
+        if next_task is not None:
+            asyncio._enter_task(next_loop, next_task)
+
+    def enter(self) -> None:
+        self.swap()
+        self._tracer = _SwitchTracer(self)
+
+    def leave(self) -> None:
+        if self._tracer is not None:
+            self._tracer.end()
+            self._tracer = None
+            self.swap()
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        if self._tracer is None:
+            self.enter()
+        try:
+            yield
+        finally:
+            self.leave()
+
+
+class _SwitchTracer:
+    """Swaps the state when a callback of the loop blocks, on a lock or a log handler for example.
+
+    It is installed only while callbacks run, so the application's own switches cost nothing more.
+    """
+
+    def __init__(self, state: _AsyncioState) -> None:
+        greenlet = sys.modules["greenlet"]
+        self._state = state
+        self._greenlet = greenlet.getcurrent()
+        self._previous = greenlet.settrace(self)
+
+    def __call__(self, event: str, greenlets: tuple[object, object]) -> None:
+        if self._greenlet in greenlets:
+            self._state.swap()
+        if self._previous is not None:
+            self._previous(event, greenlets)
+
+    def end(self) -> None:
+        self._greenlet = None
+        greenlet = sys.modules["greenlet"]
+        newer = greenlet.gettrace()
+        if newer is self:
+            greenlet.settrace(self._previous)
+            return
+        # Other loops have added their tracers while this one was blocked.
+        while isinstance(newer, _SwitchTracer):
+            if newer._previous is self:
+                newer._previous = self._previous
+            newer = newer._previous
