@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import time
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from ciphermq._common import limits
 from ciphermq._common.clock import from_source, now_ms
@@ -17,6 +18,7 @@ from ciphermq.client.database.drivers import ApplicationSide
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.base import OutboxBase, RelayDatabase
+from ciphermq.client.outbox.capacity import OutboxCapacity
 from ciphermq.client.outbox.postgres_tables import TABLES, PostgresRelayDatabase
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.sqlite_outbox import adding_key
@@ -64,6 +66,7 @@ class PostgresOutbox(OutboxBase):
             raise UsageError("an Outbox in PostgreSQL encrypts its rows: give it an `identity`")
         self._adding = adding_key(identity)
         super().__init__(self._adding, receipts, from_source(clock))
+        self._identity = identity
         self._database = database
         self._timeout = to_seconds(timeout)
         self._application = ApplicationSide(TABLES)
@@ -109,8 +112,13 @@ class PostgresOutbox(OutboxBase):
         self._own.create_tables()
 
     def close(self) -> None:
-        """Close the Outbox's own connection. A relay has another."""
+        """Close the Outbox's own connection. A relay has another.
+
+        A later call connects again, and opens an identity that was given by name or directory anew.
+        """
         self._own.close()
+        self._keys = self._adding = adding_key(self._identity)
+        self._capacity = OutboxCapacity()
 
     def __enter__(self) -> Self:
         return self
@@ -337,6 +345,21 @@ class PostgresOutbox(OutboxBase):
             connection, self._add(messages, addition, key, source, position)
         )
         return self._counted(added, message_ids)
+
+    def _add_task(
+        self, connection: object | None, payload: bytes, *, receipt: bool, **where: Any
+    ) -> None:
+        """Do what `add` does, for a task queue. Without a `connection`, the message is committed on
+        the Outbox's own. Without `receipt`, the broker's confirmation settles it."""
+        if self._receipts and not receipt:
+            plain = copy.copy(self)
+            plain._receipts = None  # noqa: SLF001
+            plain._add_task(connection, payload, receipt=False, **where)  # noqa: SLF001
+        elif connection is not None:
+            self.add(connection, payload, **where)
+        else:
+            addition = self._addition(queue=None, delay=None, **where)
+            self._write(self._add([payload], addition, self._adding.get()))
 
     # --- the database -----------------------------------------------------------------------
 
