@@ -13,8 +13,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from ciphermq._common import disk
 from ciphermq.cli.main import run
-from ciphermq.client import Client, connect, context
+from ciphermq.client import Client, connect
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.maintenance import scheduler
 from ciphermq.crypto.pki import names
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
@@ -91,7 +92,7 @@ async def passes(sender: Client, receiver: Client, to: str | None = None) -> Non
 async def test_running_clients_follow_new_keys(
     issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(context, "MAINTENANCE_INTERVAL", 0.1)
+    monkeypatch.setattr(scheduler, "MAINTENANCE_INTERVAL", 0.1)
     made, shop = issuer.deployment(), issuer.identity("shop")
     svid = {"name": odd.subject(organisation="SPIRE"), "uris": [SPIFFE], "usages": [SERVER, CLIENT]}
     secret, path = issuer.issue("billing", **svid), issuer.directory / "billing"

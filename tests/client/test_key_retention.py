@@ -54,8 +54,7 @@ ARRIVED = [("alice", SECRET)]
 
 async def started(client: Client) -> None:
     """Wait for the check at its start. Of two checks at one time of day, only one deletes keys."""
-    assert client._context._starting is not None
-    await client._context._starting
+    await client._context.maintenance.started()
 
 
 class Scene:
@@ -269,8 +268,11 @@ async def test_a_recent_message_that_keeps_the_first_key_raises_the_alert(
     await scene.run_on(29)
     await scene.send()
     async with scene.client("bob") as bob:
-        check = bob._context.delete_old_keys
-        assert check is not None
+        check = next(
+            job.run
+            for job in bob._context.maintenance.schedule.jobs
+            if job.name == "delete old keys"
+        )
         scene.calendar.go_to(33)
         for _ in range(4):
             await check()
@@ -320,8 +322,11 @@ async def test_the_broker_gets_an_alert_for_as_long_as_keys_are_overdue(scene: S
     await scene.send()
     scene.calendar.go_to(40)
     async with scene.client("bob") as bob:
-        check = bob._context.delete_old_keys
-        assert check is not None
+        check = next(
+            job.run
+            for job in bob._context.maintenance.schedule.jobs
+            if job.name == "delete old keys"
+        )
         for expected in ([], [], ["key_retention"]):
             await check()
             assert bob._context.alerts._reported[1] == expected

@@ -13,7 +13,8 @@ from ciphermq._common import key_service, key_service_watch
 from ciphermq._common.key_service_watch import KeyServiceWatch
 from ciphermq.cli.common.connecting import load_identity
 from ciphermq.cli.common.connection_options import ConnectionOptions
-from ciphermq.client import connect, context
+from ciphermq.client import connect
+from ciphermq.client.maintenance import scheduler
 from ciphermq.server.assembly import assemble
 from ciphermq.server.metrics import client_alerts
 from ciphermq.server.settings import load_server_settings
@@ -27,7 +28,7 @@ COMMAND = "CIPHERMQ_PASSPHRASE_COMMAND"
 
 @pytest.fixture(autouse=True)
 def short_hours(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(context, "MAINTENANCE_INTERVAL", 0.1)
+    monkeypatch.setattr(scheduler, "MAINTENANCE_INTERVAL", 0.1)
     monkeypatch.setattr(key_service_watch, "KEY_SERVICE_CHECK", 0.1)
     monkeypatch.setattr(key_service_watch, "KEY_SERVICE_RETRY", 0.01)
 
@@ -77,7 +78,9 @@ async def test_a_client_with_short_certificates_runs_its_command_only_every_hour
 
     carol = deployment.add("carol", passphrase="open sesame")
     async with connect(broker.url, identity=carol) as client, asyncio.timeout(TIMEOUT):
-        client._context.hourly.append(count)
+        client._context.maintenance.schedule.jobs.append(
+            scheduler.Job("count", scheduler.Trigger.HOURLY, count)
+        )
         for _ in range(2):
             await rounds.acquire()
     assert (tmp_path / "runs").read_text() == "run\n"

@@ -403,8 +403,8 @@ async def test_traffic_with_pinned_clients_goes_on_and_an_alert_fires(
         await asyncio.gather(bob.register_key(), carol.register_key())
         assert await passes(alice, bob)
         for each in (alice, bob, carol):  # a file that is being replaced would free space later
-            await each._context._starting
-            await each._context._witness.close()
+            await each._context.maintenance.started()
+            await each._context.witness.close()
         old = bob.identity.key_record(now_ms())
         newer = bob.identity.make_key_record(now_ms())
         filler = state_disk.fill() if fault == "full" else state_disk.remount("ro")

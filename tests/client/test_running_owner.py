@@ -38,7 +38,7 @@ async def removal_that_the_broker_has_lost(
     async def forget(*_: object) -> bool:
         return False
 
-    await alice._context._starting
+    await alice._context.maintenance.started()
     await alice.groups.create(GROUP, ["bob"])
     with monkeypatch.context() as patch:
         patch.setattr(broker.server.context.keys, "put_group", forget)
@@ -85,7 +85,7 @@ async def test_the_group_gets_a_new_key_as_soon_as_the_owner_has_the_crl(
     deployment: Deployment, broker: Broker, alice: Client, bob: Client
 ) -> None:
     first = await alice.groups.create(GROUP, ["bob"])
-    await alice._context._starting
+    await alice._context.maintenance.started()
     serial = bob.identity.certificate.serial_number
     crl = deployment.authority.issue_crl(now_ms=now_ms(), revoke=[serial])
     await alice._context.crls.install_forwarded(crl.der)

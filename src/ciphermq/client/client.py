@@ -25,13 +25,13 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.threads import in_thread
 from ciphermq.client.administration import Administration
-from ciphermq.client.connection.alerts import key_service_checks
 from ciphermq.client.connection.key_cache import KeyCache
 from ciphermq.client.context import ClientContext
 from ciphermq.client.finaliser import Finaliser
 from ciphermq.client.groups import Groups
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.inbox.sqlite_inbox import Inbox, UnsealedBatch
+from ciphermq.client.maintenance.jobs import schedule_of
 from ciphermq.client.payloads.receiving import ArrivalQueue
 from ciphermq.client.payloads.sending import PayloadSender
 from ciphermq.client.receiving.acceptance import Acceptance, Routes, Senders
@@ -94,14 +94,7 @@ class Client(Administration):
         """Names that messages are sealed for, and whose members share a queue."""
         # Background tasks must not refer to this object, or it is never collected.
         background, weak = Groups(context, self._key_cache.discard), proxy(self)
-        context.on_start = partial(background.keep, starting=True)
-        context.on_change = background.keep
-        context.hourly += key_service_checks(context.alerts, context.identity.key_commands)
-        context.hourly.append(background.keep)
-        if (keys := context.identity.scheduled_keys) is not None:
-            from ciphermq.client.rotation.retention import KeyRetention
-
-            context.delete_old_keys = KeyRetention(context, keys).check
+        context.maintenance.schedule = schedule_of(context, background)
         self.requests = Requests(
             context,
             partial(Client.sender, weak),

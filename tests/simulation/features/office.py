@@ -19,8 +19,8 @@ from typing import Any, Final
 from unittest.mock import patch
 
 import ciphermq
-from ciphermq.client import context
 from ciphermq.client.connection.key_cache import KeyCache
+from ciphermq.client.maintenance import scheduler
 from ciphermq.client.outbox import relay
 from ciphermq.crypto.keystore.interface import Opener
 from ciphermq.errors import CipherMQError
@@ -113,7 +113,7 @@ class Office(Feature):
             (relay, "OUTBOX_HOLD", _SHORT),
         ]
         if self.hours_pass:
-            changes.append((context, "MAINTENANCE_INTERVAL", _SHORT))
+            changes.append((scheduler, "MAINTENANCE_INTERVAL", _SHORT))
         for change in (patch.object(*each) for each in changes):
             change.start()
             self.world.operator.on_dispose.append(change.stop)

@@ -1,0 +1,165 @@
+"""Keeps a client's newest key record at the broker."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
+from ciphermq.client.connection.broker_connection import BrokerConnection
+from ciphermq.client.identity.identity import Identity
+from ciphermq.crypto import key_records
+from ciphermq.errors import (
+    CipherMQError,
+    ConnectionLost,
+    IdentityError,
+    KeyRecordExpired,
+    NotFound,
+    PreconditionFailed,
+    StoreError,
+    WaitTimeout,
+)
+from ciphermq.protocol import keyrecord
+from ciphermq.protocol.cmq2 import frames
+
+_REGISTRATIONS: Final = 8
+"""Attempts to register a key record, as many as processes may begin with one identity at once."""
+
+_log = get_logger("client")
+
+
+class KeyRegistration:
+    """Registers the key record of one client."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        repeat: Callable[[Callable[[BrokerConnection], Awaitable[Any]]], Awaitable[Any]],
+        on_registered: Callable[[], None],
+    ) -> None:
+        """`repeat` retries work on the client's connections, until the request timeout."""
+        self._identity = identity
+        self._repeat = repeat
+        self._on_registered = on_registered
+        self._registered: BrokerConnection | None = None
+        self._registering = asyncio.Lock()
+        self.receives = False
+        """Whether the client has begun to receive, so that others need its record."""
+
+    async def renew(self) -> None:
+        """Register the newest record, if this client receives."""
+        if self.receives:
+            await self.register_key()
+
+    async def register(self, connection: BrokerConnection) -> None:
+        """Make sure that the broker has this client's newest key record, and with it the inbox
+        queue. Done once for each connection: receivers need it."""
+        self.receives = True
+        async with self._registering:
+            if self._registered is not connection:
+                await self.register_key(connection)
+                self._registered = connection
+
+    async def be_registered(self) -> None:
+        """Register the key record, retrying until the request timeout."""
+        await self._repeat(self.register)
+
+    async def register_key(self, connection: BrokerConnection | None = None) -> bytes:
+        """Register this client's key record, renewed if needed, and return it.
+
+        Without a `connection` it retries until the request timeout, also on later connections.
+        """
+        if connection is None:
+            return await self._register_key_on_any()
+        for _ in range(_REGISTRATIONS):
+            # It fails when another process of this identity has just registered a newer one.
+            with suppress(PreconditionFailed):
+                return await self._register_key(connection)
+        return await self._register_key(connection)
+
+    async def _register_key_on_any(self) -> bytes:
+        lost: ConnectionLost | None = None
+
+        async def attempt(connection: BrokerConnection) -> bytes:
+            nonlocal lost
+            try:
+                return await self.register_key(connection)
+            except ConnectionLost as error:
+                lost = error
+                raise
+
+        try:
+            record: bytes = await self._repeat(attempt)
+        except WaitTimeout:
+            if lost is None:
+                raise
+            raise lost from None  # it says that the record may have been registered
+        return record
+
+    async def _register_key(self, connection: BrokerConnection) -> bytes:
+        record = await in_thread(self._identity.key_record, now_ms())
+        try:
+            known: bytes = await connection.request(frames.KeyGet, client=self._identity.name)
+        except NotFound:
+            known = b""
+        if known:
+            record = await in_thread(self._newest_record, record, known)
+        if known != record:
+            await connection.request(frames.KeyPut, record=record)
+            _log.info("registered the key record", client=self._identity.name)
+        self._on_registered()
+        return record
+
+    def _newest_record(self, record: bytes, known: bytes) -> bytes:
+        """Return the record that the broker should have.
+
+        That is `record`, unless another machine with a copy of this identity has registered `known`
+        later.
+
+        Raises `IdentityError` if that is for a key which isn't here.
+        """
+        if known == record:
+            return record
+        try:
+            newest = self._identity.accept(known, self._identity.name, now_ms())
+        except StoreError:
+            raise
+        except KeyRecordExpired:
+            # A copy whose clock was ahead once leaves versions that outlast their records.
+            signed = keyrecord.parse(known)
+            is_own = key_records.is_signed_by(signed, self._identity.certificate)
+            return self._successor(record, signed.record.version) if is_own else record
+        except CipherMQError:
+            return record  # what the broker has is no record of ours
+        if (keys := self._identity.scheduled_keys) is not None:
+            return (
+                known if keys.prefers(newest, record) else self._successor(record, newest.version)
+            )
+        if newest.version <= keyrecord.parse(record).record.version:
+            return record
+        if newest.key_id == self._identity.current_key.key_id:
+            # A record ends with its certificate, and that copy may have a former one.
+            own = keyrecord.parse(record).record
+            same = newest.certificate_sha256 == own.certificate_sha256
+            if same or newest.not_after_ms >= own.not_after_ms:
+                return known
+            return self._successor(record, newest.version)
+        self._identity.keys.reload()  # another process may have made that key
+        if newest.key_id in self._identity.keyring:
+            # It is a former key: the present one was chosen after it.
+            return self._identity.make_key_record(now_ms(), after=newest.version)
+        raise IdentityError(
+            f"another copy of {self._identity.name!r} has made a newer key, which is not in "
+            f"{self._identity.path}: copy the identity from that machine again (`ciphermq identity "
+            "export`), or run `ciphermq keys renew` here to return to this key"
+        )
+
+    def _successor(self, record: bytes, version: int) -> bytes:
+        """`record`, or a new one if the broker wouldn't take it after `version`."""
+        if keyrecord.parse(record).record.version > version:
+            return record
+        return self._identity.make_key_record(now_ms(), after=version)

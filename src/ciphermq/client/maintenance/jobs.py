@@ -1,0 +1,99 @@
+"""The list of a client's maintenance jobs."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import Final
+
+from ciphermq._common.threads import in_thread
+from ciphermq.client.connection.alerts import key_service_checks
+from ciphermq.client.context import ClientContext
+from ciphermq.client.groups import Groups
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.maintenance.scheduler import Job, Schedule, Trigger
+from ciphermq.crypto.pki import dates
+
+_CHECKS_IN_A_LIFETIME: Final = 12
+
+
+def schedule_of(context: ClientContext, groups: Groups) -> Schedule:
+    """The maintenance that this client needs."""
+    identity = context.identity
+    start, change, hourly = Trigger.START, Trigger.CHANGE, Trigger.HOURLY
+    jobs = [
+        Job("reload files", hourly, partial(in_thread, context.refresh), needs_broker=False),
+        Job("exchange CRLs", hourly, partial(_exchange_crls, context)),
+        Job("renew certificate", start | change | hourly, partial(_renew, context)),
+        Job("warn of expiry", Trigger.DAILY, partial(in_thread, context.warn), needs_broker=False),
+        Job("record audit head", hourly, partial(_record_audit_head, context)),
+        Job("renew key record", hourly, context.registration.renew),
+        *(
+            Job("check key service", hourly, check, needs_broker=False)
+            for check in key_service_checks(context.alerts, identity.key_commands)
+        ),
+        Job("renew due groups", start, partial(_renew_due_groups, context, groups)),
+        Job("renew groups", change | hourly, groups.keep),
+        Job("present certificate", hourly, partial(_present_renewed, context)),
+    ]
+    if (keys := identity.scheduled_keys) is not None:
+        from ciphermq.client.rotation.retention import KeyRetention
+
+        delete = KeyRetention(context, keys).check
+        jobs.append(Job("delete old keys", start | hourly, delete, needs_broker=False))
+    watches = []
+    if identity.directory.mounted:
+        from ciphermq.client.connection.mount_watch import MountWatch
+
+        watches.append(MountWatch(identity, context.alerts, partial(_publish_files, context)).run)
+    return Schedule(jobs, partial(_longest_interval, identity), watches)
+
+
+def _longest_interval(identity: Identity) -> float:
+    """A dedicated issuer's certificates may be replaced several times an hour."""
+    if not identity.settings.dedicated_issuer:
+        return math.inf
+    begin_ms, end_ms = dates.validity_ms(identity.certificate)
+    return max(1.0, (end_ms - begin_ms) / 1000 / _CHECKS_IN_A_LIFETIME)
+
+
+async def _exchange_crls(context: ClientContext) -> None:
+    connection = await context.connected()
+    await context.crls.hand_over(connection)
+    await context.crls.fetch(connection)
+
+
+async def _renew(context: ClientContext) -> None:
+    """Ask for the next certificate if that is due, and sign the key record with a new one."""
+    if context.identity.verifier.renews and await context.renewal.renew(await context.connected()):
+        await context.registration.renew()
+
+
+async def _record_audit_head(context: ClientContext) -> None:
+    await context.witness.refresh(await context.connected())
+
+
+async def _renew_due_groups(context: ClientContext, groups: Groups) -> None:
+    """A broker that has lost its records also gets those that are not due."""
+    connection = await context.connected()
+    await groups.keep(starting=not connection.hello.awaits_records)
+
+
+async def _present_renewed(context: ClientContext) -> None:
+    """Replace a connection with a former certificate, of which the broker would warn.
+
+    A key record tells it too, and a receiver's new connection could cause redeliveries.
+    """
+    identity, connection = context.identity, await context.connected()
+    told = context.registration.receives and not identity.settings.signs_on_token
+    by_program = identity.verifier.renews or identity.verifier.dedicated
+    if by_program and identity.certificate != context.presented and not told:
+        connection.replacing = True
+        context.connection.replace(connection)
+
+
+async def _publish_files(context: ClientContext) -> None:
+    """Give the broker the CRL and the key record of a mount that was swapped."""
+    context.maintenance.note_change()
+    await context.crls.hand_over(await context.connected())
+    await context.registration.renew()

@@ -1,0 +1,131 @@
+"""Runs a client's maintenance jobs when they are due. A job that fails doesn't skip the others."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from enum import Flag, auto
+from typing import Any, Final, NamedTuple
+
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.connection.reconnect import ReconnectingConnection
+from ciphermq.errors import CipherMQError, ConnectionLost, Refused, WaitTimeout
+
+MAINTENANCE_INTERVAL: Final = 3600.0  # limit
+"""How often a connected client asks for a newer CRL and checks whether it must renew its key
+record."""
+
+_ROUNDS_A_DAY: Final = round(limits.DAY / MAINTENANCE_INTERVAL)
+
+_log = get_logger("client")
+
+
+class Trigger(Flag):
+    """When a job runs."""
+
+    START = auto()
+    """Once the client is connected. Closing the client waits for these jobs."""
+    CHANGE = auto()
+    """After each later connection, and when the client has got a newer CRL."""
+    HOURLY = auto()
+    DAILY = auto()
+
+
+class Job(NamedTuple):
+    """One duty of a client."""
+
+    name: str
+    triggers: Trigger
+    run: Callable[[], Awaitable[object]]
+    needs_broker: bool = True
+    """Whether the job is skipped while the broker is unreachable."""
+
+
+class Schedule(NamedTuple):
+    """All the maintenance of one client."""
+
+    jobs: list[Job]
+    """In the order in which they run."""
+    longest_interval: Callable[[], float]
+    """Gives the seconds after which the hourly jobs must run, if that is sooner than usual."""
+    watches: Sequence[Callable[[], Coroutine[Any, Any, None]]] = ()
+    """Loops that run until the client closes."""
+
+
+class Maintenance:
+    """The background tasks of one client. `timeout` limits the wait for its `connection`."""
+
+    def __init__(self, connection: ReconnectingConnection, timeout: float) -> None:
+        self._connection = connection
+        self._timeout = timeout
+        self._changed = asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+        self._process = os.getpid()
+        self.schedule = Schedule([], lambda: MAINTENANCE_INTERVAL)
+        """Replace it before `start`."""
+
+    def start(self) -> None:
+        """Begin, once the client is connected."""
+        self._changed.clear()
+        work = [
+            self.run(Trigger.START),
+            self._follow_changes(),
+            self._repeat(),
+            *(watch() for watch in self.schedule.watches),
+        ]
+        self._tasks = [asyncio.create_task(each) for each in work]
+
+    def note_change(self) -> None:
+        """Have the jobs of `Trigger.CHANGE` run soon."""
+        self._changed.set()
+
+    async def started(self, limit: float | None = None) -> None:
+        """Wait up to `limit` seconds for the jobs of `Trigger.START`."""
+        # Tasks from before a fork wait for a thread of the parent.
+        if self._tasks and self._process == os.getpid():
+            await asyncio.wait(self._tasks[:1], timeout=limit)
+
+    async def close(self) -> None:
+        """Cancel all jobs."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def run(self, triggers: Trigger) -> None:
+        """Run the jobs that have one of `triggers`, and log their failures."""
+        reachable = True
+        for job in [each for each in self.schedule.jobs if each.triggers & triggers]:
+            if job.needs_broker and not (reachable := reachable and await self._is_reachable()):
+                continue
+            try:
+                await job.run()
+            except (Refused, ConnectionLost, WaitTimeout) as error:
+                log = _log.info if Trigger.HOURLY in triggers else _log.warning
+                log("a maintenance job failed", job=job.name, error=str(error))
+            except (CipherMQError, OSError) as error:
+                _log.warning("a maintenance job failed", job=job.name, error=str(error))
+            except Exception:  # noqa: BLE001  (a bug in one job must not end the deletion of keys)
+                _log.error("a maintenance job failed", job=job.name, exc_info=True)
+
+    async def _is_reachable(self) -> bool:
+        try:
+            await self._connection.wait_connected(self._timeout)
+        except (CipherMQError, OSError) as error:
+            _log.info("maintenance jobs wait for the broker", error=str(error))
+            return False
+        return True
+
+    async def _follow_changes(self) -> None:
+        while True:
+            await self._changed.wait()
+            self._changed.clear()
+            await self.run(Trigger.CHANGE)
+
+    async def _repeat(self) -> None:
+        for count in itertools.count(1):
+            await asyncio.sleep(min(MAINTENANCE_INTERVAL, self.schedule.longest_interval()))
+            is_new_day = count % _ROUNDS_A_DAY == 0
+            await self.run(Trigger.HOURLY | Trigger.DAILY if is_new_day else Trigger.HOURLY)
