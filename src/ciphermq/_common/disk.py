@@ -273,12 +273,24 @@ def locked(path: Path) -> Iterator[None]:
             "or change the files where the mount is made"
         ) from error
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        _wait_for_lock(descriptor)
         yield
     finally:
         with _no_fork:
             if _lock_owners.pop(descriptor, None) is not None:
                 os.close(descriptor)
+
+
+def _wait_for_lock(descriptor: int) -> None:
+    from ciphermq._common import clock, greenlets  # asyncio is slow to import
+
+    # A wait in the kernel would stop all greenlets, also the one that holds the lock.
+    while greenlets.are_threads():
+        with suppress(BlockingIOError):
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return
+        clock.source.sleep(0.01)
+    fcntl.flock(descriptor, fcntl.LOCK_EX)
 
 
 _lock_owners: dict[int, int] = {}

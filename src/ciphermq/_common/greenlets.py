@@ -1,4 +1,4 @@
-"""An event loop for a process in which gevent or eventlet has replaced threads by greenlets.
+"""Waiting in a process in which gevent or eventlet has replaced threads by greenlets.
 
 asyncio keeps the running loop for each thread of the operating system, and all greenlets share one
 such thread. So a loop in one greenlet seems to run in all of them: Django then refuses every query,
@@ -12,6 +12,7 @@ application's greenlets, and the patched ones don't work reliably across threads
 from __future__ import annotations
 
 import asyncio
+import select
 import selectors
 import sys
 from collections.abc import Awaitable, Generator, Iterator
@@ -37,16 +38,35 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     return _GreenletLoop() if are_threads() else asyncio.new_event_loop()
 
 
+def new_poll() -> select.poll | _PollBySelect:
+    """Create a `select.poll` object, or a substitute where eventlet has removed that."""
+    return select.poll() if hasattr(select, "poll") else _PollBySelect()
+
+
+class _PollBySelect:
+    def __init__(self) -> None:
+        self._readers: list[int] = []
+        self._writers: list[int] = []
+
+    def register(self, descriptor: int, event: int) -> None:
+        (self._readers if event == select.POLLIN else self._writers).append(descriptor)
+
+    def poll(self, milliseconds: int) -> list[tuple[int, int]]:
+        seconds = None if milliseconds < 0 else milliseconds / 1000
+        readable, writable, _ = select.select(self._readers, self._writers, [], seconds)
+        return [(fd, select.POLLIN) for fd in readable] + [(fd, select.POLLOUT) for fd in writable]
+
+
 class _GreenletLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         state = self._greenlet_state = _AsyncioState()
         selector: Any = selectors.DefaultSelector()
-        select = selector.select
+        wait = selector.select
 
         def select_unseen(timeout: float | None = None) -> Any:
             state.leave()
             try:
-                return select(timeout)
+                return wait(timeout)
             finally:
                 state.enter()
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final
 
+from ciphermq._common import greenlets
 from ciphermq.errors import CipherMQError
 from ciphermq.protocol.cmq2.rules import Role
 from ciphermq.transport import address
@@ -238,6 +239,6 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
 
 def _accepts_data(fd: int) -> bool:
     """Whether a socket accepts a few bytes at once."""
-    poll = select.poll()
+    poll = greenlets.new_poll()
     poll.register(fd, select.POLLOUT)
     return any(event & select.POLLOUT for _, event in poll.poll(0))

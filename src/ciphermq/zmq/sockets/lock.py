@@ -15,6 +15,7 @@ import threading
 from typing import Final
 
 import zmq
+from ciphermq._common import greenlets
 from ciphermq.zmq.sockets.socket_io import has_input
 
 _MOST_ASKED: Final = 4096
@@ -29,7 +30,7 @@ class SocketLock:
         self._asked, self._ask = os.pipe()
         for end in (self._asked, self._ask):
             os.set_blocking(end, False)
-        self._poll = select.poll()  # gevent's, where it replaces the standard library's
+        self._poll = greenlets.new_poll()
         self._poll.register(self._asked, select.POLLIN)
         self._poll.register(int(sock.fd), select.POLLIN)
 
