@@ -19,15 +19,22 @@ DJANGO = """
 import os
 from django.conf import settings
 from django.core.wsgi import get_wsgi_application
+from django.db import connection
 from django.http import JsonResponse
 from django.urls import path
 from tasks import add
 
-settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["127.0.0.1"], SECRET_KEY="test")
+settings.configure(
+    ROOT_URLCONF=__name__,
+    ALLOWED_HOSTS=["127.0.0.1"],
+    SECRET_KEY="test",
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+)
 add.delay(0, 0).get(timeout=60)  # with --preload, the workers are forked from a connected process
 
 
 def view(request, number):
+    connection.cursor().execute("SELECT 1")  # refused where an event loop seems to run
     return JsonResponse({"sum": add.delay(number, 1).get(timeout=60)})
 
 

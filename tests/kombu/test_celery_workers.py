@@ -80,3 +80,14 @@ def test_a_revoked_task_does_not_run_after_a_rolling_deployment(
         lambda: "Discarding revoked" in shop.log("new") or (shop.directory / "charged").exists()
     )
     assert not (shop.directory / "charged").exists()
+
+
+def test_a_spawned_process_requeues_a_task_whose_callback_cannot_be_sent(
+    shop: Application, app: Celery
+) -> None:
+    with (shop.directory / "tasks.py").open("a") as tasks:
+        tasks.write("app.conf.worker_pool_start_method = 'spawn'")
+    nowhere = {"exchange": "missing", "routing_key": "missing", "declare": [], "retry": False}
+    app.send_task("tasks.add", [1, 2], link=app.signature("tasks.add", [3], **nowhere))
+    shop.worker("w", "-c", "1", "--without-mingle")
+    shop.wait_for("w", "a task is requeued")

@@ -5,6 +5,9 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable
+from contextvars import ContextVar
+from functools import partial
+from importlib import import_module
 from typing import Any, Final
 
 from kombu.common import Broadcast, oid_from
@@ -14,6 +17,11 @@ _THREAD_ID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[35][0-9a-f]{3}-[0-9a-f
 ORIGIN: Final = "ciphermq_origin"
 """The property in which a task finds its message's verified sender and id."""
 
+transaction: ContextVar[Any] = ContextVar("ciphermq task transaction", default=None)
+"""The transaction of the `TransactionalTask` that a worker is running in this thread, or None."""
+
+_LATE_ACKS: Final = "ciphermq.kombu.late_acks"
+
 
 def install(driver_type: str) -> None:
     """Hook into the parts of Celery that are loaded. Idempotent."""
@@ -21,6 +29,32 @@ def install(driver_type: str) -> None:
     # only on the transports that it lists, and it looks at the list after it has made a transport.
     if (mingle := sys.modules.get("celery.worker.consumer.mingle")) is not None:
         mingle.Mingle.compatible_transports.add(driver_type)
+    if "celery.worker.worker" in sys.modules:
+        import_module(_LATE_ACKS)
+        for app in filter(uses_ciphermq, _apps()):
+            # A pool's process that is spawned, and not forked, imports only these modules.
+            if _LATE_ACKS not in app.conf.include:
+                app.conf.include = (*app.conf.include, _LATE_ACKS)
+
+
+def uses_ciphermq(app: Any) -> bool:
+    """Whether a Celery application takes its tasks from CipherMQ."""
+    return bool(app.configured) and "cmq://" in str(app.conf.broker_read_url)
+
+
+def wrap_send_task(app: Any, wrapper: Callable[..., Any]) -> None:
+    """Pass all that `app` sends through ``wrapper(app, send_task, name, …)``. Idempotent.
+
+    Celery's signal before a publish can neither refuse nor redirect it."""
+    wrappers = vars(app).setdefault("_ciphermq_wrappers", set())
+    if wrapper not in wrappers:
+        wrappers.add(wrapper)
+        app.send_task = partial(wrapper, app, vars(app).get("send_task", partial(_send_task, app)))
+
+
+def _send_task(app: Any, /, *args: Any, **options: Any) -> Any:
+    # The method is looked up for each call, since tracing libraries patch the class.
+    return type(app).send_task(app, *args, **options)
 
 
 def at_pool_process_exit(receiver: Callable[..., None]) -> None:

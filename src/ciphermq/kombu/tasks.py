@@ -7,14 +7,18 @@ the verified sender and the message's id, not the task's id, which a retry keeps
 A retry is another message, so an Inbox can't tell that it replaces the first. If it were published
 at once, a crash before the ack would have both run. So the retry is added to the Outbox in a
 transaction that has the first message's entry and nothing of its effect.
+
+A duplicate doesn't run, and has no result to pass on. So the next step of a chain and the callbacks
+can't wait until after the commit, when Celery would send them: they are stored in the transaction.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from functools import partial
+from functools import partial, wraps
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 from ciphermq._common.installed import needing
@@ -22,18 +26,18 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database import failures
 from ciphermq.client.database.drivers import ApplicationSide
 from ciphermq.client.inbox.postgres_tables import TABLES as INBOX_TABLES
-from ciphermq.client.outbox.postgres_tables import TABLES as OUTBOX_TABLES
 from ciphermq.errors import InboxError, StoreError, UsageError
-from ciphermq.kombu import celery_hooks
-from ciphermq.kombu.connection import read_settings
-from ciphermq.kombu.payload import decode_origin, encode
-from ciphermq.kombu.publishing import timing
+from ciphermq.kombu import celery_hooks, eager
+from ciphermq.kombu.outbox_producer import OutboxProducer
+from ciphermq.kombu.payload import decode_origin
 
 with needing("a Celery task"):
-    from celery import Task
+    from celery import Task, signals, signature
+    from celery.app.task import Context
     from celery.exceptions import Ignore, Reject, Retry
+    from celery.local import Proxy
 
-    from kombu import Producer
+    from ciphermq.kombu import follow_ups, storing
 
 if TYPE_CHECKING:
     from ciphermq.client.inbox.postgres_inbox import PostgresInbox
@@ -45,10 +49,9 @@ TASK_REQUEUE_PAUSE: Final = 5.0  # limit
 """How long a Celery task whose database is unavailable waits before it is requeued. Without that, a
 failover would use up its delivery attempts."""
 
-_SUCCESSORS: Final = "ciphermq_successors"
-"""The attribute of a running task's request that collects the messages with the same task id."""
+_MAPS: Final = ("celery.map", "celery.starmap", "celery.chunks")
+"""Celery's built-in tasks that call another task as a function."""
 
-_SENDING: Final = ApplicationSide(OUTBOX_TABLES)
 _RECEIVING: Final = ApplicationSide(INBOX_TABLES)
 
 _log = get_logger("client.kombu")
@@ -61,9 +64,12 @@ class TransactionalTask(Task):
     `delay` and `apply_async` then add the task to the Outbox, in the open transaction.
 
     A worker runs the task inside a transaction, which the task must neither commit nor roll back.
-    If the task returns or raises `Ignore`, that is committed. A duplicate is ignored. A task that
-    fails is rolled back and becomes a dead letter, unless the database was unavailable or reported
-    a conflict: then it is requeued.
+    If the task returns, that is committed together with its callbacks and the next step of its
+    chain; if it raises `Ignore`, without them. A duplicate is ignored. A task that fails is rolled
+    back and becomes a dead letter, unless the database was unavailable or reported a conflict: then
+    it is requeued. An eager task runs in a savepoint of its caller's transaction.
+
+    Sending its `map`, `starmap` or `chunks` raises `UsageError`: use a `group`.
 
     Attributes:
         database: The present thread's connection: Django's `connection`, a `scoped_session` of
@@ -73,6 +79,7 @@ class TransactionalTask(Task):
         inbox: The `PostgresInbox` that the workers share.
         acks_late: True: a message stays with the broker until its transaction is committed.
         reject_on_worker_lost: True: the task of a killed process is requeued.
+        retry_on_worker_lost: False, since a killed process may have committed its task.
         acks_on_failure_or_timeout: False: a failed task becomes a dead letter.
         ignore_result: True, since with `rpc://` a call needs the broker to declare a queue.
     """
@@ -83,8 +90,26 @@ class TransactionalTask(Task):
 
     acks_late = True
     reject_on_worker_lost = True
+    retry_on_worker_lost = False
     acks_on_failure_or_timeout = False
     ignore_result = True
+
+    @classmethod
+    def bind(cls, app: Any) -> Any:
+        """Bind the task to its application. Celery calls this.
+
+        Args:
+            app: The Celery application.
+
+        Returns:
+            The application.
+        """
+        if not issubclass(type(app), Proxy):  # `current_app`, for a base class
+            celery_hooks.wrap_send_task(app, _send_task)
+        if app.finalized:
+            _ack_chord_parts_late(app)
+        app.on_after_finalize.connect(_ack_chord_parts_late)
+        return super().bind(app)
 
     def apply_async(
         self,
@@ -111,67 +136,115 @@ class TransactionalTask(Task):
             Celery's `AsyncResult`.
 
         Raises:
-            UsageError: The connection is in autocommit mode and has no open transaction, or an
-                attribute of the class is not set.
+            UsageError: The connection is in autocommit mode and has no open transaction, an
+                attribute of the class is not set, or an option would break the guarantee.
             BatchTooLarge: The task's message has more than 1 MiB.
             StoreError: The database is down, or a table or a right is missing.
         """
         call = partial(super().apply_async, args, kwargs, task_id)
+        running = self.app.current_worker_task
         if self.app.conf.task_always_eager:
+            if database is None and running is None:
+                eager.begin_as_a_call_would(self.database)
             return call(producer, *more, **options)
+        self._check_options(options)
+        if options.get("chord"):  # most result backends find a chord's members by their results
+            options["ignore_result"] = False
+        outbox = self._required("outbox")
+        sent_with = options | {"task_id": task_id, "producer": producer}
+        connection = self._required("database") if database is None else database
+        transaction = storing.transaction_followed_by(self.name, sent_with)
+        if transaction is not None:
+            store = transaction.store(task_id)
+            if connection is not transaction.connection:  # its Outbox may be in another database
+                outbox = transaction.task._required("outbox")  # noqa: SLF001
+        elif database is not None:
+            store = storing.for_caller(connection)
+        else:
+            store = storing.choose(running, connection, self.name, sent_with)
+        with self.app.producer_or_acquire(producer) as real:
+            return call(OutboxProducer(self.app, real, outbox, store), *more, **options)
+
+    def delay_on_commit(self, *args: Any, **kwargs: Any) -> None:
+        """Call `apply_async_on_commit` with the task's arguments.
+
+        Args:
+            *args: The task's positional arguments.
+            **kwargs: The task's keyword arguments.
+        """
+        self.apply_async_on_commit(args, kwargs)
+
+    def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
+        """Call `apply_async`, under the name that Celery has for it in a Django project.
+
+        Outside a transaction of Django, the task is committed at once.
+
+        Args:
+            *args: The positional arguments of `apply_async`.
+            **options: Its keyword arguments.
+        """
+        call = partial(self.apply_async, *args, **options)
+        is_eager = self.app.conf.task_always_eager
+        connection = options.get("database") or self.database
+        if not eager.is_django(connection) or (connection.in_atomic_block and not is_eager):
+            call()
+            return
+        django = import_module("django.db.transaction")
+        # The caller's transaction may be that of the default database, and not of the task's.
+        using = connection.alias if connection.in_atomic_block else None
+        django.on_commit(django.atomic(connection.alias)(call), using)
+
+    def _check_options(self, options: Mapping[str, Any]) -> None:
         if options.get("connection") is not None:
             raise UsageError(
                 "the option `connection` would send the task past the Outbox: give the database's "
                 "connection as `database`"
             )
-        connection = self._required("database") if database is None else database
-        running = self.app.current_worker_task
-        successors = getattr(running.request, _SUCCESSORS, None) if running else None
-        # No application is there to commit what Celery calls by itself: the next task of a chain,
-        # after the last one has ended, and a task of `celery beat`.
-        by_celery = running is not None or (producer is not None and not options.get("group_id"))
+        if not self.acks_late:
+            raise UsageError(
+                f"{self.name} is a TransactionalTask, and would be lost if its worker failed "
+                "before the commit: remove `acks_late=False`"
+            )
+        if self.retry_on_worker_lost:
+            raise UsageError(
+                f"{self.name} is a TransactionalTask, and would have its effect twice if its "
+                "worker failed after the commit: remove `retry_on_worker_lost`"
+            )
 
-        def publish(message: dict[str, Any], exchange: str, key: str) -> None:
-            add = self._adding(connection, message, exchange, key)
-            if successors is not None and task_id == running.request.id:
-                successors.append(add)
-                return
-            alone = by_celery and database is None and not _SENDING.in_transaction(connection)
-            with _SENDING.transaction(connection) if alone else nullcontext():
-                add()
-
-        with self.app.producer_or_acquire(producer) as real:
-            return call(_OutboxProducer(real, publish), *more, **options)
-
-    def _adding(
-        self, connection: object, message: dict[str, Any], exchange: str, key: str
-    ) -> Callable[[], object]:
-        """The call that adds a message to the Outbox, with the transport's names and format."""
-        outbox, conf = self._required("outbox"), self.app.conf
-        settings = read_settings(conf.broker_write_url or conf.broker_url or "")
-        message["properties"]["delivery_info"] = {"exchange": exchange, "routing_key": key}
-        ttl, due = timing(message)
-        return partial(
-            outbox.add,
-            connection,
-            encode(message),
-            to=settings.to or outbox.sender,
-            exchange=exchange and settings.prefix + exchange,
-            routing_key=key if exchange else settings.prefix + key,
-            ttl=ttl,
-            at=due,
-        )
+    # --- running ------------------------------------------------------------------------------
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        request = self.request
-        if request.called_directly or request.is_eager:
+        if self.request.is_eager:
+            return self._execute(super().__call__, *args, **kwargs)
+        if not self.request.called_directly:
+            return self._execute(self.run, *args, **kwargs)
+        running = self.app.current_worker_task
+        if running is not None and running.name in _MAPS:
+            raise _map_refused(running.name, self.name)
+        # Celery itself calls an errback that takes the failed request, and commits nothing.
+        failed = args[0] if args and isinstance(args[0], Context) else None
+        if failed is None:
+            block: Any = nullcontext()
+        elif failed.is_eager:
+            block = eager.atomic(self.database)
+        else:
+            block = _RECEIVING.transaction(self._required("database"))
+        with block:
             return super().__call__(*args, **kwargs)
-        if hasattr(request, _SUCCESSORS):  # it calls itself, inside its transaction
-            return self.run(*args, **kwargs)
-        successors: list[Callable[[], object]] = []
-        setattr(request, _SUCCESSORS, successors)
+
+    def _execute(self, run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        request, body = self.request, partial(run, *args, **kwargs)
+        if request.is_eager:
+            return _commit_also_if_ignored(eager.atomic(self.database), body)
+        if request.called_directly or celery_hooks.transaction.get() is not None:
+            return body()  # it calls itself, inside its transaction
+        transaction = storing.TaskTransaction(self, None)
+        token = celery_hooks.transaction.set(transaction)
         try:
-            return self._run_once(partial(self.run, *args, **kwargs), successors)
+            transaction.connection = self._required("database")
+            return self._run_once(body, transaction)
+        except (Ignore, Reject, Retry):
+            raise
         except Exception as error:
             conflict = failures.sqlstate(error) in failures.CONFLICTS
             if not conflict and not self._is_outage(error):
@@ -184,30 +257,33 @@ class TransactionalTask(Task):
             time.sleep(0 if conflict else TASK_REQUEUE_PAUSE)
             raise Reject(failures.reason(error), requeue=True) from error
         finally:
-            delattr(request, _SUCCESSORS)
+            celery_hooks.transaction.reset(token)
 
-    def _run_once(self, run: Callable[[], Any], successors: list[Callable[[], object]]) -> Any:
-        result, ending = None, None
+    def _run_once(self, body: Callable[[], Any], transaction: storing.TaskTransaction) -> Any:
+        def with_successors() -> Any:
+            result = body()
+            transaction.returned = True
+            follow_ups.send_successors(self, result)
+            transaction.returned = False  # what Django's `on_commit` calls is not among them
+            return result
+
         try:
-            with self._once(successors):
-                try:
-                    result = run()
-                except Ignore as ignored:  # `replace` ends so
-                    ending = ignored
+            result = _commit_also_if_ignored(self._once(transaction), with_successors)
         except Retry:
-            if successors:
-                with self._once(successors):
+            if transaction.retries:
+                with self._once(transaction):
                     pass
             raise
-        if ending is not None:
-            raise ending
+        # A subclass's `__call__` may have put a copy above the request that Celery reads.
+        for request in self.request_stack.stack:
+            follow_ups.forget_successors(request)
         return result
 
     @contextmanager
-    def _once(self, successors: list[Callable[[], object]]) -> Iterator[None]:
-        """Commit the block with the message's Inbox entry and its successors. Raises `Ignore` if
-        the entry is there."""
-        connection, inbox = self._required("database"), self._required("inbox")
+    def _once(self, transaction: storing.TaskTransaction) -> Iterator[None]:
+        """Commit the block with the message's Inbox entry and its retries. Raises `Ignore` if the
+        entry is there."""
+        connection, inbox = transaction.connection, self._required("inbox")
         origin = (getattr(self.request, "properties", None) or {}).get(celery_hooks.ORIGIN)
         if origin is None:
             raise UsageError(f"{self.name} is a TransactionalTask, so its broker must be cmq://")
@@ -215,8 +291,8 @@ class TransactionalTask(Task):
             if not inbox.claim(connection, *decode_origin(origin)):
                 raise Ignore
             yield
-            for add in successors:
-                add()
+            for add in transaction.retries:
+                add(connection)
 
     def _is_outage(self, error: Exception) -> bool:
         """Whether the database failed, and not the task."""
@@ -230,43 +306,65 @@ class TransactionalTask(Task):
         return value
 
 
-class _OutboxProducer:
-    """Takes the place of Kombu's producer in one call. It is also the channel of a real one, which
-    serialises and compresses."""
+def _commit_also_if_ignored(block: Any, body: Callable[[], Any]) -> Any:
+    with block:
+        try:
+            return body()
+        except Ignore as ignored:  # `replace` ends so
+            ending = ignored
+    raise ending
 
-    def __init__(self, real: Any, publish: Callable[[dict[str, Any], str, str], None]) -> None:
-        self._real = real
-        self._publish = publish
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._real, name)
+# --- hooks into Celery ----------------------------------------------------------------------------
 
-    def publish(self, body: Any, **options: Any) -> None:
-        # This event would announce a task that may be rolled back.
-        if options.get("routing_key") == "task.sent" and isinstance(body, dict) and "type" in body:
-            return
-        # Workers declare their queues. Until one has, the relay holds the task.
-        options |= {"declare": None, "retry": False}
-        Producer(self, auto_declare=False).publish(body, **options)
 
-    def prepare_message(
-        self,
-        body: bytes | str,
-        priority: int | None,
-        content_type: str,
-        content_encoding: str,
-        headers: dict[str, Any],
-        properties: dict[str, Any],
-    ) -> dict[str, Any]:
-        return {
-            "body": body,
-            "content-encoding": content_encoding,
-            "content-type": content_type,
-            "headers": headers,
-            "properties": {"priority": priority or 0, **properties},
-        }
+def _send_task(
+    app: Any,
+    send: Callable[..., Any],
+    /,
+    name: str,
+    args: Any = None,
+    kwargs: Any = None,
+    *more: Any,
+    **options: Any,
+) -> Any:
+    """Send any task of an application that has a `TransactionalTask`."""
+    for each in ({"task": name, "kwargs": kwargs}, *follow_ups.linked(options)):
+        if each["task"] in _MAPS:
+            mapped = signature((each["kwargs"] or {}).get("task"), app=app).task
+            if isinstance(app.tasks.get(mapped), TransactionalTask):
+                raise _map_refused(each["task"], mapped)
+    stored = isinstance(options.get("producer"), OutboxProducer)
+    transaction = None if stored else storing.transaction_followed_by(name, options)
+    if transaction is None:
+        return send(name, args, kwargs, *more, **options)
+    outbox = transaction.task._required("outbox")  # noqa: SLF001
+    store = transaction.store(options.get("task_id"))
+    with app.producer_or_acquire(options.pop("producer", None)) as real:
+        # An ordinary task has no Inbox, so it would run again whenever its receipt is late.
+        producer = OutboxProducer(app, real, outbox, store, receipt=False)
+        return send(name, args, kwargs, *more, producer=producer, **options)
 
-    def basic_publish(
-        self, message: dict[str, Any], exchange: str, routing_key: str, **_: Any
-    ) -> None:
-        self._publish(message, exchange or "", routing_key or "")
+
+def _map_refused(built_in: str, name: str) -> UsageError:
+    return UsageError(
+        f"{name} is a TransactionalTask, and `map`, `starmap` and `chunks` would run it inside the "
+        f"ordinary task {built_in}, without Outbox and Inbox: send a `group` of its signatures"
+    )
+
+
+def _ack_chord_parts_late(sender: Any, **_: object) -> None:
+    if (task := sender.tasks.get(follow_ups.CHORD_PART)) is not None:
+        task.acks_late = task.reject_on_worker_lost = True
+
+
+def _guard_run(task: Any, **_: object) -> None:
+    """Keep the transaction under a subclass whose `__call__` goes straight to `run`, as the one in
+    Flask's manual does."""
+    overridden = type(task).__call__ is not TransactionalTask.__call__
+    if overridden and isinstance(task, TransactionalTask) and "_ciphermq_run" not in vars(task):
+        guarded = wraps(task.run)(partial(task._execute, task.run))  # noqa: SLF001
+        vars(task).update(run=guarded, _ciphermq_run=True)
+
+
+signals.task_prerun.connect(_guard_run)

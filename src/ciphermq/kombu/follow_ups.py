@@ -1,0 +1,98 @@
+"""The tasks that Celery sends for a task that has run: its follow-ups.
+
+They are the next step of its chain, its callbacks and errbacks, its chord's body, its retry and its
+replacement. Celery sends them through the same calls as an application does, but no application is
+there to commit them or to handle their errors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, Literal
+
+from celery import signature
+
+Kind = Literal["successor", "errback", "chord body"]
+
+CHORD_PART: Final = "celery.accumulate"
+"""The built-in task that gives a committed task's result to its chord."""
+
+_CHORD_UNLOCK: Final = "celery.chord_unlock"
+_LINKS: Final = ("chain", "chord", "link", "link_error")
+"""The options whose values are signatures."""
+
+
+def kind_of(running: Any, name: str, options: Mapping[str, Any]) -> Kind | None:
+    """What the task `name`, sent with `options`, is for the task that a worker is `running`.
+
+    None: the application has called it, in the task's body or in a hook."""
+    if running is None or running.request.is_eager:
+        return None
+    request, task_id = running.request, options.get("task_id")
+    replaces = (options.get("replaced_task_nesting") or 0) > (request.replaced_task_nesting or 0)
+    if replaces or task_id == request.id or running.name == _CHORD_UNLOCK:
+        return "successor"
+    successors = [(request.chain or [])[-1:], request.callbacks]
+    if name == _CHORD_UNLOCK and any(successors):
+        return "successor"
+    sources: dict[Kind, object] = {
+        "chord body": request.chord,
+        "successor": successors,
+        "errback": request.errbacks,
+    }
+    for kind, source in sources.items():
+        for each in _members(source):
+            # Celery gives a follow-up its id in advance, or passes on the id of the first task.
+            if each["task"] == name and (
+                options.get("root_id") or (task_id and task_id == each["options"].get("task_id"))
+            ):
+                return kind
+    return None
+
+
+def linked(options: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+    """All signatures that can follow a task that is sent with `options`."""
+    waiting, seen = [options], set()
+    while waiting:
+        following = waiting.pop()
+        for each in _members([following.get(name) for name in _LINKS]):
+            if id(each) not in seen:  # all members of a chord refer to one body
+                seen.add(id(each))
+                waiting.append(each["options"])
+                yield each
+
+
+def _members(canvas: Any) -> Iterator[Mapping[str, Any]]:
+    """A signature or a list of them, and the members of each chain, group and chord."""
+    if not isinstance(canvas, Mapping):
+        for each in () if canvas is None or isinstance(canvas, str) else canvas:
+            yield from _members(each)
+        return
+    yield canvas
+    if canvas.get("subtask_type"):
+        yield from _members([canvas["kwargs"].get(name) for name in ("tasks", "header", "body")])
+
+
+def send_successors(task: Any, result: object) -> None:
+    """Send now what Celery would send after the running `task` has returned `result`."""
+    app, request = task.app, task.request
+    options = {"parent_id": request.id, "root_id": request.root_id or request.id}
+    if app.conf.task_inherit_parent_priority:
+        options["priority"] = request.delivery_info.get("priority")
+    for callback in request.callbacks or ():
+        signature(callback, app=app).apply_async((result,), **options)
+    if request.chain:
+        *rest, step = request.chain
+        signature(step, app=app).apply_async((result,), chain=rest, **options)
+    if request.chord:
+        # The result backend counts a chord's members, and takes no part in a transaction. So
+        # another message takes this task's place in the chord, as after `Task.replace`.
+        options = task.signature_from_request().options
+        options |= dict.fromkeys(("chain", "link", "link_error", "expires", "shadow"))
+        options |= {"ignore_result": False, "serializer": task.serializer}
+        app.tasks[CHORD_PART].apply_async((result,), {"index": 0}, **options)
+
+
+def forget_successors(request: Any) -> None:
+    """Keep Celery from sending again what `send_successors` has sent."""
+    request.callbacks = request.chain = request.chord = None

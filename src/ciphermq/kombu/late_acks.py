@@ -1,0 +1,122 @@
+"""Keeps a worker from acking a task with `acks_late` whose follow-up could not be sent.
+
+Celery takes that error for the task's own failure: it acks the task, and the rest of the chain is
+lost. It has no hook between sending and acking, so importing this module wraps each task's tracer,
+the function that runs the task and then sends its follow-ups.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from celery import Task, states
+from celery.app import trace
+from celery.exceptions import Reject
+from kombu.exceptions import EncodeError
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.database import failures
+from ciphermq.errors import BatchTooLarge, UsageError
+from ciphermq.kombu import celery_hooks, follow_ups
+
+FOLLOW_UP_PAUSE: Final = 5.0  # limit
+"""How long a Celery worker waits after it could not send what follows a task, before it requeues
+the task or tries again."""
+
+_log = get_logger("client.kombu")
+
+
+@dataclass
+class _TaskRun:
+    has_sent: bool = False
+    """Whether one of its follow-ups has been sent."""
+
+
+_run: ContextVar[_TaskRun | None] = ContextVar("ciphermq task run", default=None)
+
+
+class _FollowUpNotSent(BaseException):
+    """Leaves Celery's tracer. An `Exception` would be stored there as the task's result."""
+
+    def __init__(self, reason: str, *, requeue: bool) -> None:
+        self.reason = reason
+        self.requeue = requeue
+
+
+def _send(app: Any, send: Callable[..., Any], /, name: str, *args: Any, **options: Any) -> Any:
+    run, running = _run.get(), app.current_worker_task
+    # An error in a task's transaction rolls that back, and `TransactionalTask` handles it.
+    if run is None or celery_hooks.transaction.get() is not None:
+        return send(name, *args, **options)
+    if (kind := follow_ups.kind_of(running, name, options)) is None:
+        return send(name, *args, **options)
+    while True:
+        try:
+            result = send(name, *args, **options)
+        except EncodeError:  # the task has returned what can't be serialised, so it has failed
+            raise
+        except Exception as error:
+            reason = f"its {kind} {name} was not sent: {failures.reason(error)}"
+            # Celery sends the errbacks of a rejected task, which would fail once more.
+            if isinstance(error, BatchTooLarge | UsageError):
+                raise _FollowUpNotSent(reason, requeue=kind == "errback") from error
+            # A second run would send the others again, and a chord counts each member only once.
+            if not run.has_sent and kind != "chord body":
+                raise _FollowUpNotSent(reason, requeue=True) from error
+            _log.warning("a task waits to send its follow-up", task=running.name, reason=reason)
+            time.sleep(FOLLOW_UP_PAUSE)
+        else:
+            run.has_sent = True
+            return result
+
+
+def _trace(
+    task: Any, tracer: Callable[..., Any], task_id: str, args: Any, kwargs: Any, request: Any = None
+) -> Any:
+    token = _run.set(_TaskRun())
+    try:
+        return tracer(task_id, args, kwargs, request)
+    except _FollowUpNotSent as failure:
+        return _rejected(task, failure.reason, requeue=failure.requeue)
+    except (Reject, MemoryError):
+        raise
+    except Exception as error:
+        # Celery comes to the chord and the errbacks only after it has stored the task's result.
+        if not request or not (request.get("chord") or request.get("errbacks")):
+            raise
+        return _rejected(task, f"its result was not stored: {failures.reason(error)}", requeue=True)
+    finally:
+        _run.reset(token)
+
+
+def _rejected(task: Any, reason: str, *, requeue: bool) -> Any:
+    """What a tracer returns for a task that has raised `Reject`."""
+    if requeue:
+        _log.warning("a task is requeued", task=task.name, reason=reason)
+        time.sleep(FOLLOW_UP_PAUSE)
+    else:
+        _log.error("a task becomes a dead letter", task=task.name, reason=reason)
+    try:
+        raise Reject(reason, requeue=requeue) from None
+    except Reject as rejection:
+        info = trace.TraceInfo(states.REJECTED, rejection)
+        return trace.trace_ok_t(trace.ExceptionInfo(internal=True), info, None, None)
+
+
+def _get_tracer(task: Any) -> Any:
+    return vars(task).get("__trace__")
+
+
+def _set_tracer(task: Any, tracer: Callable[..., Any] | None) -> None:
+    if tracer is not None and task.acks_late and celery_hooks.uses_ciphermq(task.app):
+        celery_hooks.wrap_send_task(task.app, _send)
+        tracer = partial(_trace, task, tracer)
+    vars(task)["__trace__"] = tracer
+
+
+Task.__trace__ = property(_get_tracer, _set_tracer)

@@ -1,0 +1,88 @@
+"""Adds a task's message to an Outbox, where the transport would have published it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from ciphermq.kombu.connection import read_settings
+from ciphermq.kombu.payload import encode
+from ciphermq.kombu.publishing import timing
+from kombu import Producer
+
+if TYPE_CHECKING:
+    from ciphermq.client.outbox.postgres_outbox import PostgresOutbox
+
+AddTask = Callable[[Any], None]
+"""Adds one message in the open transaction of a connection. With None, it commits the message on
+the Outbox's own connection."""
+
+
+class OutboxProducer:
+    """Takes the place of Kombu's producer in one call. It is also the channel of a real one, which
+    serialises and compresses."""
+
+    def __init__(
+        self,
+        app: Any,
+        real: Any,
+        outbox: PostgresOutbox,
+        store: Callable[[AddTask], None],
+        *,
+        receipt: bool = True,
+    ) -> None:
+        """`store` chooses the message's transaction."""
+        self._app = app
+        self._real = real
+        self._outbox = outbox
+        self._store = store
+        self._receipt = receipt
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._real, name)
+
+    def publish(self, body: Any, **options: Any) -> None:
+        # This event would announce a task that may be rolled back.
+        if options.get("routing_key") == "task.sent" and isinstance(body, dict) and "type" in body:
+            return
+        # Workers declare their queues. Until one has, the relay holds the task.
+        options |= {"declare": None, "retry": False}
+        Producer(self, auto_declare=False).publish(body, **options)
+
+    def prepare_message(
+        self,
+        body: bytes | str,
+        priority: int | None,
+        content_type: str,
+        content_encoding: str,
+        headers: dict[str, Any],
+        properties: dict[str, Any],
+    ) -> dict[str, Any]:
+        return {
+            "body": body,
+            "content-encoding": content_encoding,
+            "content-type": content_type,
+            "headers": headers,
+            "properties": {"priority": priority or 0, **properties},
+        }
+
+    def basic_publish(
+        self, message: dict[str, Any], exchange: str, routing_key: str, **_: Any
+    ) -> None:
+        exchange, key, conf = exchange or "", routing_key or "", self._app.conf
+        settings = read_settings(conf.broker_write_url or conf.broker_url or "")
+        message["properties"]["delivery_info"] = {"exchange": exchange, "routing_key": key}
+        ttl, due = timing(message)
+        self._store(
+            partial(
+                self._outbox._add_task,  # noqa: SLF001 - not for applications
+                payload=encode(message),
+                receipt=self._receipt,
+                to=settings.to or self._outbox.sender,
+                exchange=exchange and settings.prefix + exchange,
+                routing_key=key if exchange else settings.prefix + key,
+                ttl=ttl,
+                at=due,
+            )
+        )
