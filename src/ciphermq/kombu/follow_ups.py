@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, Literal
 
-from celery import signature
+from celery import signals, signature
 
 Kind = Literal["successor", "errback", "chord body"]
 
@@ -18,6 +18,7 @@ CHORD_PART: Final = "celery.accumulate"
 """The built-in task that gives a committed task's result to its chord."""
 
 _CHORD_UNLOCK: Final = "celery.chord_unlock"
+_NEXT_STEP: Final = "ciphermq_next_step"
 _LINKS: Final = ("chain", "chord", "link", "link_error")
 """The options whose values are signatures."""
 
@@ -32,7 +33,7 @@ def kind_of(running: Any, name: str, options: Mapping[str, Any]) -> Kind | None:
     replaces = (options.get("replaced_task_nesting") or 0) > (request.replaced_task_nesting or 0)
     if replaces or task_id == request.id or running.name == _CHORD_UNLOCK:
         return "successor"
-    successors = [(request.chain or [])[-1:], request.callbacks]
+    successors = [request.get(_NEXT_STEP), request.callbacks]
     if name == _CHORD_UNLOCK and any(successors):
         return "successor"
     sources: dict[Kind, object] = {
@@ -48,6 +49,15 @@ def kind_of(running: Any, name: str, options: Mapping[str, Any]) -> Kind | None:
             ):
                 return kind
     return None
+
+
+def _note_next_step(task: Any, **_: object) -> None:
+    # Celery 5.5 removes the step from the request's chain before it sends it.
+    if task.request.chain:
+        setattr(task.request, _NEXT_STEP, task.request.chain[-1:])
+
+
+signals.task_prerun.connect(_note_next_step)
 
 
 def linked(options: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
