@@ -50,10 +50,15 @@ def hold_lock():
     with disk.locked(pathlib.Path("lock")):
         time.sleep(0.01)
 
-other = threading.Thread(target=hold_lock)
-other.start()
-hold_lock()
-other.join()
+def hold_sqlite():
+    with ciphermq.Outbox("outbox.db") as in_file, in_file.transaction():
+        time.sleep(0.01)
+
+for hold in hold_lock, hold_sqlite:
+    other = threading.Thread(target=hold)
+    other.start()
+    hold()
+    other.join()
 ends = socket.socketpair()
 assert _accepts_data(ends[0].fileno())
 

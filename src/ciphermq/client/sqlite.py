@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from ciphermq._common import disk, limits
+from ciphermq._common import clock, disk, greenlets, limits
 from ciphermq.errors import CipherMQError, UsageError
 
 _PAGE_SIZE: Final = 32 * limits.KIB
@@ -102,7 +102,7 @@ class SqliteStore:
                 f"your own writes inside the {self._name}'s"
             )
         with self._explained(f"the {self._name} can't be written"):
-            connection.execute("BEGIN IMMEDIATE")
+            _begin(connection)
             connection.execute("SAVEPOINT ciphermq")
         try:
             yield connection
@@ -164,14 +164,8 @@ class SqliteStore:
 
     def wipe_log(self) -> bool:
         """Empty SQLite's log, where deleted rows may remain; False while others read from it."""
-        with self._explained(f"the {self._name} can't be written"):
-            ((timeout,),) = self.connection.execute("PRAGMA busy_timeout").fetchall()
-            self.connection.execute("PRAGMA busy_timeout = 0")
-            try:
-                query = "PRAGMA wal_checkpoint(TRUNCATE)"
-                ((busy, _, _),) = self.connection.execute(query).fetchall()
-            finally:
-                self.connection.execute(f"PRAGMA busy_timeout = {timeout}")
+        with self._explained(f"the {self._name} can't be written"), _not_waiting(self.connection):
+            ((busy, _, _),) = self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
         return not busy
 
     def close(self) -> None:
@@ -211,6 +205,36 @@ class SqliteStore:
     def _version(self, table: str) -> int:
         row = self.connection.execute(f"SELECT max(version) FROM {table}").fetchone()  # noqa: S608
         return int(row[0] or 0)
+
+
+@contextmanager
+def _not_waiting(connection: sqlite3.Connection) -> Iterator[float]:
+    """Have SQLite wait for no lock in the block. Yields the seconds that it would wait."""
+    ((milliseconds,),) = connection.execute("PRAGMA busy_timeout").fetchall()
+    connection.execute("PRAGMA busy_timeout = 0")
+    try:
+        yield milliseconds / 1000
+    finally:
+        connection.execute(f"PRAGMA busy_timeout = {milliseconds}")
+
+
+def _begin(connection: sqlite3.Connection) -> None:
+    """Begin a transaction with the write lock."""
+    if not greenlets.are_threads():
+        connection.execute("BEGIN IMMEDIATE")
+        return
+    # SQLite's own wait would stop all greenlets, also the one that holds the lock.
+    with _not_waiting(connection) as timeout:
+        deadline = clock.source.monotonic() + timeout
+        while True:
+            try:
+                connection.execute("BEGIN IMMEDIATE")
+                return
+            except sqlite3.OperationalError as error:
+                busy = error.sqlite_errorname.startswith("SQLITE_BUSY")
+                if not busy or clock.source.monotonic() >= deadline:
+                    raise
+            clock.source.sleep(0.005)
 
 
 def _check_place(where: object, name: str) -> None:
