@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 from typing import cast
 
 import msgspec
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto import receipts
 from ciphermq.crypto.pki import names, pem
 from ciphermq.crypto.pki.verify import ChainVerifier
-from ciphermq.errors import IdentityError, ReceiptInvalid, UsageError
+from ciphermq.errors import IdentityError, ReceiptInvalid, RevocationListStale, UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.receipt import parse
+
+_log = get_logger("client")
 
 
 class DeliveryProof(msgspec.Struct, frozen=True):
@@ -25,7 +29,7 @@ class DeliveryProof(msgspec.Struct, frozen=True):
         sender: The client that sent it.
         receiver: The client or group that it was sealed for.
         signer: The client that has signed the receipt. That is `receiver`, unless it is a group:
-            who its members were is not part of the proof.
+            then only `signers` of `verify_receipt` shows that the signer was a member.
         queue: The queue that it was taken from.
         done: True if the receiver's Inbox has committed it, False if the receiver has rejected it.
         at_ms: When the receipt was signed, by the signer's clock, in milliseconds since 1970.
@@ -41,7 +45,13 @@ class DeliveryProof(msgspec.Struct, frozen=True):
 
 
 def verify_receipt(
-    receipt: bytes, message_id: str, *, ca: str | Path, crl: str | Path
+    receipt: bytes,
+    message_id: str,
+    *,
+    ca: str | Path,
+    crl: str | Path | None = None,
+    signers: str | Iterable[str] | None = None,
+    dedicated_issuer: bool = False,
 ) -> DeliveryProof:
     """Verify offline that a receipt is genuine and names a message.
 
@@ -52,24 +62,38 @@ def verify_receipt(
         receipt: One of `MessageState.receipts`.
         message_id: The message's id.
         ca: A PEM file with the trusted CAs, such as an identity's `ca.crt`.
-        crl: A PEM file with their CRLs, such as an identity's `crl.pem`.
+        crl: A PEM file with their CRLs, such as an identity's `crl.pem`. Only a dedicated issuer
+            needs none.
+        signers: The clients of which one must have signed: the receiver, or the members of its
+            group. None accepts any client of the CA, even one that the message was not sent to.
+        dedicated_issuer: The CAs issue for this queue only, as the identity's setting of that name
+            says. Then each of their client certificates may sign.
 
     Returns:
         What the receipt says. Check that its `sender` and `receiver` are those that you expect.
 
     Raises:
-        ReceiptInvalid: The receipt is malformed or forged, its signer is not trusted, or it doesn't
-            name the message.
+        ReceiptInvalid: The receipt is malformed or forged, its signer is not trusted or not among
+            `signers`, or it doesn't name the message.
         IdentityError: A file can't be read, or `ca` has no CA's certificate.
         RevocationListStale: `crl` has no CRL of the signer's CA, or one of an unknown CA.
-        UsageError: `receipt` is not bytes, or `message_id` is no message id.
+        UsageError: `receipt` is not bytes, `message_id` is no message id, `signers` are not names
+            of clients, or `crl` is missing.
     """
     if not isinstance(cast("object", receipt), bytes | bytearray | memoryview):
         raise UsageError(
             f"a receipt is bytes, such as `state.receipts[0]`, not {type(receipt).__name__}"
         )
     base_id, index = ids.parse_message_id(message_id)
-    verifier = ChainVerifier(_blocks("CERTIFICATE", ca), _blocks("X509 CRL", crl))
+    expected = None if signers is None else _clients(signers)
+    if not isinstance(cast("object", dedicated_issuer), bool):  # "false" would count as true
+        raise UsageError(f"dedicated_issuer is True or False, not {dedicated_issuer!r}")
+    if crl is None and not dedicated_issuer:
+        raise UsageError("give the CA's `crl`, or `dedicated_issuer=True` for a CA that has none")
+    crls = () if crl is None else _blocks("X509 CRL", crl)
+    if crl is not None and not crls:
+        raise RevocationListStale(f"{crl} has no CRL in PEM format")
+    verifier = ChainVerifier(_blocks("CERTIFICATE", ca), crls, dedicated=dedicated_issuer)
     try:
         signer = names.load(parse(receipt).chain[0])
         its_crls = [
@@ -79,6 +103,15 @@ def verify_receipt(
         raise ReceiptInvalid(f"the receipt's certificate can't be read: {error}") from error
     verified = receipts.verify(receipt, verifier, its_crls[0].this_update_ms if its_crls else 0)
     said = verified.said
+    # Any client that learns a message's id can sign for it, in its own name or in a group's.
+    if expected is not None and verified.signer not in expected:
+        raise ReceiptInvalid(f"the receipt's signer, {verified.signer!r}, is not among `signers`")
+    if expected is None and said.receiver != verified.signer:
+        _log.warning(
+            "a group's receipt is verified without `signers`, so its signer may be no member",
+            group=said.receiver,
+            signer=verified.signer,
+        )
     outcomes = [
         each.done for each in said.ranges if each.base_id == base_id and each.bits >> index & 1
     ]
@@ -93,6 +126,14 @@ def verify_receipt(
         any(outcomes),
         said.at_ms,
     )
+
+
+def _clients(signers: object) -> list[object]:
+    several = isinstance(signers, Iterable) and not isinstance(signers, str)
+    clients = list(cast("Iterable[object]", signers)) if several else [signers]
+    if not clients or not all(isinstance(each, str) and ids.is_client_id(each) for each in clients):
+        raise UsageError(f"signers are names of clients, for a group its members, not {signers!r}")
+    return clients
 
 
 def _blocks(label: str, path: str | Path) -> tuple[bytes, ...]:
