@@ -22,10 +22,10 @@ from typing import Any, Final, TypeVar, cast
 
 import asyncpg
 
-from ciphermq._common import greenlets, key_service, limits, threads
+from ciphermq._common import clock, greenlets, key_service, limits, threads
 from ciphermq.client.database import failures
 from ciphermq.client.database.address import DatabaseAddress, host_text
-from ciphermq.client.database.operations import Operation, Rows, Sql, perform_async
+from ciphermq.client.database.operations import Operation, Rows, Sql, perform_async, query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import KeyServiceFailed, UsageError
 
@@ -46,6 +46,8 @@ _FAILURES: Final = (
     asyncpg.InterfaceError,
     asyncpg.InternalClientError,  # the server has ended, and the connection has not noticed yet
 )
+
+_READ_ONLY: Final = "SELECT WHERE current_setting('transaction_read_only') = 'on'"
 
 _INHERITED: Final[list[object]] = []
 """The loops and connections of a parent process. Collecting them would close what it still uses."""
@@ -87,6 +89,19 @@ class OwnConnection:
         """Create or upgrade the tables, unless that was done."""
         self._submit(self._tables.create(), creating=True).result()
 
+    @property
+    def interrupted_at(self) -> float:
+        """When the connection was last found lost or the database down, on the monotonic clock."""
+        session = self._session
+        return -math.inf if session is None else session.interrupted_at
+
+    def probe(self, *, anew: bool) -> None:
+        """Raise a temporary error unless the database takes writes, and with `anew` connections."""
+        with self._starting:
+            session = self._started()
+            answer = session.submit(session.probe(min(self._timeout, DATABASE_CONNECT), anew))
+        answer.result()
+
     def close(self) -> None:
         """Disconnect, once the operations under way have ended. A later call connects again."""
         with self._starting:
@@ -105,18 +120,23 @@ class OwnConnection:
     def _address(self) -> DatabaseAddress:
         return self._fixed or DatabaseAddress(self._where)
 
+    def _started(self) -> _DatabaseSession:
+        if self._session is None:
+            self._session = _DatabaseSession(self, self._address(), self._tables)
+        return self._session
+
     def _submit(self, operation: Operation[T], *, creating: bool = False) -> Future[T]:
         with self._starting:
-            if self._session is None:
-                self._session = _DatabaseSession(self, self._address(), self._tables)
+            session = self._started()
             timeout = DATABASE_MIGRATION if creating else self._timeout
-            return self._session.submit(self._session.transact(operation, timeout, creating))
+            return session.submit(session.transact(operation, timeout, creating))
 
 
 class _DatabaseSession:
     """The thread, its loop and the present connection."""
 
     def __init__(self, owner: OwnConnection, address: DatabaseAddress, tables: TableSet) -> None:
+        self.interrupted_at = -math.inf
         self._address = address
         self._hosts = list(address.hosts)
         self._tables = tables
@@ -145,6 +165,31 @@ class _DatabaseSession:
             self._disconnect()
         self._loop.call_soon(self._loop.stop)
 
+    async def probe(self, seconds: float, anew: bool) -> None:
+        try:
+            async with asyncio.timeout(seconds):
+                read_only = await self.transact(query(_READ_ONLY), seconds, False)
+                if read_only:  # another host may have taken over
+                    self.interrupted_at = clock.source.monotonic()
+                if anew or read_only:
+                    await self._connect_anew()
+        except TimeoutError as error:
+            self.interrupted_at = clock.source.monotonic()
+            raise failures.explained(error, self._tables, str(self._address)) from error
+
+    async def _connect_anew(self) -> None:
+        """Replace the connection. The present one is kept until then: its slot may be the last."""
+        async with self._lock:
+            present, self._connection = self._connection, None
+            try:
+                await self._connect()
+            except BaseException:
+                self._disconnect()
+                self._connection = present
+                raise
+            if present is not None:
+                present.terminate()
+
     async def transact(self, operation: Operation[T], timeout: float, creating: bool) -> T:  # noqa: ASYNC109
         async def execute(statement: Sql) -> Rows:
             async with asyncio.timeout(timeout):
@@ -164,6 +209,8 @@ class _DatabaseSession:
                 # That rolls back, without waiting for a server that may be gone or a standby.
                 self._disconnect()
                 if isinstance(error, _FAILURES):
+                    if failures.is_lost(error):
+                        self.interrupted_at = clock.source.monotonic()
                     raise failures.explained(error, self._tables, str(self._address)) from error
                 raise
             return result
@@ -181,6 +228,7 @@ class _DatabaseSession:
                     await self._connection.execute(begin)
                 return
             except _FAILURES:
+                self.interrupted_at = clock.source.monotonic()
                 self._disconnect()
         await self._connect()
         async with asyncio.timeout(seconds):
@@ -211,6 +259,7 @@ class _DatabaseSession:
             if not fetched:  # it may have been rotated since
                 await self._connect()
                 return
+        self.interrupted_at = clock.source.monotonic()
         raise self._tables.error(
             f"the {self._tables.name} can't connect to {self._address} ({'; '.join(reasons)})",
             temporary=temporary,
@@ -244,8 +293,7 @@ class _DatabaseSession:
             password=self._password,
             statement_cache_size=0,  # a pooler would not keep named statements
         )
-        read_only = "SELECT WHERE current_setting('transaction_read_only') = 'on'"
-        if await self._connection.execute(read_only) != "SELECT 0":
+        if await self._connection.execute(_READ_ONLY) != "SELECT 0":
             raise asyncpg.ReadOnlySQLTransactionError("it is a standby, or read-only")
 
     def _disconnect(self) -> None:
@@ -255,6 +303,12 @@ class _DatabaseSession:
 
 
 _connections: weakref.WeakSet[OwnConnection] = weakref.WeakSet()
+
+
+def close_all() -> None:
+    """Close every connection of this process, so that a test's database can be dropped."""
+    for connection in list(_connections):
+        connection.close()
 
 
 def _after_fork() -> None:

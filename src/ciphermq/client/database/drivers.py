@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
     asynccontextmanager,
     contextmanager,
+    nullcontext,
     suppress,
 )
 from functools import lru_cache
@@ -31,8 +32,6 @@ T = TypeVar("T")
 _PARAMETER: Final = re.compile(r"\$(\d+)")
 _PROBE: Final = Sql("SELECT 1")
 """Fails in a transaction that has failed, whose ``COMMIT`` would roll back without an error."""
-
-_LIBRARIES: Final = ("psycopg", "psycopg2", "asyncpg", "sqlalchemy", "django")
 
 
 class ApplicationSide:
@@ -63,15 +62,28 @@ class ApplicationSide:
                 raise self._autocommit(driver.HOW)
             return await perform_async(self._after_check(operation), driver.execute)
 
-    @contextmanager
-    def transaction(self, connection: object) -> Iterator[None]:
-        """Begin a transaction. If the block ends without an error, it has been committed."""
+    def create_tables(self, connection: object) -> None:
+        """Create or upgrade the tables in the open transaction, as a migration does."""
         driver = self._blocking(connection)
         with self._explained():
+            perform(self._tables.create(), driver.execute)
+
+    @contextmanager
+    def transaction(
+        self, connection: object, on_commit: Callable[[], None] = lambda: None
+    ) -> Iterator[None]:
+        """Begin a transaction. If the block ends without an error, it has been committed.
+
+        `on_commit` is called after the commit, also if a hook of Django's raises then.
+        """
+        driver = self._blocking(connection)
+        with self._explained():
+            _refuse_pipeline(connection)
             if driver.in_transaction():
                 raise self._nested()
             block = driver.begin()
             block.__enter__()
+        committed = driver.watch_commit()
         try:
             yield
             with self._explained():
@@ -83,14 +95,22 @@ class ApplicationSide:
             with suppress(Exception):
                 block.__exit__(type(error), error, error.__traceback__)
             raise
-        with self._explained(committing=True):
+        try:
             block.__exit__(None, None, None)
+        except BaseException:
+            if committed():
+                on_commit()
+                raise
+            with self._explained(committing=True):
+                raise
+        on_commit()
 
     @asynccontextmanager
     async def transaction_async(self, connection: object) -> AsyncIterator[None]:
         """Do what `transaction` does, on an asynchronous connection."""
         driver = self._asynchronous(connection)
         with self._explained():
+            _refuse_pipeline(connection)
             if driver.in_transaction():
                 raise self._nested()
             block = driver.begin()
@@ -104,7 +124,8 @@ class ApplicationSide:
             with suppress(Exception):
                 await block.__aexit__(type(error), error, error.__traceback__)
             raise
-        with self._explained(committing=True):
+        # asyncpg has no hooks, and lets the errors of its socket through.
+        with self._explained(committing=True, hooks=not isinstance(driver, _AsyncpgDriver)):
             await block.__aexit__(None, None, None)
 
     def in_transaction(self, connection: object) -> bool:
@@ -119,7 +140,7 @@ class ApplicationSide:
         return (yield from operation)
 
     @contextmanager
-    def _explained(self, *, committing: bool = False) -> Iterator[None]:
+    def _explained(self, *, committing: bool = False, hooks: bool = True) -> Iterator[None]:
         try:
             yield
         except CipherMQError:
@@ -127,7 +148,8 @@ class ApplicationSide:
         except Exception as error:
             # The application catches its driver's classes: to repeat a transaction, and for a
             # deferred constraint or a hook of its own that fails at the commit.
-            theirs = isinstance(error, OSError) or _library(error) is not None
+            of_socket = isinstance(error, OSError) and not (committing and hooks)
+            theirs = of_socket or failures.library(error) is not None
             conflict = failures.sqlstate(error) in failures.CONFLICTS
             if not theirs or conflict or (committing and not failures.is_temporary(error)):
                 raise
@@ -208,7 +230,8 @@ class _BlockingDriver:
         # Not `cursor()`: the application may have chosen other kinds of cursor and row.
         psycopg = import_module("psycopg")
         with psycopg.RawCursor(self._connection, row_factory=psycopg.rows.tuple_row) as cursor:
-            cursor.execute(statement.text, statement.values, prepare=False, binary=True)
+            with _synchronised(self._connection):
+                cursor.execute(statement.text, statement.values, prepare=False, binary=True)
             return _plain(cursor.fetchall()) if cursor.rownumber is not None else []
 
     def in_transaction(self) -> bool:
@@ -216,7 +239,12 @@ class _BlockingDriver:
 
     def autocommits(self) -> bool:
         """Whether the next statement would be committed at once."""
-        return self._connection.autocommit and _psycopg_status(self._connection) == "IDLE"
+        with _synchronised(self._connection):
+            return _psycopg_autocommits(self._connection)
+
+    def watch_commit(self) -> Callable[[], bool]:
+        """Return a function that tells after an error whether the commit came before it."""
+        return lambda: False
 
     def begin(self) -> AbstractContextManager[object]:
         block: AbstractContextManager[object] = self._connection.transaction()
@@ -233,12 +261,35 @@ def _psycopg_status(connection: Any) -> str:
     return str(connection.info.transaction_status.name)
 
 
+def _psycopg_autocommits(connection: Any) -> bool:
+    return connection.autocommit and _psycopg_status(connection) == "IDLE"
+
+
+def _in_pipeline(connection: Any) -> bool:
+    return hasattr(connection, "pgconn") and bool(connection.pgconn.pipeline_status)
+
+
+def _synchronised(connection: Any) -> Any:
+    """A block that waits for pending results at both ends, as psycopg's nested pipeline does."""
+    return connection.pipeline() if _in_pipeline(connection) else nullcontext()
+
+
+def _refuse_pipeline(connection: Any) -> None:
+    if _in_pipeline(connection):
+        raise UsageError(
+            "the connection is in psycopg's pipeline mode, which holds back the results that this "
+            "call needs: make the call outside `pipeline()`. A pipeline may begin and end inside "
+            "the block of an Inbox's transaction"
+        )
+
+
 class _DjangoDriver(_BlockingDriver):
     HOW = "write inside `with transaction.atomic():`, or set ATOMIC_REQUESTS"
 
     def execute(self, statement: Sql) -> Rows:
         with self._connection.cursor() as cursor:
-            cursor.execute(_with_percent(statement.text), _named(statement))
+            with _synchronised(self._connection.connection):
+                cursor.execute(_with_percent(statement.text), _named(statement))
             return _plain(cursor.fetchall()) if cursor.description else []
 
     def in_transaction(self) -> bool:
@@ -250,6 +301,13 @@ class _DjangoDriver(_BlockingDriver):
 
     def autocommits(self) -> bool:
         return bool(self._connection.get_autocommit())
+
+    def watch_commit(self) -> Callable[[], bool]:
+        calls: list[bool] = []
+        # Inside a TestCase nothing is committed, and the test may count the hooks.
+        if len(self._connection.atomic_blocks) == 1:
+            self._connection.on_commit(lambda: calls.append(True))
+        return lambda: bool(calls)
 
     def begin(self) -> AbstractContextManager[object]:
         atomic = import_module("django.db.transaction").atomic
@@ -275,7 +333,9 @@ class _AlchemyDriver(_BlockingDriver):
         return core
 
     def execute(self, statement: Sql) -> Rows:
-        result = self._core().execute(_with_colons(statement.text), _named(statement))
+        core = self._core()
+        _refuse_pipeline(core.connection.driver_connection)
+        result = core.execute(_with_colons(statement.text), _named(statement))
         return _plain(result) if result.returns_rows else []
 
     def in_transaction(self) -> bool:
@@ -313,14 +373,16 @@ class _AsyncDriver:
         psycopg = import_module("psycopg")
         tuples = psycopg.rows.tuple_row
         async with psycopg.AsyncRawCursor(self._connection, row_factory=tuples) as cursor:
-            await cursor.execute(statement.text, statement.values, prepare=False, binary=True)
+            async with _synchronised(self._connection):
+                await cursor.execute(statement.text, statement.values, prepare=False, binary=True)
             return _plain(await cursor.fetchall()) if cursor.rownumber is not None else []
 
     def in_transaction(self) -> bool:
         return _BlockingDriver(self._connection).in_transaction()
 
     async def autocommits(self) -> bool:
-        return _BlockingDriver(self._connection).autocommits()
+        async with _synchronised(self._connection):
+            return _psycopg_autocommits(self._connection)
 
     def begin(self) -> AbstractAsyncContextManager[object]:
         block: AbstractAsyncContextManager[object] = self._connection.transaction()
@@ -375,14 +437,8 @@ class _AsyncAlchemyDriver(_AsyncDriver):
 # --- which one ------------------------------------------------------------------------------------
 
 
-def _library(instance: object) -> str | None:
-    """The library that defines its class, or a base class of it."""
-    packages = (kind.__module__.partition(".")[0] for kind in type(instance).__mro__)
-    return next((package for package in packages if package in _LIBRARIES), None)
-
-
 def _driver(connection: Any) -> _BlockingDriver | _AsyncDriver:
-    library = _library(connection)
+    library = failures.library(connection)
     if library == "psycopg" and hasattr(connection, "transaction"):
         asynchronous = inspect.iscoroutinefunction(connection.commit)
         return _AsyncDriver(connection) if asynchronous else _BlockingDriver(connection)

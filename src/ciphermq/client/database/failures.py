@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from ciphermq.client.database.schema import TableSet
@@ -23,6 +24,9 @@ APPLICATION: Final = "the application's database"
 _DISCONNECTED: Final = ("OperationalError", "InterfaceError", "InternalClientError")
 """What drivers call their error if the server has sent none."""
 
+_LIBRARIES: Final = ("psycopg", "psycopg2", "asyncpg", "sqlalchemy", "django")
+_NO_SLOT: Final = re.compile("too many (clients|connections)|remaining connection slots")
+
 
 def original(error: BaseException) -> BaseException:
     """The driver's error inside that of Django or SQLAlchemy, whose text has the parameters."""
@@ -34,7 +38,7 @@ def original(error: BaseException) -> BaseException:
 def sqlstate(error: BaseException) -> str:
     """PostgreSQL's code for the error; empty if it didn't come from the server."""
     error = original(error)
-    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or ""
+    return str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or "")
 
 
 def reason(error: BaseException) -> str:
@@ -64,7 +68,39 @@ def is_temporary(error: BaseException) -> bool:
     return (disconnected or isinstance(error, OSError)) and not isinstance(error, ValueError)
 
 
-def _is_lost(error: BaseException) -> bool:
+def causes(error: BaseException) -> list[BaseException]:
+    """The error, the errors that it was raised from or while handling, and those of a group."""
+    found, met = [error], {id(error)}
+    for each in found:  # grows
+        members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        for cause in (each.__cause__ or each.__context__, *members):
+            if cause is not None and id(cause) not in met:
+                met.add(id(cause))
+                found.append(cause)
+    return found
+
+
+def library(instance: object) -> str | None:
+    """The database library that defines its class, or a base class of it."""
+    packages = (kind.__module__.partition(".")[0] for kind in type(instance).__mro__)
+    return next((package for package in packages if package in _LIBRARIES), None)
+
+
+def is_database_failure(error: BaseException) -> bool:
+    """Whether a database library has reported a temporary failure, whoever has caused it."""
+    return any(library(each) and is_temporary(each) for each in causes(error))
+
+
+def is_full(error: BaseException) -> bool:
+    """Whether the server has said that it has no disk space or no connection left."""
+    if state := sqlstate(error):
+        return state in ("53100", "53300")
+    # libpq passes on no SQLSTATE while it connects.
+    return bool(library(error) and is_lost(error) and _NO_SLOT.search(reason(error)))
+
+
+def is_lost(error: BaseException) -> bool:
+    """Whether the error may be that of a connection which has ended, or could not be made."""
     state = sqlstate(error)
     return is_temporary(error) and (not state or state.startswith(_LOST))
 
@@ -87,7 +123,7 @@ def explained(error: BaseException, tables: TableSet, place: str) -> CipherMQErr
         )
     elif state == "25006":
         message += ": the transaction is read-only, or the server is a standby"
-    elif place == APPLICATION and _is_lost(error):
+    elif place == APPLICATION and is_lost(error):
         # Otherwise a worker with one connection waits forever for a database that is long back.
         message += ": CipherMQ doesn't reconnect your connection, so use a new one"
     return tables.error(message, temporary=is_temporary(error))

@@ -1,15 +1,17 @@
 """The tables of an Inbox or an Outbox in PostgreSQL, and their version.
 
 A call and the application's migrations run the same statements. Names have no schema, so the
-connection's ``search_path`` decides where the tables are.
+connection's ``search_path`` decides where the tables are. Tables in a later schema of that path
+are used and upgraded where they are, unless they belong to another identity.
 """
 
 from __future__ import annotations
 
+import copy
 import re
 import textwrap
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Final, Protocol, Self
 
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.errors import InboxError, StoreError, UsageError
@@ -18,19 +20,54 @@ _LOCK: Final = int.from_bytes(b"ciphermq"[:4] + b"tabl", "big")
 """The advisory lock of those who create tables: ``IF NOT EXISTS`` fails in a race."""
 
 
+_NO_SHADOW: Final = """\
+IF to_regclass(quote_ident(current_schema()) || '.{entries}') IS NULL
+    AND has_table_privilege(to_regclass('{entries}'), 'SELECT') THEN
+    IF EXISTS (SELECT FROM {entries}) THEN
+        RAISE EXCEPTION 'new tables would hide the {name} in a later schema of the search_path'
+            USING HINT = 'To use that {name}, skip this step. '
+                'For a second one, run it with only the new schema in the search_path.';
+    END IF;
+END IF"""
+
+
+class TableOwner(Protocol):
+    """The identity for which tables are used."""
+
+    def is_foreign(self, schema: str) -> Operation[bool]:
+        """Whether the tables in `schema`, a quoted name, are another identity's."""
+
+    def created(self) -> Operation[None]:
+        """Record that the new tables are this identity's."""
+
+
 class TableSet:
     """Tables whose names begin with ``ciphermq_`` and `name`."""
 
     def __init__(
-        self, name: str, scripts: Sequence[str], *, failure: type[InboxError | StoreError]
+        self,
+        name: str,
+        scripts: Sequence[str],
+        *,
+        failure: type[InboxError | StoreError],
+        entries: str = "",
     ) -> None:
         """`scripts` has one for each version, oldest first; a statement ends with a semicolon at
-        the end of a line. `failure` is the class of all errors about these tables."""
+        the end of a line. `failure` is the class of all errors about these tables. If the table
+        `entries` has rows, a migration refuses to hide it behind a new one."""
         self.name = name
         self.version = len(scripts)
         self._scripts = scripts
         self._failure = failure
         self._versions = f"ciphermq_{name}_schema"
+        self._entries = entries
+        self._owner: TableOwner | None = None
+
+    def owned_by(self, owner: TableOwner) -> Self:
+        """These tables, for one identity."""
+        owned = copy.copy(self)
+        owned._owner = owner  # noqa: SLF001
+        return owned
 
     def error(self, message: str, *, temporary: bool = False) -> InboxError | StoreError:
         """Make the error of these tables."""
@@ -47,24 +84,48 @@ class TableSet:
         )
 
     def sql(self, since: int = 0) -> str:
-        """The statements that lead from version `since` to the present one, as one script."""
+        """The statements that lead from version `since` to the present one, as one block.
+
+        SQLAlchemy prepares whatever it gives to asyncpg, and only one statement can be prepared.
+        """
         if not 0 <= since <= self.version:
             raise UsageError(
                 f"the {self.name}'s tables have no version {since}: give a number from 0 (no "
                 f"tables yet) to {self.version}"
             )
-        return "".join(f"{statement};\n" for statement in self._statements(since))
+        statements = list(self._statements(since))
+        if self._entries and not since:
+            statements.insert(0, _NO_SHADOW.format(name=self.name, entries=self._entries))
+        body = "".join(f"{statement};\n" for statement in statements)
+        return body and f"DO $ciphermq$ BEGIN\n{body}END $ciphermq$;\n"
 
     def create(self) -> Operation[None]:
         """Create or upgrade the tables. It changes nothing if they are up to date."""
         yield Sql("SELECT 1 FROM pg_advisory_xact_lock($1::bigint)", _LOCK)
-        found = yield from self._found()
+        schema, later = yield from self._schema()
+        if later and (yield from self._is_foreign(schema)):
+            schema, later = "", False
+        found = (yield from self._found()) if schema else 0
+        ((path,),) = yield Sql("SELECT current_setting('search_path')")
+        if later:  # a table that an upgrade adds belongs beside the others
+            yield Sql("SELECT set_config('search_path', $1::text, true)", schema)
         for statement in self._statements(found):
             yield Sql(statement)
+        if later:
+            yield Sql("SELECT set_config('search_path', $1::text, true)", path)
+        if not found and self._owner is not None:
+            yield from self._owner.created()
 
     def check(self) -> Operation[None]:
         """Raise unless the tables have the present version. The transaction stays usable."""
-        found = yield from self._found()
+        schema, later = yield from self._schema()
+        if later and (yield from self._is_foreign(schema)):
+            raise self.error(
+                f"the first schema of the search_path has no {self.name}, and the one in {schema} "
+                "is another identity's, or this role has no rights on it: call `create_tables()` "
+                f"for one of your own, or put {schema} first to use that one"
+            )
+        found = (yield from self._found()) if schema else 0
         if not found:
             raise self.error(f"the {self.name}'s tables are missing: {self.remedy}")
         if found < self.version:
@@ -74,22 +135,28 @@ class TableSet:
                 "a migration"
             )
 
-    def _found(self) -> Operation[int]:
+    def _schema(self) -> Operation[tuple[str, bool]]:
+        """The quoted schema of the tables, if any, and whether it is not the first of the path."""
         # Not `to_regclass`, whose cache may not know yet what was created while we waited for the
         # lock.
-        there = yield Sql(
-            "SELECT 1 FROM pg_catalog.pg_class c"
-            " JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace"
-            " WHERE c.relname = $1::name AND n.nspname = ANY (current_schemas(false))",
+        rows = yield Sql(
+            "SELECT quote_ident(n.nspname), n.nspname <> current_schema()"
+            " FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace"
+            " WHERE c.relname = $1::name AND n.nspname = ANY (current_schemas(false))"
+            " ORDER BY array_position(current_schemas(false), n.nspname)",
             self._versions,
         )
-        if not there:
-            return 0
+        return rows[0] if rows else ("", False)
+
+    def _is_foreign(self, schema: str) -> Operation[bool]:
+        return self._owner is not None and (yield from self._owner.is_foreign(schema))
+
+    def _found(self) -> Operation[int]:
         ((found,),) = yield Sql(f"SELECT max(version) FROM {self._versions}")  # noqa: S608
         if found is None:
             raise self.error(
                 f"{self._versions} is empty, so the version of the {self.name}'s tables is "
-                "unknown: if only the schema was copied, run the last statement of `schema_sql()`"
+                "unknown: if only the schema was copied, run the INSERTs of `schema_sql()`"
             )
         if found > self.version:
             raise self.error(

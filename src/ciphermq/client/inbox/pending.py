@@ -10,15 +10,17 @@ from __future__ import annotations
 import heapq
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 import msgspec
 
 from ciphermq._common import limits
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo
+from ciphermq.client.receiving.inbox_base import has_named_queue, queue_of, retry_queue_of
 from ciphermq.client.receiving.messages import Batch
 from ciphermq.client.sqlite import SqliteStore
+from ciphermq.errors import DuplicateConflict
 from ciphermq.protocol import bitmap, body, ids
 from ciphermq.protocol.bitmap import Bitmap, Levels
 from ciphermq.protocol.body import Messages
@@ -76,7 +78,7 @@ class Rejected(msgspec.Struct, frozen=True):
     Attributes:
         message_id: The message's id.
         sender: The client id of its signer.
-        queue: The queue that it came from.
+        queue: The queue that it came from; after a retry queue, the one that it was sent to.
         reason: A short code for the cause.
         detail: An explanation.
         at_ms: When it was rejected, in milliseconds since 1970.
@@ -164,16 +166,24 @@ class PendingMessages:
         else:
             self._store.run("DELETE FROM ciphermq_inbox_pending WHERE seq = ?", (seq,))
 
-    def restore(self) -> None:
-        """Make all pending messages due at the start: the process that had them has ended."""
+    def restore(self, done: Callable[[DeliveryInfo], Bitmap]) -> None:
+        """Make all pending messages due at the start: the process that had them has ended.
+
+        `done` returns the done messages of a batch.
+        """
         columns = self._store.ask("PRAGMA table_info(ciphermq_inbox_rejected)")
         if sum(bool(in_key) for *_, in_key in columns) == 1:
             with self._store.transaction():
                 for statement in _REKEY_REJECTED:
                     self._store.run(statement)
-        for seq, queue, count, opened in self._store.ask(
-            "SELECT seq, queue, count, open FROM ciphermq_inbox_pending ORDER BY seq"
+        for seq, queue, count, opened, origin in self._store.ask(
+            "SELECT seq, queue, count, open, origin FROM ciphermq_inbox_pending ORDER BY seq"
         ):
+            # 2.0.0b2 has stored a retry queue's copy separately. The other may be done by now.
+            with suppress(DuplicateConflict):
+                if stale := done(_decode_origin(origin)) & bitmap.decode(opened, count):
+                    with self._store.transaction():
+                        self.finish(seq, count, stale)
             self._due[queue].append(_Due(0.0, seq, bitmap.decode(opened, count)))
 
     # --- delivering -------------------------------------------------------------------------
@@ -268,7 +278,7 @@ class PendingMessages:
                     (
                         ids.message_id(origin.batch_id, index),
                         origin.sender or "",
-                        origin.queue,
+                        queue_of(origin) if retry_queue_of(origin) else origin.queue,
                         reason,
                         detail,
                         now_ms,
@@ -287,16 +297,20 @@ class PendingMessages:
     def rejected_among(self, origin: DeliveryInfo, bits: Bitmap) -> Bitmap:
         """Those of these done messages that were rejected."""
         rows = self._store.ask(
-            "SELECT message_id FROM ciphermq_inbox_rejected"
-            " WHERE message_id BETWEEN ? AND ? AND sender = ? AND queue = ?",
+            "SELECT message_id, queue FROM ciphermq_inbox_rejected"
+            " WHERE message_id BETWEEN ? AND ? AND sender = ?",
             (
                 ids.message_id(origin.batch_id, 0),
                 ids.message_id(origin.batch_id, origin.count - 1),
                 origin.sender or "",
-                origin.queue,
             ),
         )
-        return bits & bitmap.of(ids.parse_message_id(row[0])[1] for row in rows)
+        queues = queue_of(origin), retry_queue_of(origin)
+        return bits & bitmap.of(
+            ids.parse_message_id(message_id)[1]
+            for message_id, queue in rows
+            if has_named_queue(origin) or queue.removeprefix(ids.DEAD_PREFIX) in queues
+        )
 
     def _tries(self, seq: int, count: int) -> Levels:
         rows = self._store.ask("SELECT tries FROM ciphermq_inbox_pending WHERE seq = ?", (seq,))

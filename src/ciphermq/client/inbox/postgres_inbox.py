@@ -11,20 +11,20 @@ import asyncio
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from functools import partial
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 from ciphermq._common import clock as clocks
 from ciphermq._common import limits
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
-from ciphermq.client.database import failures
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.drivers import ApplicationSide
 from ciphermq.client.database.operations import Operation
 from ciphermq.client.inbox import postgres_tables as tables
+from ciphermq.client.inbox.outages import OutageProbe, before_block
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo, sightings_of
 from ciphermq.client.receiving.inbox_base import (
     STORE_PRUNE,
@@ -38,11 +38,6 @@ from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.seen import SeenStreams, Sighting
 from ciphermq.errors import BatchError, InboxError, UsageError
 from ciphermq.protocol.bitmap import Bitmap
-
-_OUTAGES: Final = ("08", "25006", "53100", "53300", "57P0")
-"""The SQLSTATEs of a lost connection, a standby, a full disk, too many connections and a shutdown.
-A timeout or a deadlock may be the message's fault, so it counts as a delivery attempt."""
-_DISCONNECTED: Final = ("OperationalError", "ConnectionTimeout")
 
 T = TypeVar("T")
 C = TypeVar("C")
@@ -88,6 +83,7 @@ class PostgresInbox(RemoteInbox):
         self._clock = clocks.from_source(clock)
         self._own = OwnConnection(database, tables.TABLES, timeout=self._timeout)
         self._application = ApplicationSide(tables.TABLES)
+        self._probe = OutageProbe(self._own)
         self._pruned_at: float | None = None
         self._writing = threading.local()
 
@@ -107,7 +103,7 @@ class PostgresInbox(RemoteInbox):
             since: The version of the tables that the database has; 0: it has none.
 
         Returns:
-            One script.
+            One statement, which every driver can run.
 
         Raises:
             UsageError: There is no such version.
@@ -161,21 +157,27 @@ class PostgresInbox(RemoteInbox):
 
     @contextmanager
     def _transaction(self, connection: C, work: TransactionWork) -> Iterator[C]:
-        with work, self._application.transaction(connection):
-            work.leave_out(self._application.run(connection, self._claim(work.asked)))
+        with work, ExitStack() as stack:
+            with before_block():
+                stack.enter_context(self._application.transaction(connection, work.committed))
+                work.leave_out(self._application.run(connection, self._claim(work.asked)))
             self._writing.open = True
             try:
                 yield connection
             finally:
                 self._writing.open = False
+            work.before_commit()
 
     @asynccontextmanager
     async def _transaction_async(self, connection: C, work: TransactionWork) -> AsyncIterator[C]:
         with work:
-            async with self._application.transaction_async(connection):
-                claim = self._claim(work.asked)
-                work.leave_out(await self._application.run_async(connection, claim))
+            async with AsyncExitStack() as stack:
+                with before_block():
+                    await stack.enter_async_context(self._application.transaction_async(connection))
+                    claim = self._claim(work.asked)
+                    work.leave_out(await self._application.run_async(connection, claim))
                 yield connection
+                work.before_commit()
 
     def claim(self, connection: object, origin: DeliveryInfo, index: int) -> bool:
         """Note in the open transaction that one message is done, where there is no receiver.
@@ -235,14 +237,8 @@ class PostgresInbox(RemoteInbox):
 
     # --- the receiver's side ---------------------------------------------------------------
 
-    def is_outage(self, error: BaseException) -> bool:
-        if isinstance(error, InboxError):
-            return error.temporary
-        if state := failures.sqlstate(error):
-            return str(state).startswith(_OUTAGES)
-        # psycopg's error for a connection that it has lost, or can't make.
-        kind = type(failures.original(error))
-        return kind.__module__.startswith("psycopg") and kind.__name__ in _DISCONNECTED
+    def is_outage(self, error: BaseException, message_id: str = "") -> bool:
+        return self._probe.is_outage(error, message_id)
 
     def admit(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
         busy = [teller.unacked(each.origin) for each in arrivals]

@@ -9,7 +9,9 @@ The rows of a transaction are inserted in one order, so two transactions can't d
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from itertools import groupby
+from operator import itemgetter
 from typing import Final, TypeVar
 
 from ciphermq.client.database.operations import Operation, Sql
@@ -19,8 +21,11 @@ from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.inbox_base import (
     SHORT_DIGEST,
     Known,
+    done_elsewhere,
+    has_named_queue,
     made_ms,
     queue_of,
+    retry_queue_of,
     reused_id,
     too_old,
 )
@@ -58,7 +63,7 @@ _FIRST: Final = """
 """
 """Messages of CipherMQ 1.x have an empty sender and no signed time, so they have `seen_ms`."""
 
-TABLES: Final = TableSet("inbox", (_FIRST,), failure=InboxError)
+TABLES: Final = TableSet("inbox", (_FIRST,), failure=InboxError, entries="ciphermq_inbox_done")
 
 PRUNED_TOGETHER: Final = 10_000
 """Rows deleted in one transaction."""
@@ -66,6 +71,7 @@ PRUNED_TOGETHER: Final = 10_000
 T = TypeVar("T")
 
 Work = Sequence[tuple[DeliveryInfo, Bitmap]]
+_Key = tuple[bytes, str, str]
 
 _PLACE: Final = "the inbox"
 _MARK: Final = """
@@ -88,15 +94,13 @@ _MARK: Final = """
     FROM marked GROUP BY batch_id, sender, queue
 """
 _FIND: Final = """
-    SELECT d.digest, d.places, (SELECT max(before_ms) FROM ciphermq_inbox_forgotten)
-    FROM unnest($1::bytea[], $2::text[], $3::text[]) WITH ORDINALITY
-        AS w (batch_id, sender, queue, n)
+    SELECT w.n, d.queue, d.digest, d.places, (SELECT max(before_ms) FROM ciphermq_inbox_forgotten)
+    FROM unnest($1::bytea[], $2::text[]) WITH ORDINALITY AS w (batch_id, sender, n)
     LEFT JOIN LATERAL (
-        SELECT digest, array_agg(place::int) AS places FROM ciphermq_inbox_done
-        WHERE batch_id = w.batch_id AND sender = w.sender AND queue = w.queue
-        GROUP BY digest ORDER BY count(*) DESC LIMIT 1
+        SELECT queue, digest, array_agg(place::int) AS places FROM ciphermq_inbox_done
+        WHERE batch_id = w.batch_id AND sender = w.sender GROUP BY queue, digest
     ) d ON true
-    ORDER BY w.n
+    ORDER BY w.n, cardinality(d.places)
 """
 """One statement, with one snapshot: `forget_before` commits its time before rows are deleted."""
 _FORGET: Final = """
@@ -110,51 +114,80 @@ _FORGET: Final = """
 """
 
 
-def find(work: Work) -> Operation[list[Known]]:
-    """What is known of each batch, of which these messages have arrived."""
-    rows = yield Sql(_FIND, *_key_columns([origin for origin, _ in work]))
+def find(work: Work, marked: Mapping[_Key, Bitmap] | None = None) -> Operation[list[Known]]:
+    """What is known of each batch, of which these messages have arrived.
+
+    `marked`: the entries that this transaction has made, which don't count.
+    """
+    origins = [origin for origin, _ in work]
+    rows = yield Sql(
+        _FIND, [each.batch_id for each in origins], [each.sender or "" for each in origins]
+    )
     found: list[Known] = []
-    for (origin, live), (digest, places, before_ms) in zip(work, rows, strict=True):
-        done = bitmap.of(places or ())
-        if digest is not None and digest != origin.digest[:SHORT_DIGEST]:
-            found.append(reused_id(origin))
-        else:
-            # Some rows of an old batch may be deleted, and others not yet.
-            error = too_old(origin, before_ms or 0, _PLACE) if live & ~done else None
-            found.append(error or done)
+    for (origin, live), (_, its_rows) in zip(work, groupby(rows, itemgetter(0)), strict=True):
+        entries, reused = {}, False
+        for _, queue, digest, places, _ in its_rows:
+            same = digest == origin.digest[:SHORT_DIGEST]
+            if queue == queue_of(origin):
+                reused = not same  # the digest with the most messages comes last, and decides
+            if same:
+                entries[queue] = bitmap.of(places) & ~(marked or {}).get(_key(origin, queue), 0)
+        done = entries.get(queue_of(origin), 0) | done_elsewhere(origin, entries)
+        # Some rows of an old batch may be deleted, and others not yet.
+        error = too_old(origin, rows[0][4] or 0, _PLACE) if live & ~done else None
+        found.append(reused_id(origin) if reused else error or done)
     return found
 
 
-def mark(work: Work, sightings: Sequence[Sighting], now_ms: int) -> Operation[list[Known]]:
-    """Note that these messages are done, and return those of each batch that were done before."""
-    parts = [(origin, span) for origin, bits in work for span in spans.of_bits(0, bits)]
+def mark(
+    work: Work, sightings: Sequence[Sighting], now_ms: int
+) -> Operation[tuple[dict[_Key, Bitmap], int]]:
+    """Note that these messages are done.
+
+    Returns the new entries and, if there are any, the time before which batches may be forgotten.
+    """
+    parts = [
+        (*_key(origin, queue), origin.digest[:SHORT_DIGEST], *span)
+        for origin, bits in work
+        for queue in filter(None, (queue_of(origin), retry_queue_of(origin)))
+        for span in spans.of_bits(0, bits)
+    ]
     rows = yield Sql(
         _MARK,
-        *_key_columns([origin for origin, _ in parts]),
-        [origin.digest[:SHORT_DIGEST] for origin, _ in parts],
-        [span[0] for _, span in parts],
-        [span[1] for _, span in parts],
+        *([part[column] for part in parts] for column in range(6)),
         now_ms,
         [each.queue for each in sightings],
         [seen.encode(each) for each in sightings],
     )
-    marked = {row[:3]: (bitmap.of(row[3]), row[4] or 0) for row in rows}
-    found: list[Known] = []
-    for origin, bits in work:
-        new, before_ms = marked.get(_key(origin), (0, 0))
-        found.append(too_old(origin, before_ms, _PLACE) or bits & ~new)
-    return found
+    return {row[:3]: bitmap.of(row[3]) for row in rows}, rows[0][4] or 0 if rows else 0
 
 
 def claim(work: Work, sightings: Sequence[Sighting], now_ms: int) -> Operation[list[Bitmap]]:
-    """Like `mark`. Raises `BatchTooOld` or `DuplicateConflict`: then the caller must roll back."""
-    done = yield from mark(work, sightings, now_ms)
-    doubtful = [(origin, 0) for (origin, _), bits in zip(work, done, strict=True) if bits]
-    digests = (yield from find(doubtful)) if doubtful else []
-    for each in (*done, *digests):
-        if isinstance(each, BatchError):
-            raise each
-    return [each for each in done if isinstance(each, int)]
+    """`mark` these messages, and return those of each batch that were done before.
+
+    Raises `BatchTooOld` or `DuplicateConflict`: then the caller must roll back.
+    """
+    marked, before_ms = yield from mark(work, sightings, now_ms)
+    done = []
+    for origin, bits in work:
+        new = marked.get(_key(origin, queue_of(origin)), 0)
+        if new and (error := too_old(origin, before_ms, _PLACE)):
+            raise error
+        done.append(bits & ~new)
+    # Most messages need no query, which would also make serialisable transactions conflict.
+    doubtful = [at for at, (origin, _) in enumerate(work) if done[at] or _may_be_retried(origin)]
+    if doubtful:
+        found = yield from find([(work[at][0], 0) for at in doubtful], marked)
+        for at, known in zip(doubtful, found, strict=True):
+            if isinstance(known, BatchError):
+                raise known
+            done[at] |= known & work[at][1]
+    return done
+
+
+def _may_be_retried(origin: DeliveryInfo) -> bool:
+    sent_again = origin.carrier is not None and origin.carrier.again
+    return bool(retry_queue_of(origin)) or (sent_again and has_named_queue(origin))
 
 
 def review(
@@ -206,10 +239,5 @@ def forget(before_ms: int, seen_before_ms: int) -> Operation[int]:
     return int(rows[0][0])
 
 
-def _key(origin: DeliveryInfo) -> tuple[bytes, str, str]:
-    return origin.batch_id, origin.sender or "", queue_of(origin)
-
-
-def _key_columns(origins: Sequence[DeliveryInfo]) -> list[list[object]]:
-    keys = list(map(_key, origins))
-    return [[key[column] for key in keys] for column in range(3)]
+def _key(origin: DeliveryInfo, queue: str) -> _Key:
+    return origin.batch_id, origin.sender or "", queue

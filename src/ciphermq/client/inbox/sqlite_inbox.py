@@ -120,7 +120,7 @@ class Inbox(InboxBase):
                 self._store, self._clock, to_seconds(remember), self._kept.finish
             )
             if store_payloads:
-                self._kept.restore()
+                self._kept.restore(self._rows.done)
             self.prune()
         except BaseException:
             self.close()
@@ -178,6 +178,7 @@ class Inbox(InboxBase):
                 if bits:
                     self._mark(origin, bits)
             sqlite_streams.add(self._store, sightings_of(todo.asked))
+            todo.before_commit()
 
     def apply(self, work: Message | Batch, effect: Callable[[sqlite3.Connection], object]) -> bool:
         """Call `effect` inside a `transaction`, unless `work` is already done.

@@ -6,7 +6,8 @@ with the time, so the rows of one sender are written in sequence. Every other ba
 `ciphermq_inbox_batch`, with a bitmap of its messages.
 
 A batch that an exchange routed to several queues is done once for each of them, even if they share
-an Inbox. A queue's dead letters count as that queue's.
+an Inbox. A queue's dead letters count as that queue's, and a direct message counts for the queue
+that it was sent to (`inbox_base.queue_of`).
 
 Messages from an Outbox are known by the ids of their runs. A released program that has used this
 file, or still shares it, knows them by the batch that carried them. So both are noted, and either
@@ -24,13 +25,18 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from ciphermq.client.inbox import pending
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.inbox_base import (
     SHORT_DIGEST,
     check_remember,
+    done_elsewhere,
+    has_named_queue,
     made_ms,
     queue_of,
+    retry_queue_of,
     reused_id,
     too_old,
 )
@@ -115,6 +121,12 @@ _FIND: Final = """
         WHERE batch_id = :id AND source IN (:one, :other)
 """
 """With the sources' numbers as values: SQLite takes five times as long to join them."""
+_ELSEWHERE: Final = """
+    SELECT queue, digest, x'' FROM ciphermq_inbox_source CROSS JOIN ciphermq_inbox_done
+        WHERE sender = :sender AND queue != :queue AND source = number AND batch_id = :id
+    UNION ALL SELECT queue, digest, done FROM ciphermq_inbox_source CROSS JOIN ciphermq_inbox_batch
+        WHERE sender = :sender AND queue != :queue AND source = number AND batch_id = :id
+"""
 _NEWEST: Final = """
     SELECT (SELECT max(batch_id) FROM ciphermq_inbox_done WHERE source = number)
     FROM ciphermq_inbox_source WHERE sender != ''
@@ -170,7 +182,9 @@ class InboxTables:
     def done(self, origin: DeliveryInfo) -> Bitmap:
         """Which messages of this batch are done. Raises `DuplicateConflict` when its sender has
         used the id for another batch."""
-        return self._find(origin).done | self._done_in_carrier(origin)
+        return (
+            self._find(origin).done | self._done_elsewhere(origin) | self._done_in_carrier(origin)
+        )
 
     def admitted(self, origin: DeliveryInfo) -> Bitmap:
         """Like `done`, for a batch that has just arrived.
@@ -183,14 +197,25 @@ class InboxTables:
             error = too_old(origin, self._forgotten_ms(), self._store.place)
             if error is not None:
                 raise error
-        return known.done | self._done_in_carrier(origin)
+        return known.done | self._done_elsewhere(origin) | self._done_in_carrier(origin)
+
+    def _done_elsewhere(self, origin: DeliveryInfo) -> Bitmap:
+        if not (has_named_queue(origin) or retry_queue_of(origin)):
+            return 0
+        values = {"sender": origin.sender, "queue": queue_of(origin), "id": origin.batch_id}
+        entries = {
+            queue: bitmap.decode(done, origin.count)
+            for queue, digest, done in self._store.ask(_ELSEWHERE, values)
+            if origin.digest.startswith(digest)
+        }
+        return done_elsewhere(origin, entries)
 
     def _done_in_carrier(self, origin: DeliveryInfo) -> Bitmap:
         carrier = _carrier_of(origin)
         if carrier is None or origin.carrier is None:
             return 0
         try:
-            return self._find(carrier).done >> origin.carrier.start & bitmap.full(origin.count)
+            return self.done(carrier) >> origin.carrier.start & bitmap.full(origin.count)
         except DuplicateConflict:
             return 0
 
@@ -203,6 +228,9 @@ class InboxTables:
             # A sender that uses the carrier's id again must not keep a stored message from ending.
             with suppress(DuplicateConflict):
                 self.mark(carrier, bits << origin.carrier.start)
+        if bits and retry_queue_of(origin):
+            with suppress(DuplicateConflict):
+                self.mark(replace(origin, routing_key="", receiver="", carrier=None), bits)
         known = self._find(origin)
         done, seq = known.done | bits, known.seq
         whole = done == bitmap.full(origin.count)
@@ -321,6 +349,6 @@ def _carrier_of(origin: DeliveryInfo) -> DeliveryInfo | None:
     carrier = origin.carrier
     if carrier is None or carrier.again or carrier.batch_id == origin.batch_id:
         return None
-    return DeliveryInfo(
-        origin.queue, origin.sender, carrier.batch_id, carrier.count, carrier.digest
+    return replace(
+        origin, batch_id=carrier.batch_id, count=carrier.count, digest=carrier.digest, carrier=None
     )

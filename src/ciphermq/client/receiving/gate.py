@@ -84,8 +84,7 @@ class SenderGate:
     def _warn_of_detour(self, header: Header, queue: str) -> None:
         """Warn once of a direct route that doesn't name `queue`.
 
-        An Inbox deduplicates by queue, so a broker that duplicates a batch in another queue would
-        have it handled twice.
+        The broker may have moved the batch, to have the handler of another queue act on it.
         """
         named = named_queues(header)
         if not named or queue in named or queue.removeprefix(ids.DEAD_PREFIX) in named:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final, TypeVar
 
@@ -208,6 +208,7 @@ class TransactionWork:
         self._repeated: list[tuple[Message | Batch, Bitmap]] = []
         """What was done before, if that keeps the block from running."""
         self._begun: list[Bitmap] = []
+        self._committed = False
 
     def leave_out(self, done: Sequence[Bitmap]) -> None:
         """Narrow each batch to what is not `done`, which has an item for each of `asked`.
@@ -252,19 +253,27 @@ class TransactionWork:
             if settling is not each.settling
         )
 
+    def before_commit(self) -> None:
+        """The last step inside the transaction. An error here rolls it back."""
+
+    def committed(self) -> None:
+        """The commit has happened, even if a hook of the application raises afterwards."""
+        self._committed = True
+
     def __enter__(self) -> None:
         self._begun = [each.settling.begin_transaction(each.bits) for each in self._work]
 
     def __exit__(self, kind: object, *_: object) -> None:
         """Ack what was left out. The rest is acked by the application, and needs no commit then."""
-        if kind is None:
+        committed = kind is None or self._committed
+        if committed:
             for each, (_origin, fresh) in zip(self._work, self.fresh, strict=True):
                 each.settling.committed |= fresh
         for each, bits in zip(self._work, self._begun, strict=True):
             each.settling.end_transaction(bits)
         for each, bits in self._repeated:
             each.settling.forget(bits)
-        if kind is not None:
+        if not committed:
             return
         for each, (_origin, asked), (_origin, fresh) in zip(
             self._work, self.asked, self.fresh, strict=True
@@ -273,8 +282,47 @@ class TransactionWork:
 
 
 def queue_of(origin: DeliveryInfo) -> str:
-    """The queue for which its messages are done."""
+    """The queue for which its messages are done, and which their receipt names.
+
+    A direct route is signed, so its queue holds through any retry queue, whatever the broker says
+    of a dead letter. An exchange's message is done once for each queue that delivers it.
+    """
+    signed = "" if origin.exchange else origin.routing_key or origin.receiver
+    return signed.removeprefix(ids.DEAD_PREFIX) or _delivering_queue(origin)
+
+
+def _delivering_queue(origin: DeliveryInfo) -> str:
     return origin.queue.removeprefix(ids.DEAD_PREFIX)
+
+
+def retry_queue_of(origin: DeliveryInfo) -> str | None:
+    """The queue that has delivered a direct message, if it was sent to another.
+
+    Releases up to 2.0.0b2 know the message by this queue. They may share the Inbox, so the message
+    gets a second entry under it.
+    """
+    delivering = _delivering_queue(origin)
+    return None if delivering == queue_of(origin) else delivering
+
+
+def has_named_queue(origin: DeliveryInfo) -> bool:
+    """Whether it was sent to one queue by name, so that no other queue is meant to have its ids."""
+    return bool(origin.routing_key) and not origin.exchange
+
+
+def done_elsewhere(origin: DeliveryInfo, entries: Mapping[str, Bitmap]) -> Bitmap:
+    """The messages that a release up to 2.0.0b2 has done in a retry queue.
+
+    `entries` has the batch's done messages by queue.
+    """
+    own, retry, others = queue_of(origin), retry_queue_of(origin), 0
+    for queue, bits in entries.items():
+        if queue not in (own, retry):
+            others |= bits
+    retried = entries.get(retry, 0) if retry else 0
+    # Copies for several inboxes have the same ids. Where another inbox has an entry, that of the
+    # retry queue may be its second one.
+    return retried | others if has_named_queue(origin) else retried & ~others
 
 
 def key_of(origin: DeliveryInfo) -> BatchKey:

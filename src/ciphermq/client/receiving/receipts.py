@@ -18,6 +18,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
 from ciphermq.client.receiving.acks import DeliveryInfo
+from ciphermq.client.receiving.inbox_base import queue_of
 from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
 from ciphermq.client.sending.sealing import Route, Sealer
 from ciphermq.crypto import receipts
@@ -71,9 +72,7 @@ class ReceiptSender:
         """Send a receipt for these messages soon. Any thread may call this."""
         if origin.sender is None or not origin.receipts or not bits:
             return
-        # A queue's dead letters count as that queue's, as they do for the Inbox.
-        queue = origin.queue.removeprefix(ids.DEAD_PREFIX)
-        address = ReceiptAddress(origin.sender, origin.receipts, origin.receiver, queue)
+        address = ReceiptAddress(origin.sender, origin.receipts, origin.receiver, queue_of(origin))
         which = origin.batch_id, not rejected
         with self._lock:
             begins = address not in self._owed

@@ -22,13 +22,14 @@ class RemoteInbox(InboxBase):
     """An Inbox that any thread may use, and whose methods have asynchronous twins."""
 
     @abstractmethod
-    def is_outage(self, error: BaseException) -> bool:
-        """Whether a handler's error says that the database is unavailable, whatever the message.
+    def is_outage(self, error: BaseException, message_id: str = "") -> bool:
+        """Ask the database whether its outage explains a handler's error. This call blocks.
 
         Internal: for CipherMQ's own use.
 
         Args:
             error: What the handler has raised.
+            message_id: The id of the handler's message.
 
         Returns:
             True if the message is not at fault.

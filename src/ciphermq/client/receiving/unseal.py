@@ -47,6 +47,7 @@ from ciphermq.errors import (
     Unavailable,
     UnknownKey,
 )
+from ciphermq.protocol import ids
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.topology import DeadInfo
 from ciphermq.protocol.v1_format import is_v1
@@ -269,6 +270,15 @@ class Unsealer:
         delivery.nack(bits, requeue=False, reason=error.code)
 
 
+def _receiver(opened: OpenedBatch, queue: str) -> str:
+    """Whose copy this is. A batch for a client and its group comes through both their inboxes, and
+    the client opens each copy with its own key."""
+    header, inbox = opened.header, queue.removeprefix(ids.DEAD_PREFIX)
+    if inbox == opened.receiver or header.exchange or header.routing_key:
+        return opened.receiver
+    return inbox if any(ref.client == inbox for ref in header.receivers) else opened.receiver
+
+
 def _arrival(opened: OpenedBatch, delivery: BrokerDelivery, queue: str) -> UnsealedBatch:
     frame, header, numbering = delivery.frame, opened.header, opened.messages.numbering
     origin = DeliveryInfo(
@@ -285,11 +295,11 @@ def _arrival(opened: OpenedBatch, delivery: BrokerDelivery, queue: str) -> Unsea
         published_ms=frame.published_ms,
         dead=_dead(frame.dead),
         max_tries=delivery.max_tries,
+        receiver=_receiver(opened, queue),
     )
     if numbering is not None:
         origin = msgspec.structs.replace(
             origin,
-            receiver=opened.receiver,
             receipts=numbering.receipts,
             stream=numbering.stream,
             first=numbering.runs[0].first,

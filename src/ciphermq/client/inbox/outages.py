@@ -1,0 +1,69 @@
+"""Tells an outage of the Inbox's PostgreSQL from a message whose handler fails.
+
+An error's class can't: a pool raises its own errors for a database that is down, and a healthy
+database ends the connection of a handler that is too slow. So the database is asked.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from ciphermq._common import clock
+from ciphermq.client.database import failures
+from ciphermq.client.database.connection import OwnConnection
+from ciphermq.errors import CipherMQError, InboxError
+
+_RECOVERY: Final = 60.0
+"""Seconds after an interruption in which a pool may still have dead connections, or none."""
+
+_EXCUSED: Final = 3
+"""Failures of one message that an interruption excuses while the database answers. Without a bound,
+a message that outlasts an idle timeout of both connections would never become a dead letter."""
+
+_REMEMBERED: Final = 4096
+_BEFORE_BLOCK: Final = "_ciphermq_before_block"
+
+
+@contextmanager
+def before_block() -> Iterator[None]:
+    """Mark the errors of a transaction's start, which the message's effect can't have caused."""
+    try:
+        yield
+    except InboxError as error:
+        setattr(error, _BEFORE_BLOCK, error.temporary)
+        raise
+
+
+class OutageProbe:
+    """Asks on an Inbox's own connection. Any thread may call it."""
+
+    def __init__(self, own: OwnConnection) -> None:
+        self._own = own
+        self._lock = threading.Lock()
+        self._excused: dict[str, int] = {}
+
+    def is_outage(self, error: BaseException, message_id: str) -> bool:
+        """See `RemoteInbox.is_outage`."""
+        errors = failures.causes(error)
+        if any(getattr(each, _BEFORE_BLOCK, False) or failures.is_full(each) for each in errors):
+            return True
+        disconnected = any(map(failures.is_lost, errors))
+        try:
+            # A server that is shutting down, or has no free slot, only refuses new connections.
+            self._own.probe(anew=disconnected)
+        except CipherMQError as answer:
+            # If our own login is refused, the handler's error is the only evidence.
+            down = isinstance(answer, InboxError) and answer.temporary
+            return down or failures.is_database_failure(error)
+        recovering = clock.source.monotonic() - self._own.interrupted_at < _RECOVERY
+        return recovering and any(map(failures.is_temporary, errors)) and self._excuses(message_id)
+
+    def _excuses(self, message_id: str) -> bool:
+        with self._lock:
+            count = self._excused[message_id] = self._excused.pop(message_id, 0) + 1
+            if len(self._excused) > _REMEMBERED:
+                del self._excused[next(iter(self._excused))]
+        return count <= _EXCUSED
