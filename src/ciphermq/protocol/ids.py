@@ -16,6 +16,8 @@ from typing import Final
 from ciphermq._common import chance, limits
 from ciphermq.errors import UsageError
 
+TIME_SHIFT: Final = 80
+"""The bits after the time in a batch id, which begins with 48 bits of ms (RFC 9562, 5.7)."""
 INDEX_BITS: Final = 10
 _INDEX_MASK: Final = (1 << INDEX_BITS) - 1
 PAYLOAD_DIVISOR: Final = 4093

@@ -40,6 +40,8 @@ class QueueSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     declared: QueueSpec | None = None
     """The settings before the first update; None: there was none. A declaration may still name
     them, so that an update doesn't stop the programs that declare the queue at each start."""
+    paused: bool = False
+    """Whether an operator has stopped its deliveries. That is no part of a declaration."""
 
 
 QUEUE_PROPERTIES: Final = (

@@ -12,7 +12,8 @@ from typing import Any, Final
 import msgspec
 
 from ciphermq.errors import AccessRefused, CipherMQError, InternalError
-from ciphermq.protocol.cmq2.frames import Declare, Delete, FrameType, KeyPut, Request
+from ciphermq.protocol.cmq2.frames import Declare, Delete, FrameType, KeyPut, Pause, Request
+from ciphermq.protocol.ids import message_id
 from ciphermq.protocol.payload import parse_queue
 from ciphermq.server.access.policy import BROKER, Action
 from ciphermq.server.client_session import ClientConnection
@@ -26,12 +27,16 @@ _CHANGES: Final[Mapping[FrameType, str]] = {
     FrameType.UNBIND: "unbound",
     FrameType.PURGE: "purged",
     FrameType.REDRIVE: "dead letters put back",
+    FrameType.PAUSE: "paused",
+    FrameType.DEAD_REDRIVE: "dead letter put back",
+    FrameType.DEAD_DROP: "dead letter dropped",
     FrameType.KEY_PUT: "key registered",
 }
 """Recorded for every client."""
 
 _READS: Final[Mapping[FrameType, str]] = {
     FrameType.PEEK: "queue looked into",
+    FrameType.DEAD_READ: "dead letter read",
     FrameType.LIST: "listed",
     FrameType.STATUS: "status read",
     FrameType.TRACE: "message traced",
@@ -88,6 +93,8 @@ def record_request(
         return
     administrator = context.access.decide(client, Action.SEE, BROKER)
     change = _CHANGES.get(frame.TYPE)
+    if isinstance(frame, Pause) and not frame.paused:
+        change = "resumed"
     event = change or (_READS.get(frame.TYPE) if administrator else None)
     if event is None or (error is not None and not administrator):
         return
@@ -125,4 +132,6 @@ def _details(frame: Request) -> dict[str, Any]:
     members: dict[str, Any] = msgspec.to_builtins(frame)
     members.pop("request", None)
     members.pop("reuse", None)
+    if broker_id := getattr(frame, "broker_id", None):
+        members["broker_id"] = message_id(broker_id[:16], 0)
     return members

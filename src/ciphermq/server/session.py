@@ -154,6 +154,8 @@ class Session:
                 takes_alerts=True,
                 audit_head=context.audit.head,
                 takes_updates=True,
+                takes_pauses=True,
+                takes_dead_ids=True,
                 takes_transient=context.transient.enabled,
                 store_id=context.lost_names.store_id,
                 awaits_records=context.lost_names.awaits_records_of(self.client),

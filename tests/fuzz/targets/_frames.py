@@ -45,6 +45,10 @@ REQUESTS: list[frames.Frame] = [
     frames.Purge(1, "orders"),
     frames.Peek(1, "orders", 3),
     frames.Redrive(1, "dead.orders", 2),
+    frames.Pause(1, "orders", paused=True),
+    frames.DeadRead(1, "dead.orders", bytes(16)),
+    frames.DeadRedrive(1, "dead.orders", bytes(16)),
+    frames.DeadDrop(1, "dead.orders", bytes(16)),
     *(
         frames.List(1, what, "o", 1)
         for what in ("queues", "exchanges", "bindings", "consumers", "connections")

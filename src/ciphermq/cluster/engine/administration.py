@@ -105,6 +105,29 @@ class QueueAdministration:
         self, queue: str, *, messages: int | None = None, check: RedriveCheck | None = None
     ) -> int:
         """Move dead letters back to their original queues; return how many messages."""
+        found, returned = await self._all_in_rabbitmq(queue)
+        waiting, _ = await self._declarations.exact_counts(queue)
+        return await self._browser.redrive(
+            found, messages, waiting=waiting, at_least=returned, check=check
+        )
+
+    async def read_dead(self, queue: str, broker_id: int) -> tuple[Peeked, bytes]:
+        """Return the batch that has a dead letter."""
+        found, _ = await self._all_in_rabbitmq(queue)
+        return await self._browser.read_dead(found, broker_id)
+
+    async def redrive_dead(self, queue: str, broker_id: int, check: RedriveCheck | None) -> None:
+        """Move one dead letter back to its original queue."""
+        found, _ = await self._all_in_rabbitmq(queue)
+        await self._browser.redrive_dead(found, broker_id, check)
+
+    async def drop_dead(self, queue: str, broker_id: int) -> None:
+        """Delete one dead letter."""
+        found, _ = await self._all_in_rabbitmq(queue)
+        await self._browser.drop_dead(found, broker_id, self._payloads.purged)
+
+    async def _all_in_rabbitmq(self, queue: str) -> tuple[Queue, int]:
+        """Requeue this server's undelivered batches; return the queue and their number."""
         found = await self._repaired(queue)
         self._arrivals.require(queue)
         await self._topology.learn()
@@ -112,10 +135,7 @@ class QueueAdministration:
         for reader in self._readers.of(queue):
             returned += len(ready_entries(reader.queue))
             await self._returns.requeue_ready(reader)
-        waiting, _ = await self._declarations.exact_counts(queue)
-        return await self._browser.redrive(
-            found, messages, waiting=waiting, at_least=returned, check=check
-        )
+        return found, returned
 
     async def with_dead_letters(self, name: str) -> Queue:
         """Return a queue, after this server's pending dead letters for it are in RabbitMQ."""

@@ -29,8 +29,9 @@ from ciphermq.errors import (
     Unroutable,
 )
 from ciphermq.protocol import bitmap
+from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.ids import DEAD_PREFIX
-from ciphermq.server.broker.dead_letters import RedriveCheck
+from ciphermq.server.broker.dead_letters import RedriveCheck, dead_letter_bit, no_dead_letter
 from ciphermq.server.broker.queues import Queue, QueueEntry, StoredBatch
 from ciphermq.server.engine.interface import Peeked
 from ciphermq.server.engine.queue_state import peeked
@@ -65,20 +66,28 @@ class QueueBrowser:
         self._clock = clock
         self._on_redrive = on_redrive
         self._moved = 0
+        self.channels = 0
+        """How many channels are open. The batches that they hold are in no count."""
 
     @asynccontextmanager
     async def _channel(self) -> AsyncIterator[Channel]:
         """Lend a channel. Closing it requeues its unacknowledged messages."""
         channel = await self._connection.channel()
+        self.channels += 1
         try:
             yield channel
         except FAILURES as error:
             raise Unavailable(f"RabbitMQ can't be asked: {error}") from error
         finally:
+            self.channels -= 1
             await close_channel(channel)
 
     async def peek(self, queue: Queue, batches: int) -> list[Peeked]:
         """Return the oldest batches that wait in RabbitMQ."""
+        return [peeked(*each) for each in await self.first(queue, batches)]
+
+    async def first(self, queue: Queue, batches: int) -> list[tuple[QueueEntry, bytes]]:
+        """Return the oldest batches that wait in RabbitMQ, each as an entry and its bytes."""
         found, ready = [], 0
         async with self._channel() as channel:
             for _ in range(batches):
@@ -88,7 +97,7 @@ class QueueBrowser:
                 ready = ready or 1 + (message.message_count or 0)
                 state = messages.read(message.header.properties)
                 if state is not None:
-                    found.append(_peeked(message, state, queue))
+                    found.append((_entry(message, state, queue), message.body))
         if ready:
             await self._wait_for_return(queue.spec.name, ready)
         return found
@@ -182,7 +191,22 @@ class QueueBrowser:
         state = messages.read(message.header.properties)
         if state is None or state.dead is None:
             raise NotFound(f"queue {queue.spec.name!r} holds a message that is no dead letter")
-        target = state.dead.queue
+        live = bitmap.decode(state.live, state.messages)
+        bits = live if most is None else bitmap.lowest(live, most)
+        await self._bring_back(queue, message.body, state, bits, check)
+        await self._keep_others(queue, message.body, state, bits)
+        return bits.bit_count()
+
+    async def _bring_back(
+        self,
+        queue: Queue,
+        sealed: bytes,
+        state: BatchState,
+        bits: Bitmap,
+        check: RedriveCheck | None,
+    ) -> None:
+        """Publish some dead letters of a batch to their original queue."""
+        target = state.dead.queue if state.dead else ""
         if target not in self._queues:
             raise NotFound(
                 f"there is no queue {target!r} to bring dead letters back to; "
@@ -190,8 +214,6 @@ class QueueBrowser:
             )
         if check is not None:
             check(self._queues[target].spec)
-        live = bitmap.decode(state.live, state.messages)
-        bits = live if most is None else bitmap.lowest(live, most)
         fresh = msgspec.structs.replace(
             state,
             live=bitmap.encode(bits, state.messages),
@@ -200,14 +222,61 @@ class QueueBrowser:
             losses={},
             dead=None,
         )
-        await self._publish(message.body, fresh, target)
+        await self._publish(sealed, fresh, target)
         await self._on_redrive(state, queue.spec.name, target, fresh.placed_ms)
-        if rest := live & ~bits:
+
+    async def _keep_others(
+        self, queue: Queue, sealed: bytes, state: BatchState, bits: Bitmap
+    ) -> None:
+        """Publish a batch again without these messages, unless it has no others."""
+        if rest := bitmap.decode(state.live, state.messages) & ~bits:
             left = bitmap.encode(rest, state.messages)
-            await self._publish(
-                message.body, msgspec.structs.replace(state, live=left), queue.spec.name
-            )
-        return bits.bit_count()
+            await self._publish(sealed, msgspec.structs.replace(state, live=left), queue.spec.name)
+
+    async def read_dead(self, queue: Queue, broker_id: int) -> tuple[Peeked, bytes]:
+        """Return the batch that has a dead letter."""
+        async with self._dead_letter(queue, broker_id, remove=False) as (message, state, _):
+            return peeked(_entry(message, state, queue), message.body), message.body
+
+    async def redrive_dead(self, queue: Queue, broker_id: int, check: RedriveCheck | None) -> None:
+        """Move one dead letter back to its original queue."""
+        async with self._dead_letter(queue, broker_id, remove=True) as (message, state, bit):
+            await self._bring_back(queue, message.body, state, bit, check)
+
+    async def drop_dead(
+        self,
+        queue: Queue,
+        broker_id: int,
+        on_removal: Callable[[list[BatchState], str], Awaitable[None]],
+    ) -> None:
+        """Delete one dead letter; `on_removal` is awaited before."""
+        async with self._dead_letter(queue, broker_id, remove=True) as (_, state, _):
+            await on_removal([state], queue.spec.name)
+
+    @asynccontextmanager
+    async def _dead_letter(
+        self, queue: Queue, broker_id: int, *, remove: bool
+    ) -> AsyncIterator[tuple[DeliveredMessage, BatchState, Bitmap]]:
+        """Hold a dead letter's batch for the block; with `remove`, remove the letter after it."""
+        name, ready = queue.spec.name, 0
+        try:
+            async with self._channel() as channel:
+                while (message := await channel.basic_get(name)).delivery_tag is not None:
+                    ready = ready or 1 + (message.message_count or 0)
+                    state = messages.read(message.header.properties)
+                    if state and (bit := dead_letter_bit(_entry(message, state, queue), broker_id)):
+                        yield message, state, bit
+                        if remove:
+                            await self._keep_others(queue, message.body, state, bit)
+                            await channel.basic_ack(message.delivery_tag)
+                            ready -= bit == bitmap.decode(state.live, state.messages)
+                        return
+                    if message.delivery_tag >= ready:  # the rest has arrived during the search
+                        break
+                raise no_dead_letter(name, broker_id)
+        finally:
+            if ready:
+                await self._wait_for_return(name, ready)
 
     async def _publish(self, sealed: bytes, state: BatchState, key: str) -> None:
         self._moved += 1
@@ -217,8 +286,8 @@ class QueueBrowser:
         await self._publisher.publish(sealed, properties, exchange="", key=key)
 
 
-def _peeked(message: DeliveredMessage, state: BatchState, queue: Queue) -> Peeked:
+def _entry(message: DeliveredMessage, state: BatchState, queue: Queue) -> QueueEntry:
     batch = StoredBatch(0, *messages.stored_fields(state, len(message.body)))
     history = messages.history_of(state, redelivered=messages.was_delivered(message))
     live = bitmap.decode(state.live, state.messages)
-    return peeked(QueueEntry(batch, queue, 0, live, 0, history), message.body)
+    return QueueEntry(batch, queue, 0, live, 0, history)

@@ -28,6 +28,7 @@ import msgspec
 from ciphermq._common.telemetry import Histogram, get_logger
 from ciphermq.cluster.catalog.topology import FORGET_MOVED_BACK, PostgresTopology
 from ciphermq.cluster.engine.administration import QueueAdministration
+from ciphermq.cluster.engine.ages import HeldAges, SealingSurvey
 from ciphermq.cluster.engine.backlog import Backlog
 from ciphermq.cluster.engine.browser import QueueBrowser
 from ciphermq.cluster.engine.connections import ClusterConnection, ClusterOptions
@@ -41,11 +42,13 @@ from ciphermq.cluster.engine.deliveries.settlements import Settlements
 from ciphermq.cluster.engine.fence import DeletionFence
 from ciphermq.cluster.engine.ingress import ClientIngress
 from ciphermq.cluster.engine.notices import CHANGES, EVERYTHING, GROUP, ServerNotices
+from ciphermq.cluster.engine.pausing import QueuePausing
 from ciphermq.cluster.engine.pool import ConnectionPool
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.cluster.engine.reader import QueueReaders
 from ciphermq.cluster.engine.reader_manager import OWN_READERS, ReaderManager
 from ciphermq.cluster.engine.repair import TopologyRepair
+from ciphermq.cluster.engine.roll_call import RollCall
 from ciphermq.cluster.engine.set_aside import SetAsideQueue
 from ciphermq.cluster.engine.silent_nodes import SilentNodes
 from ciphermq.cluster.engine.tasks import EngineTasks
@@ -61,6 +64,7 @@ from ciphermq.protocol.envelope import Header
 from ciphermq.protocol.payload import parse_queue
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueInfo, QueueSpec
 from ciphermq.server.broker import Broker, BrokerLimits
+from ciphermq.server.broker.ages import earliest
 from ciphermq.server.broker.dead_letters import DeadLetterGuard, RedriveCheck
 from ciphermq.server.broker.message_kinds import MessageKind
 from ciphermq.server.broker.queues import Queue
@@ -73,13 +77,14 @@ from ciphermq.server.engine.interface import (
     Disk,
     EngineSink,
     Guarantees,
+    OldestSealed,
     Peeked,
     Published,
     PublishRequest,
     QueueState,
     Sealed,
 )
-from ciphermq.server.engine.queue_state import states_of, sum_of
+from ciphermq.server.engine.queue_state import PAUSED, states_of, sum_of
 
 _GUARANTEES: Final = Guarantees(
     partial_ack=False,
@@ -168,6 +173,8 @@ class RabbitEngine:
         self._tasks.start(self._repair.watch())
         self._tasks.start(self.backlog.share(self.queue_names, self._notices.send))
         self._tasks.start(self._manager.requeue_stale())
+        self._tasks.start(self._held_ages.share(self._notices.send))
+        self._tasks.start(self._pausing.watch())
         self._tasks.start(self._silent.watch())
         self._intake.timeouts.start(self._readers, self._writing, CHANGES)
         self._tasks.start(self._payloads.watch())
@@ -242,7 +249,7 @@ class RabbitEngine:
             self._notices,
             max_queues=self._max_queues,
             on_delete=self._on_delete,
-            on_update=lambda: self._dispatch.wake(),  # noqa: PLW0108  (it is made later)
+            on_update=self._on_update,
         )
         self._repair = self._topology.repair = TopologyRepair(
             self._broker,
@@ -379,6 +386,19 @@ class RabbitEngine:
             self.clock.time_of_day,
             on_redrive=self._payloads.redriven,
         )
+        self._roll_call = RollCall(
+            self._notices, self._declarations, self._tasks, self._manager.consumers_here
+        )
+        self._pausing = QueuePausing(self._topology, self._roll_call, self._readers, self._manager)
+        self._held_ages = HeldAges(self._roll_call.server, self._readers, self.clock.time_of_day)
+        self._survey = SealingSurvey(
+            self._roll_call,
+            self._broker.state.queues,
+            self._readers,
+            self._declarations,
+            self._browser,
+            self.arrivals,
+        )
         self._admin = QueueAdministration(
             broker=self._broker,
             store=self._store,
@@ -403,6 +423,8 @@ class RabbitEngine:
             return
         self.backlog.on_notice(notice)
         self._fence.on_notice(notice)
+        self._roll_call.on_notice(notice)
+        self._held_ages.on_notice(notice)
         if (learn := self._topology.follows(notice)) is not None:
             self._tasks.start(self._tasks.until_done(learn))
         if notice == EVERYTHING:
@@ -426,6 +448,18 @@ class RabbitEngine:
         await self._topology.find(name)
         self.arrivals.require(name)
         await self._topology.update_queue(name, changes)
+
+    def _on_update(self) -> None:
+        for reader in self._readers:
+            reader.adjust()
+        self._dispatch.wake()
+
+    async def set_paused(self, name: str, *, paused: bool) -> None:
+        """Stop or resume a queue's deliveries at all servers, see `pausing`."""
+        self._tasks.require_running()
+        await self._topology.find(name)
+        self.arrivals.require(name)
+        await (self._pausing.pause(name) if paused else self._pausing.resume(name))
 
     async def declare_exchange(self, spec: ExchangeSpec) -> None:
         """Create an exchange for all servers, or check that the existing one is the same."""
@@ -489,7 +523,18 @@ class RabbitEngine:
         info = self.queue(name)
         waits = info is not None and info.messages_ready > 0 and not info.consumers
         parts = [each.queue for each in self._readers.of(name)]
-        return states_of(parts, self._broker.state.times, unconsumed=waits)
+        state = states_of(parts, self._broker.state.times, unconsumed=waits)
+        paused = info is not None and info.spec.paused
+        return msgspec.structs.replace(state, held_up_by=PAUSED) if paused else state
+
+    def oldest_message_ms(self, name: str) -> int:
+        """Return since when a queue's oldest message has waited; `backlog` estimates a part."""
+        return earliest([self.backlog.since_ms(name), self._held_ages.oldest_ms(name)])
+
+    async def oldest_sealed(self, names: list[str], since_ms: int) -> list[OldestSealed]:
+        """Return each queue's earliest sealing time, in RabbitMQ or at any server."""
+        self._tasks.require_running()
+        return await self._survey.oldest(names, since_ms)
 
     def queues(self) -> list[QueueInfo]:
         """Return all queues, sorted by name."""
@@ -594,7 +639,7 @@ class RabbitEngine:
         await self._admin.with_dead_letters(queue)
         reader = await self._manager.open(queue, client)
         found: list[Delivery] = []
-        while messages > 0:
+        while messages > 0 and not reader.queue.spec.paused:
             got = await self._dispatch.fetch(reader.key, owner=owner, messages=messages, kind=kind)
             messages -= sum(each.live.bit_count() for each in got)
             found += got
@@ -667,6 +712,20 @@ class RabbitEngine:
     ) -> int:
         """Move dead letters back to their original queues; return how many messages."""
         return await self._admin.redrive(queue, messages=messages, check=check)
+
+    async def read_dead(self, queue: str, broker_id: int) -> tuple[Peeked, Sealed]:
+        """Return the batch that has a dead letter."""
+        return await self._admin.read_dead(queue, broker_id)
+
+    async def redrive_dead(
+        self, queue: str, broker_id: int, check: RedriveCheck | None = None
+    ) -> None:
+        """Move one dead letter back; the rest of its batch goes to the dead letters' end."""
+        await self._admin.redrive_dead(queue, broker_id, check)
+
+    async def drop_dead(self, queue: str, broker_id: int) -> None:
+        """Delete one dead letter; the rest of its batch goes to the dead letters' end."""
+        await self._admin.drop_dead(queue, broker_id)
 
     def peek_in_memory(self, queue: str, *, batches: int) -> list[Peeked]:
         """Return nothing: the batches are in RabbitMQ."""

@@ -60,6 +60,8 @@ class BatchState(msgspec.Struct, frozen=True, omit_defaults=True):
     dead: DeadInfo | None = None
     due_ms: int = 0
     """When its messages may be delivered again; 0: at once."""
+    backs_off: bool = False
+    """Whether `due_ms` ends a back-off, and not the delay that the sender chose."""
 
 
 _encode: Final = msgspec.json.Encoder().encode
@@ -104,13 +106,14 @@ def state_of(entry: QueueEntry, offset_ms: int = 0) -> BatchState:
         losses=_levels(entry.crashes, entry),
         dead=entry.dead,
         due_ms=until_ms if all_parked else 0,
+        backs_off=all_parked and entry in entry.queue.retried,
     )
 
 
 def is_unchanged(entry: QueueEntry, state: BatchState, now: int) -> bool:
     """Whether a batch is still as it was delivered; `state`: how that was."""
     if 0 < state.due_ms <= now:
-        state = msgspec.structs.replace(state, due_ms=0)
+        state = msgspec.structs.replace(state, due_ms=0, backs_off=False)
     return state_of(entry) == state
 
 
@@ -131,7 +134,9 @@ def history_of(state: BatchState, *, redelivered: bool) -> DeliveryHistory | Non
     if redelivered and not given:
         given = {1: bitmap.decode(state.live, state.messages)}
     losses = _decoded(state.losses, state.messages) or None
-    return DeliveryHistory(state.placed_ms, state.dead, tries, given, losses, state.due_ms)
+    return DeliveryHistory(
+        state.placed_ms, state.dead, tries, given, losses, state.due_ms, backs_off=state.backs_off
+    )
 
 
 def _without_history(state: BatchState) -> BatchState:

@@ -313,7 +313,7 @@ class QueueReader:
 
     def _wanted(self) -> int:
         """Return how many batches the consumers could have, if each had one message."""
-        if self._stopped:
+        if self._stopped or self.queue.spec.paused:
             return 0
         consumers, most = self.queue.consumers, _MAX_PREFETCH
         # A client may grant credit before it acknowledges, as one with an Inbox does.

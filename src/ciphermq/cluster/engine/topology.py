@@ -31,7 +31,7 @@ from ciphermq.protocol.ids import DEAD_PREFIX
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.queues import Queue
-from ciphermq.server.broker.topology import updated_spec
+from ciphermq.server.broker.topology import as_declared, updated_spec
 
 Spec = TypeVar("Spec", QueueSpec, ExchangeSpec)
 
@@ -390,7 +390,9 @@ def _passes(check: Callable[[Spec], object], spec: Spec) -> bool:
 
 def _is_update(before: QueueSpec, spec: QueueSpec) -> bool:
     """Whether these are other settings of the same queue, and not those of a new one."""
-    return spec != before and spec.declared == (before.declared or before)
+    if spec == before or (spec.declared is None and before.declared is not None):
+        return False
+    return as_declared(spec) == as_declared(before)
 
 
 async def _all(works: Iterable[Awaitable[None]]) -> None:

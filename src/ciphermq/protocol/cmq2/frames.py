@@ -72,6 +72,10 @@ class FrameType(IntEnum):
     RENEWAL_LIST = 39
     RENEWAL_PUT = 40
     ALERTS = 41
+    PAUSE = 42
+    DEAD_READ = 43
+    DEAD_REDRIVE = 44
+    DEAD_DROP = 45
 
 
 class ConfirmKind(IntEnum):
@@ -158,6 +162,10 @@ class Hello(Packed, frozen=True):
     """Server only: whether it knows ALERTS."""
     takes_updates: bool = False
     """Server only: whether it knows UPDATE."""
+    takes_pauses: bool = False
+    """Server only: whether it knows PAUSE."""
+    takes_dead_ids: bool = False
+    """Server only: whether it knows DEAD_READ, DEAD_REDRIVE and DEAD_DROP."""
     takes_transient: bool = False
     """Server only: whether it passes transient batches on without storing them."""
     store_id: str = ""
@@ -391,6 +399,46 @@ class Redrive(Packed, frozen=True):
     messages: int | None = None
 
 
+class Pause(Packed, frozen=True):
+    """Stop or resume a queue's deliveries. Only for a server with `takes_pauses`. OK: None."""
+
+    TYPE: ClassVar = FrameType.PAUSE
+    request: int
+    queue: str
+    paused: bool
+
+
+class DeadRead(Packed, frozen=True):
+    """OK: a map as for PEEK of the batch that has this dead letter, with its `sealed` bytes."""
+
+    TYPE: ClassVar = FrameType.DEAD_READ
+    request: int
+    queue: str
+    broker_id: bytes
+    """The id of the sealed batch plus the message's index in it: 16 bytes."""
+
+
+class DeadRedrive(Packed, frozen=True):
+    """Redrive one dead letter. OK: None.
+
+    This is no member of REDRIVE, because an older server would ignore it and move all of them.
+    """
+
+    TYPE: ClassVar = FrameType.DEAD_REDRIVE
+    request: int
+    queue: str
+    broker_id: bytes
+
+
+class DeadDrop(Packed, frozen=True):
+    """Delete one dead letter. OK: None."""
+
+    TYPE: ClassVar = FrameType.DEAD_DROP
+    request: int
+    queue: str
+    broker_id: bytes
+
+
 class List(Packed, frozen=True):
     """OK: list of maps. `what`: queues, exchanges, bindings, consumers, connections."""
 
@@ -401,6 +449,9 @@ class List(Packed, frozen=True):
     offset: int = 0
     exact: bool = False
     """Only the queue whose name is `prefix`. Older brokers ignore it."""
+    sealed_since_ms: int | None = None
+    """Adds `oldest_sealed_ms` and `sealed_complete` to each queue's map, for the batches that were
+    sealed from this time on. Older brokers add neither."""
 
 
 class Status(Packed, frozen=True):
@@ -575,6 +626,10 @@ Request = (
     | Purge
     | Peek
     | Redrive
+    | Pause
+    | DeadRead
+    | DeadRedrive
+    | DeadDrop
     | List
     | Status
     | Trace

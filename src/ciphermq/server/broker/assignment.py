@@ -70,6 +70,9 @@ class Assignment:
         then call again.
         """
         state = self._state
+        if queue.spec.paused:
+            state.busy.pop(queue, None)
+            return None
         entry = self._oldest(queue, now, _EXPIRED_PER_DELIVERY)
         consumer = None if entry is None else self._next_consumer(entry)
         only_foreign = entry is not None and consumer is None and not entry.batch.foreign
@@ -119,7 +122,7 @@ class Assignment:
         only_foreign = kind is not None
         untimed = kind is not None and not kind.has_ack_timeout
         found: list[Unacked] = []
-        while messages > 0:
+        while messages > 0 and not queue.spec.paused:
             entry = self._oldest(queue, now, _EXPIRED_PER_FETCH, only_foreign=only_foreign)
             if entry is None or (_next_candidates(entry) and deliveries.is_isolating(owner)):
                 break

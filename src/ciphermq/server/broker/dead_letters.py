@@ -20,12 +20,12 @@ from ciphermq._common import limits
 from ciphermq.errors import AccessRefused, BadRequest, NotFound, QueueFull
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
-from ciphermq.protocol.ids import DEAD_PREFIX
+from ciphermq.protocol.ids import DEAD_PREFIX, message_id
 from ciphermq.protocol.payload import parse_queue
 from ciphermq.protocol.topology import DeadInfo, QueueSpec
 from ciphermq.server.broker.history import DeliveryHistory
 from ciphermq.server.broker.queues import Queue, QueueEntry, StoredBatch
-from ciphermq.server.broker.records import DeadRecord, RecordKind, RedriveRecord
+from ciphermq.server.broker.records import AckRecord, DeadRecord, RecordKind, RedriveRecord
 from ciphermq.server.broker.state import BrokerState
 from ciphermq.server.broker.topology import Topology
 
@@ -48,6 +48,21 @@ DeadLetterGuard = Callable[[QueueSpec, QueueSpec], bool]
 """Whether the dead letters of the first queue may go into the second."""
 RedriveCheck = Callable[[QueueSpec], None]
 """Raises `AccessRefused` for a queue into which a redrive may not move messages."""
+
+
+def dead_letter_bit(entry: QueueEntry, broker_id: int) -> Bitmap:
+    """Return the bit of the entry's dead letter with this batch id plus index; 0: it has none."""
+    index = broker_id - entry.batch.id
+    return entry.live & 1 << index if 0 <= index < entry.batch.count and entry.dead else 0
+
+
+def no_dead_letter(queue: str, broker_id: int) -> NotFound:
+    """Return the error for a dead letter that doesn't wait in a queue."""
+    return NotFound(
+        f"no dead letter with the broker id {message_id(broker_id.to_bytes(16, 'big'), 0)} waits "
+        f"in {queue!r}, or a receiver holds it; `ciphermq dead list` shows the broker ids, which "
+        "differ from the ids that an Outbox returns"
+    )
 
 
 class DeadLetters:
@@ -147,6 +162,28 @@ class DeadLetters:
         else:
             self.dead_letter(entry, bits, DAMAGED, detail, now)
 
+    # --- a single dead letter -----------------------------------------------------------------
+
+    def find(self, name: str, broker_id: int) -> tuple[QueueEntry, Bitmap]:
+        """Return the oldest dead letter with this id that is not unacked, or raise `NotFound`."""
+        queue = self._state.queue(name)
+        found = [
+            (entry, bit)
+            for entry in queue.entries()
+            if (bit := dead_letter_bit(entry, broker_id))
+            and not bit & queue.unacked_in(entry)
+            and entry.pos <= self._state.durable
+        ]
+        if not found:
+            raise no_dead_letter(name, broker_id)
+        return min(found, key=lambda each: each[0].pos)
+
+    def drop(self, entry: QueueEntry, bits: Bitmap) -> None:
+        """Delete dead letters that are not unacked."""
+        record = AckRecord(entry.queue.id, entry.pos, bitmap.encode(bits, entry.batch.count))
+        self._state.append(RecordKind.ACK, record)
+        self._state.remove_ready(entry, bits)
+
     # --- redriving ----------------------------------------------------------------------------
 
     def redrive(
@@ -168,11 +205,10 @@ class DeadLetters:
         return RunningRedrive(self, entries, most, check)
 
     def redrive_entry(
-        self, entry: QueueEntry, most: int, now: int, check: RedriveCheck | None
+        self, entry: QueueEntry, bits: Bitmap, now: int, check: RedriveCheck | None
     ) -> int:
-        """Move up to `most` of the entry's ready messages back; return how many were moved."""
+        """Move messages of the entry, which are not unacked, back; return how many were moved."""
         state, batch, info = self._state, entry.batch, entry.dead
-        bits = bitmap.lowest(entry.ready, most)
         if not bits or info is None:
             return 0
         target = state.queues.get(info.queue)
@@ -225,9 +261,10 @@ class RunningRedrive:
         """
         for _ in range(min(entries, len(self._entries))):
             most = limits.MAX_BATCH_MESSAGES if self._left is None else self._left
+            entry = self._entries.popleft()
             try:
                 moved = self._dead_letters.redrive_entry(
-                    self._entries.popleft(), most, now, self._check
+                    entry, bitmap.lowest(entry.ready, most), now, self._check
                 )
             except (AccessRefused, NotFound, QueueFull) as problem:
                 self._problem = problem

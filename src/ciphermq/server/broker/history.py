@@ -28,6 +28,10 @@ class DeliveryHistory(msgspec.Struct, gc=False, eq=False, weakref=False):
     """How often a consumer crashed or timed out while it had its messages unacked."""
     due_ms: int = 0
     """When its messages may first be delivered; 0: they may be already."""
+    was_due_ms: int = 0
+    """When its delay ended; 0: it had none. This is not stored."""
+    backs_off: bool = False
+    """Whether `due_ms` ends the back-off of a batch that a cluster has published again."""
 
     @property
     def levels(self) -> tuple[Levels, ...]:

@@ -23,6 +23,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from ciphermq.protocol.ids import TIME_SHIFT
 from ciphermq.protocol.payload import parse_queue
 from ciphermq.server.broker.packing import PLACE_SHIFT, PLACED, SIZE, SIZE_SHIFT, TIME
 from ciphermq.server.broker.page_format import PageRef, PageRow, PageSummary, pack_rows, unpack_rows
@@ -304,6 +305,16 @@ class Pager:
         queue.sealed.remove_page(page)
         return entries
 
+    def sealing_span(self, page: QueuePage) -> tuple[int, int] | None:
+        """Return a page's earliest and latest sealing time; None if it is not stored any more."""
+        if not page.batches:
+            return None
+        if page.sealing_span is None:
+            rows = enumerate(self._rows(page))
+            times = [row[1] >> TIME_SHIFT for at, row in rows if not page.gone >> at & 1]
+            page.sealing_span = min(times), max(times)
+        return page.sealing_span
+
     def _rows(self, page: QueuePage) -> list[PageRow]:
         if page.rows is None:
             page.rows = unpack_rows(self.store.read(page.ref))
@@ -324,6 +335,7 @@ class Pager:
         else:
             del page.places[segment]
         page.gone |= 1 << row
+        page.sealing_span = None
         page.summary = None
         page.batches -= 1
         page.messages -= count

@@ -68,6 +68,8 @@ class Queue:
         """Messages that are not delivered before a steady time in ms, or `UNTIL_DUE`; 0: never,
         since they are damaged."""
         self.parked_messages = 0
+        self.retried: dict[QueueEntry, None] = {}
+        """The parked entries that wait for another delivery, and not for their first."""
         self.delayed = 0
         """How many of the parked messages were sent with a delay and are not due yet."""
         self.sealed: ReadyQueue[QueueEntry, QueuePage] = ReadyQueue()
@@ -85,7 +87,7 @@ class Queue:
             bytes=self.bytes,
             consumers=len(self.consumers),
             messages_onex=self.foreign_messages,
-            oldest_ms=self._oldest_ms(),
+            oldest_ms=self.oldest_ready_ms(),
             received=self.received,
             given=self.delivered,
             acked=self.acked,
@@ -93,8 +95,8 @@ class Queue:
             switches=self.switches,
         )
 
-    def _oldest_ms(self) -> int:
-        """Return when the first ready entry came into the queue; 0 if there is none."""
+    def oldest_ready_ms(self) -> int:
+        """Return since when the first ready entry has waited; 0 if there is none."""
         if self.messages == self.unacked:
             return 0
         found = [since for line in (self.sealed, self._foreign) if (since := line.oldest_ms())]
@@ -223,8 +225,10 @@ class Queue:
         first = until_ms not in parked
         parked[until_ms] = parked.get(until_ms, 0) | bits
         self.parked_messages += bits.bit_count()
-        if until_ms == UNTIL_DUE:
+        if until_ms == UNTIL_DUE and not entry.backs_off:
             self.delayed += bits.bit_count()
+        elif until_ms:
+            self.retried[entry] = None
         return first
 
     def unpark(self, entry: QueueEntry, bits: Bitmap) -> list[int]:
@@ -237,7 +241,7 @@ class Queue:
         for until_ms, those in list(parked.items()):
             messages = (those & bits).bit_count()
             self.parked_messages -= messages
-            if until_ms == UNTIL_DUE:
+            if until_ms == UNTIL_DUE and not entry.backs_off:
                 self.delayed -= messages
             if left := those & ~bits:
                 parked[until_ms] = left
@@ -246,6 +250,7 @@ class Queue:
                 over.append(until_ms)
         if not parked:
             self.parked.pop(entry, None)
+            self.retried.pop(entry, None)
         return over
 
     def unacked_in(self, entry: QueueEntry) -> Bitmap:
@@ -345,6 +350,7 @@ class QueuePage:
         "queue",
         "ref",
         "rows",
+        "sealing_span",
         "since_ms",
         "size",
         "summary",
@@ -359,6 +365,8 @@ class QueuePage:
         """What is left in the page; `size` counts the bytes of the sealed batches."""
         self.gone = 0
         """A bitmap of the rows that were taken out one by one."""
+        self.sealing_span: tuple[int, int] | None = None
+        """The cached result of `Pager.sealing_span`."""
         self.since_ms = 0
         """When the first of the page's batches came into the queue."""
         self.expires_ms = 0
@@ -525,6 +533,19 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
         """When it came into its queue."""
         history = self.history
         return history.placed_ms if history and history.placed_ms else self.batch.published_ms
+
+    @property
+    def backs_off(self) -> bool:
+        """See `DeliveryHistory.backs_off`."""
+        return self.history is not None and self.history.backs_off
+
+    @property
+    def waiting_ms(self) -> int:
+        """Since when it has waited for a consumer. The delay that its sender chose is no wait."""
+        history = self.history
+        if history is None or history.backs_off:
+            return self.placed_ms
+        return max(self.placed_ms, history.due_ms, history.was_due_ms)
 
     @property
     def due_ms(self) -> int:

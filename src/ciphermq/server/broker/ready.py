@@ -40,7 +40,7 @@ class OrderedEntry(Protocol):
     @property
     def ready(self) -> Bitmap: ...
     @property
-    def placed_ms(self) -> int: ...
+    def waiting_ms(self) -> int: ...
 
 
 class OrderedPage(Protocol):
@@ -124,7 +124,7 @@ class ReadyQueue(Generic[E, P]):
         return first
 
     def oldest_ms(self) -> int:
-        """Return when the oldest ready entry came into the queue, without reading a page."""
+        """Return since when the oldest ready entry has waited, without reading a page."""
         first = self._head_in_memory()
         if self.pages and (first is None or first.pos > self.pages[0].first):
             page = self.pages[0]
@@ -133,7 +133,7 @@ class ReadyQueue(Generic[E, P]):
             first = next((entry for entry in page.entries if entry.ready), first)
         if first is None:
             first = next((entry for entry in self.newest if entry.ready), None)
-        return first.placed_ms if first is not None else 0
+        return first.waiting_ms if first is not None else 0
 
     def take(self, entry: E) -> None:
         """Remove the `head`."""

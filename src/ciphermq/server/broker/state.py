@@ -249,7 +249,7 @@ class BrokerState:
         bits = entry.queue.parked[entry][UNTIL_DUE]
         # While the clock may be wrong, the time is kept for `Broker.set_times`.
         if entry.history is not None and self.times.confirmed:
-            entry.history.due_ms = 0
+            entry.history.was_due_ms, entry.history.due_ms = entry.history.due_ms, 0
         entry.queue.unpark(entry, bits)
         self.put_back(entry, bits, now)
 

@@ -131,6 +131,8 @@ class Topology:
         """
         state = self._state
         before, queue.spec = queue.spec, spec
+        if before.paused and not spec.paused:
+            state.wake(queue)
         if spec.ack_timeout_ms != before.ack_timeout_ms:
             state.deliveries.follow_timeout(queue, before.ack_timeout_ms)
         if spec.ttl_ms == before.ttl_ms:
@@ -319,7 +321,7 @@ def dead_queue_spec(source: Queue) -> QueueSpec:
 
 
 def updated_spec(spec: QueueSpec, changes: Mapping[str, Any]) -> QueueSpec:
-    """Return a queue's settings with other values for some of `QUEUE_PROPERTIES`.
+    """Return a queue's settings with other values for `paused` or some of `QUEUE_PROPERTIES`.
 
     Raises `BadRequest` for a value out of bounds, and for a queue without properties.
     """
@@ -330,9 +332,14 @@ def updated_spec(spec: QueueSpec, changes: Mapping[str, Any]) -> QueueSpec:
         )
     changed = msgspec.structs.replace(spec, **changes)
     _check_queue(changed)
-    if changed == spec:
-        return spec
-    return msgspec.structs.replace(changed, declared=spec.declared or spec)
+    if not _differences(spec, changed):
+        return changed
+    return msgspec.structs.replace(changed, declared=as_declared(spec))
+
+
+def as_declared(spec: QueueSpec) -> QueueSpec:
+    """Return a queue's settings before any update or pause."""
+    return spec.declared or msgspec.structs.replace(spec, paused=False)
 
 
 def _check_queue(spec: QueueSpec) -> None:
@@ -370,7 +377,8 @@ def _differences(old: QueueSpec | ExchangeSpec, new: QueueSpec | ExchangeSpec) -
     return [
         f"{member} {_format(getattr(old, member))}, not {_format(getattr(new, member))}"
         for member in old.__struct_fields__
-        if member not in ("owner", "declared") and getattr(old, member) != getattr(new, member)
+        if member not in ("owner", "declared", "paused")
+        and getattr(old, member) != getattr(new, member)
     ]
 
 

@@ -50,6 +50,10 @@ class Arrivals:
         """Whether publishes have to call `wait`, if only to keep their order."""
         return bool(self._left or self._refused or self._going)
 
+    def __contains__(self, queue: str) -> bool:
+        """Whether anything is still to come into the queue."""
+        return queue in self._left
+
     # --- for what moves the messages ----------------------------------------------------------
 
     def expect(self, queue: str, messages: int) -> None:

@@ -191,7 +191,7 @@ class Dispatch:
     def take_credit(self, number: int, messages: int) -> bool:
         """Use a consumer's credit for messages that are in no queue; false if it has none."""
         consumer = self._broker.state.deliveries.consumers.get(number)
-        if consumer is None or consumer.credit <= 0:
+        if consumer is None or consumer.credit <= 0 or consumer.queue.spec.paused:
             return False
         # These messages overtake those that are being read, for which the client must still have
         # credit when they arrive.

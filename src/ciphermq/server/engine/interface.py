@@ -118,6 +118,17 @@ class QueueState(msgspec.Struct, frozen=True):
     held_up_by: str
     """The reason as text; empty if nothing holds them up."""
     consumers: list[ConsumerState]
+    retried: int = 0
+    """How many of the messages that count as ready wait for another delivery attempt."""
+
+
+class OldestSealed(msgspec.Struct, frozen=True):
+    """When the oldest batch of a queue was sealed."""
+
+    at_ms: int
+    """0: no batch was found."""
+    complete: bool
+    """False: the queue may have an older batch, which the engine could not see."""
 
 
 class Disk(msgspec.Struct, frozen=True):
@@ -182,6 +193,12 @@ class Engine(Protocol):
         for a change that the engine can't make.
         """
 
+    async def set_paused(self, name: str, *, paused: bool) -> None:
+        """Stop or resume a queue's deliveries, durably. Publishes, acks and expiry go on.
+
+        Raises `NotFound`, or `PreconditionFailed` if some server might go on delivering.
+        """
+
     async def declare_exchange(self, spec: ExchangeSpec) -> None: ...
     async def delete_queue(
         self, name: str, *, if_empty: bool = False, if_unused: bool = False
@@ -197,6 +214,15 @@ class Engine(Protocol):
 
     def queue_state(self, name: str) -> QueueState | None:
         """Return a queue's consumers, and why its messages are waiting."""
+
+    def oldest_message_ms(self, name: str) -> int:
+        """Return since when a queue's oldest ready, unacked or retried message has waited, or 0."""
+
+    async def oldest_sealed(self, names: list[str], since_ms: int) -> list[OldestSealed]:
+        """Return each queue's earliest sealing time from `since_ms` on, wherever its batches are.
+
+        Foreign messages are left out, and so are dead letters whose sender was refused.
+        """
 
     def queues(self) -> list[QueueInfo]: ...
     async def payloads(self, prefix: str) -> list[QueueInfo]:
@@ -319,6 +345,21 @@ class Engine(Protocol):
 
         `check` is called with each of these queues; messages stay if it raises `AccessRefused`.
         """
+
+    async def read_dead(self, queue: str, broker_id: int) -> tuple[Peeked, Sealed]:
+        """Return the batch that has a dead letter, which stays; its bytes are empty if damaged.
+
+        `broker_id`: the batch's id plus the message's index. Of several dead letters with this id,
+        the oldest is meant. Raises `NotFound` if there is none, or it is unacked.
+        """
+
+    async def redrive_dead(
+        self, queue: str, broker_id: int, check: RedriveCheck | None = None
+    ) -> None:
+        """Move one dead letter back to its original queue; see `read_dead` and `redrive`."""
+
+    async def drop_dead(self, queue: str, broker_id: int) -> None:
+        """Delete one dead letter; see `read_dead`."""
 
     def resume(self, sink: EngineSink) -> None:
         """Go on delivering: the buffer of the sink's connection has drained."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from itertools import islice
+from typing import Final
 
 from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.protocol.envelope import Header, read_header
+from ciphermq.protocol.ids import TIME_SHIFT
 from ciphermq.protocol.payload import parse_queue
 from ciphermq.protocol.topology import QueueInfo, QueueSpec
 from ciphermq.server.broker.message_kinds import foreign_kind
@@ -14,6 +16,8 @@ from ciphermq.server.broker.payloads import UnfinishedPayload
 from ciphermq.server.broker.queues import Queue, QueueEntry
 from ciphermq.server.broker.times import Times
 from ciphermq.server.engine.interface import ConsumerState, Peeked, QueueState, Sealed
+
+PAUSED: Final = "paused by an operator"
 
 _log = get_logger("engine")
 
@@ -31,7 +35,8 @@ def state_of(queue: Queue, times: Times) -> QueueState:
         )
         for each in islice(queue.consumers, limits.HTTP_ROWS)
     ]
-    return QueueState(_held_up_by(queue), consumers)
+    retried = queue.parked_messages - queue.delayed if queue.retried else 0
+    return QueueState(_held_up_by(queue), consumers, retried)
 
 
 def states_of(parts: list[Queue], times: Times, *, unconsumed: bool) -> QueueState:
@@ -44,7 +49,7 @@ def states_of(parts: list[Queue], times: Times, *, unconsumed: bool) -> QueueSta
     if unconsumed and not consumers:
         return QueueState("no consumers", [])
     reasons = [each.held_up_by for each in found if each.held_up_by and each.consumers]
-    return QueueState(next(iter(reasons), ""), consumers)
+    return QueueState(next(iter(reasons), ""), consumers, sum(each.retried for each in found))
 
 
 def sum_of(
@@ -91,6 +96,8 @@ def log_abandoned(payload: UnfinishedPayload) -> None:
 def _held_up_by(queue: Queue) -> str:
     info, spec = queue.info, queue.spec
     reason = _why_waiting(queue) if info.messages_ready or info.messages_delayed else ""
+    if spec.paused:
+        reason = PAUSED
     if queue.messages >= spec.max_messages or info.bytes >= spec.max_bytes:
         return f"full, so that senders must wait{reason and f'; {reason}'}"
     return reason
@@ -106,7 +113,7 @@ def _why_waiting(queue: Queue) -> str:
         unconsumed = queue.is_dead or parse_queue(queue.spec.name) is not None
         return "" if unconsumed else "no consumers"
     if not queue.info.oldest_ms:
-        return "all messages are delayed, wait for another delivery attempt, or are damaged"
+        return _why_parked(queue)
     if queue.consumers.only_foreign and queue.messages > queue.foreign_messages:
         return f"the consumers speak {foreign_kind().protocol} and can't take these messages"
     if any(each.can_take and not each.isolated for each in consumers):
@@ -118,8 +125,12 @@ def _why_waiting(queue: Queue) -> str:
     return "consumers don't read what is sent to them"
 
 
-_BATCH_ID_TIME: int = 80
-"""The bits after the time in a batch id, which begins with 48 bits of ms (RFC 9562, 5.7)."""
+def _why_parked(queue: Queue) -> str:
+    if queue.retried:
+        return "messages were nacked or requeued, and wait for another delivery attempt"
+    if queue.parked_messages > queue.delayed:
+        return "messages are damaged"
+    return "messages were sent with a delay, and are not due yet"
 
 
 def peeked(entry: QueueEntry, sealed: Sealed | None) -> Peeked:
@@ -146,7 +157,7 @@ def _known(entry: QueueEntry) -> Header:
         sender=batch.sender,
         certificate_sha256=b"",
         batch_id=batch.batch_id,
-        created_ms=batch.published_ms if batch.foreign else batch.id >> _BATCH_ID_TIME,
+        created_ms=batch.published_ms if batch.foreign else batch.id >> TIME_SHIFT,
         expires_ms=batch.expires_ms,
         exchange="",
         routing_key=batch.routing_key,

@@ -37,4 +37,8 @@ HANDLERS: Final[Mapping[FrameType, RequestHandler]] = {
     FrameType.PURGE: messages.purge,
     FrameType.PEEK: messages.peek,
     FrameType.REDRIVE: messages.redrive,
+    FrameType.PAUSE: topology.pause,
+    FrameType.DEAD_READ: messages.read_dead,
+    FrameType.DEAD_REDRIVE: messages.redrive_dead,
+    FrameType.DEAD_DROP: messages.drop_dead,
 }

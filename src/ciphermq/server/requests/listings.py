@@ -110,4 +110,18 @@ async def list_rows(context: ServerContext, client: str, frame: List) -> list[Ro
     ]
     found.sort(key=lambda listed: listed.name)
     first = max(0, frame.offset)
-    return [listed.row() for listed in found[first : first + limits.MAX_LISTING]]
+    rows = [listed.row() for listed in found[first : first + limits.MAX_LISTING]]
+    if frame.what == "queues" and rows:
+        await _add_ages(context, frame, rows)
+    return rows
+
+
+async def _add_ages(context: ServerContext, frame: List, rows: list[Row]) -> None:
+    if not frame.exact:  # a receiver's frequent question must not take a pass over deliveries
+        for row in rows:
+            row["oldest_message_ms"] = context.engine.oldest_message_ms(row["name"])
+    if frame.sealed_since_ms is not None:
+        names = [row["name"] for row in rows]
+        found = await context.engine.oldest_sealed(names, max(0, frame.sealed_since_ms))
+        for row, oldest in zip(rows, found, strict=True):
+            row.update(oldest_sealed_ms=oldest.at_ms, sealed_complete=oldest.complete)

@@ -10,6 +10,9 @@ from ciphermq._common import limits
 from ciphermq.errors import BadRequest
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.cmq2.frames import (
+    DeadDrop,
+    DeadRead,
+    DeadRedrive,
     Peek,
     Purge,
     Redrive,
@@ -18,6 +21,7 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.access.policy import (
     Action,
 )
+from ciphermq.server.broker.dead_letters import RedriveCheck
 from ciphermq.server.broker.merging import split_reasons
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Peeked
@@ -72,14 +76,49 @@ def _peeked(found: Peeked) -> Row:
 
 async def redrive(context: ServerContext, client: str, frame: Redrive) -> int:
     """Move dead letters back to their original queues; return how many messages."""
-    dead = context.queue(frame.queue)
-    context.access.require(client, Action.REDRIVE, dead)
+    check = _require_redrive(context, client, frame.queue)
     if frame.messages is not None and frame.messages < 1:
         raise BadRequest(f"can't redrive {frame.messages} messages; at least one, or all")
+    return await context.engine.redrive(frame.queue, messages=frame.messages, check=check)
+
+
+def _require_redrive(context: ServerContext, client: str, queue: str) -> RedriveCheck:
+    """Check that the client may redrive a queue; return the check for each original queue."""
+    dead = context.queue(queue)
+    context.access.require(client, Action.REDRIVE, dead)
 
     def check(target: QueueSpec) -> None:
         # A dead letter knows its queue by name only, and another client may have that name by now.
         if target.owner != dead.owner:
-            context.dead_letters.require(client, frame.queue, target)
+            context.dead_letters.require(client, queue, target)
 
-    return await context.engine.redrive(frame.queue, messages=frame.messages, check=check)
+    return check
+
+
+async def read_dead(context: ServerContext, client: str, frame: DeadRead) -> Row:
+    """Return the sealed batch that has a dead letter, which stays in its queue."""
+    # The right to peek is not enough: it shows headers, and has never given the ciphertext.
+    context.access.require(client, Action.CONSUME, context.queue(frame.queue))
+    broker_id = _broker_id(frame)
+    found, sealed = await context.engine.read_dead(frame.queue, broker_id)
+    index = broker_id - int.from_bytes(found.batch_id, "big")
+    part = next(each for each in _by_reason(found) if each.live >> index & 1)
+    return {**_peeked(part), "sealed": sealed}
+
+
+async def redrive_dead(context: ServerContext, client: str, frame: DeadRedrive) -> None:
+    """Move one dead letter back to its original queue."""
+    check = _require_redrive(context, client, frame.queue)
+    await context.engine.redrive_dead(frame.queue, _broker_id(frame), check)
+
+
+async def drop_dead(context: ServerContext, client: str, frame: DeadDrop) -> None:
+    """Delete one dead letter."""
+    context.access.require(client, Action.PURGE, context.queue(frame.queue))
+    await context.engine.drop_dead(frame.queue, _broker_id(frame))
+
+
+def _broker_id(frame: DeadRead | DeadRedrive | DeadDrop) -> int:
+    if len(frame.broker_id) != 16:
+        raise BadRequest(f"a broker id has 16 bytes, not {len(frame.broker_id)}")
+    return int.from_bytes(frame.broker_id, "big")

@@ -12,6 +12,7 @@ from ciphermq.protocol.cmq2.frames import (
     Declare,
     Delete,
     MessageRoute,
+    Pause,
     Unbind,
     Update,
 )
@@ -125,7 +126,7 @@ def _spec(
 
     Unlike in frames, an unknown member is an error: a misspelt limit must not be ignored.
     """
-    known = _MEMBERS[kind] - decided - {"declared"}
+    known = _MEMBERS[kind] - decided - {"declared", "paused"}
     unknown = sorted(set(members) - known)
     if unknown:
         raise BadRequest(f"a {what} has no {unknown[0]!r}; it has: {', '.join(sorted(known))}")
@@ -158,6 +159,15 @@ async def update(context: ServerContext, client: str, frame: Update) -> None:
     elif changes.keys() & {"dead_letter_exchange", "dead_letter_key"}:
         raise NotFound(f"there is no queue {frame.queue!r}; declare it first")
     await context.engine.update_queue(frame.queue, changes)
+
+
+async def pause(context: ServerContext, client: str, frame: Pause) -> None:
+    """Stop or resume the deliveries of a queue or an inbox."""
+    context.access.require(client, Action.UPDATE, context.queue(frame.queue))
+    if frame.queue.startswith(DEAD_PREFIX):
+        raise BadRequest(f"{frame.queue!r} holds dead letters, and can't be paused")
+    await context.engine.set_paused(frame.queue, paused=frame.paused)
+    context.transient.resume(frame.queue)
 
 
 def _dead_letter_route(spec: QueueSpec) -> tuple[str | None, str | None]:

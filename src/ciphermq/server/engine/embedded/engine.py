@@ -33,8 +33,8 @@ from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.envelope import Header
 from ciphermq.protocol.payload import number_of, parse_queue
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueInfo, QueueSpec
-from ciphermq.server.broker import Broker, BrokerLimits
-from ciphermq.server.broker.dead_letters import DeadLetterGuard, RedriveCheck
+from ciphermq.server.broker import Broker, BrokerLimits, ages
+from ciphermq.server.broker.dead_letters import DeadLetterGuard, RedriveCheck, no_dead_letter
 from ciphermq.server.broker.message_kinds import MessageKind
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.arrivals import Arrivals
@@ -52,6 +52,7 @@ from ciphermq.server.engine.interface import (
     Disk,
     EngineSink,
     Guarantees,
+    OldestSealed,
     Peeked,
     Published,
     PublishRequest,
@@ -252,6 +253,10 @@ class EmbeddedEngine:
         self._dispatch.wake()
         await self._synced()
 
+    async def set_paused(self, name: str, *, paused: bool) -> None:
+        """Stop or resume a queue's deliveries, durably."""
+        await self.update_queue(name, {"paused": paused})
+
     async def declare_exchange(self, spec: ExchangeSpec) -> None:
         """Create a durable exchange, or check that the existing one is the same."""
         self._broker.topology.declare_exchange(spec)
@@ -300,6 +305,28 @@ class EmbeddedEngine:
         """Return a queue's consumers, and why its messages are waiting."""
         queue = self._broker.state.queues.get(name)
         return None if queue is None else state_of(queue, self._broker.state.times)
+
+    def oldest_message_ms(self, name: str) -> int:
+        """Return since when a queue's oldest message has waited; 0 if none does."""
+        queue = self._broker.state.queues.get(name)
+        return 0 if queue is None else ages.oldest_message_ms(queue)
+
+    async def oldest_sealed(self, names: list[str], since_ms: int) -> list[OldestSealed]:
+        """Return each queue's earliest sealing time, which is incomplete only during a move."""
+        state = self._broker.state
+        queues = filter(None, map(state.queues.get, names))
+        for page in [page for queue in queues for page in queue.sealed.pages]:
+            if state.pager is not None and page.sealing_span is None:
+                state.pager.sealing_span(page)
+                await asyncio.sleep(0)
+        # All queues in one step, or a batch that is redriven meanwhile could be missed in both.
+        return [
+            OldestSealed(
+                0 if queue is None else ages.oldest_sealed_ms(state, queue, since_ms),
+                complete=name not in self.arrivals,
+            )
+            for name, queue in zip(names, map(state.queues.get, names), strict=True)
+        ]
 
     def queues(self) -> list[QueueInfo]:
         """Return all queues, sorted by name."""
@@ -533,6 +560,32 @@ class EmbeddedEngine:
             await self._synced()
         await self._synced()
         return work.moved
+
+    async def read_dead(self, queue: str, broker_id: int) -> tuple[Peeked, Sealed]:
+        """Return the batch that has a dead letter, read from memory or disk."""
+        self.arrivals.require(queue)
+        entry, bit = self._broker.dead_letters.find(queue, broker_id)
+        loading = self._payloads.load(entry.batch)
+        await asyncio.wait([loading])
+        sealed = _bytes_of(loading)
+        if not entry.live & bit:
+            raise no_dead_letter(queue, broker_id)
+        return peeked(entry, sealed), sealed or b""
+
+    async def redrive_dead(
+        self, queue: str, broker_id: int, check: RedriveCheck | None = None
+    ) -> None:
+        """Move one dead letter back to its original queue."""
+        self.arrivals.require(queue)
+        entry, bit = self._broker.dead_letters.find(queue, broker_id)
+        self._broker.dead_letters.redrive_entry(entry, bit, self._clock(), check)
+        await self._synced()
+
+    async def drop_dead(self, queue: str, broker_id: int) -> None:
+        """Delete one dead letter."""
+        self.arrivals.require(queue)
+        self._broker.dead_letters.drop(*self._broker.dead_letters.find(queue, broker_id))
+        await self._synced()
 
     # --- monitoring ---------------------------------------------------------------------------
 

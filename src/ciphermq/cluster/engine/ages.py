@@ -1,0 +1,161 @@
+"""How old the messages of a cluster's queues are, whether RabbitMQ or any server holds them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from ciphermq._common.decoding import UNDECODABLE
+from ciphermq._common.limits import MAX_PEEK
+from ciphermq.cluster.engine import delays
+from ciphermq.cluster.engine.browser import QueueBrowser
+from ciphermq.cluster.engine.declarations import Declarations
+from ciphermq.cluster.engine.reader import QueueReaders
+from ciphermq.cluster.engine.reader_manager import OWN_READERS
+from ciphermq.cluster.engine.roll_call import RollCall, RollQuestion
+from ciphermq.errors import NotFound, Refused
+from ciphermq.protocol.ids import TIME_SHIFT
+from ciphermq.protocol.payload import may_be_manifest
+from ciphermq.server.broker.ages import earliest, needs_key, oldest_message_ms
+from ciphermq.server.broker.queues import Queue, QueueEntry
+from ciphermq.server.engine.arrivals import Arrivals
+from ciphermq.server.engine.interface import OldestSealed
+
+_HELD: Final = "held "
+"""Begins a notice with a server's name, and its oldest message's time for each of some queues."""
+_SHARE_INTERVAL: Final = 5.0
+_SHARED_FOR: Final = 3 * _SHARE_INTERVAL
+"""Seconds after which the notice of a server that has stopped is forgotten."""
+_SUBJECT: Final = "sealed"
+_UNKNOWN: Final = -1
+"""Stands for the sealing time of batches that can't be inspected."""
+
+_decode: Final = msgspec.json.Decoder(tuple[str, dict[str, int]]).decode
+
+
+class HeldAges:
+    """Since when the messages have waited that the servers have taken from RabbitMQ."""
+
+    def __init__(self, server: str, readers: QueueReaders, time_of_day: Callable[[], int]) -> None:
+        self._server = server
+        self._readers = readers
+        self._now_ms = time_of_day
+        self._others: dict[str, tuple[float, dict[str, int]]] = {}
+
+    def oldest_ms(self, name: str) -> int:
+        """Return the time of a queue's oldest message at any server; 0 if none holds any."""
+        others = (times.get(name, 0) for _, times in self._others.values())
+        return earliest([self._oldest_here_ms(name), *others])
+
+    def _oldest_here_ms(self, name: str) -> int:
+        return earliest(oldest_message_ms(reader.queue) for reader in self._readers.of(name))
+
+    def on_notice(self, notice: str) -> None:
+        """Note what another server holds; ignore other notices."""
+        if notice.startswith(_HELD):
+            with suppress(*UNDECODABLE):
+                server, times = _decode(notice.removeprefix(_HELD))
+                if server != self._server:
+                    self._others[server] = time.monotonic() + _SHARED_FOR, times
+
+    async def share(self, send: Callable[[str], None]) -> None:
+        """Tell the others of old messages, until cancelled. Queues that flow cause no notice."""
+        shared: dict[str, int] = {}
+        while True:
+            await asyncio.sleep(_SHARE_INTERVAL)
+            now, old_ms = time.monotonic(), self._now_ms() - _SHARE_INTERVAL * 1000
+            self._others = {key: each for key, each in self._others.items() if each[0] > now}
+            names = {reader.name for reader in self._readers}
+            times = {name: at for name in names if 0 < (at := self._oldest_here_ms(name)) < old_ms}
+            if times or shared:
+                send(_HELD + msgspec.json.encode((self._server, times)).decode())
+            shared = times
+
+
+class SealingSurvey:
+    """Finds the oldest sealing times of queues, and says where it could not see every batch."""
+
+    def __init__(
+        self,
+        roll_call: RollCall,
+        queues: Mapping[str, Queue],
+        readers: QueueReaders,
+        declarations: Declarations,
+        browser: QueueBrowser,
+        arrivals: Arrivals,
+    ) -> None:
+        self._roll_call = roll_call
+        self._queues = queues
+        self._readers = readers
+        self._declarations = declarations
+        self._browser = browser
+        self._arrivals = arrivals
+        # One survey would hide the batches that it inspects from another.
+        self._lock = asyncio.Lock()
+        roll_call.subjects[_SUBJECT] = self._answer
+
+    async def oldest(self, names: list[str], since_ms: int) -> list[OldestSealed]:
+        """See `Engine.oldest_sealed`."""
+        async with self._lock:
+            # The servers are asked twice, since a batch may leave or reach one of them meanwhile.
+            delayed = await self._has_delayed()
+            before = await self._roll_call.ask(_SUBJECT, names, since_ms)
+            waiting = {name: await self._in_rabbitmq(name, since_ms) for name in names}
+            after = (
+                await self._roll_call.ask(_SUBJECT, names, since_ms) if before.complete else before
+            )
+        found = []
+        for name in names:
+            times = [each.get(name, 0) for each in (*before.answers, waiting, *after.answers)]
+            complete = after.complete and not delayed and _UNKNOWN not in times
+            found.append(OldestSealed(earliest(times), complete))
+        return found
+
+    async def _has_delayed(self) -> bool:
+        """Whether any batch is in the queues for delays and expiry, which all queues share."""
+        for name in (*(spec.name for spec in reversed(delays.QUEUES)), *OWN_READERS):
+            with suppress(NotFound):  # a delay's queue is declared when it is first needed
+                if (await self._declarations.exact_counts(name)).batches:
+                    return True
+        return False
+
+    async def _in_rabbitmq(self, name: str, since_ms: int) -> int:
+        if (queue := self._queues.get(name)) is None:
+            return 0
+        try:
+            batches, consumers = await self._declarations.exact_counts(name)
+            if not batches:
+                return 0
+            if consumers or batches > MAX_PEEK:  # later batches would overtake the inspected ones
+                return _UNKNOWN
+            entries = [entry for entry, _ in await self._browser.first(queue, batches)]
+        except Refused:
+            return _UNKNOWN
+        return _oldest_of(entries, since_ms) if len(entries) == batches else _UNKNOWN
+
+    async def _answer(self, question: RollQuestion) -> dict[str, int]:
+        forwards = any(each.oldest() for name in OWN_READERS for each in self._readers.of(name))
+        if forwards or self._browser.channels:
+            return dict.fromkeys(question.queues, _UNKNOWN)
+        return {name: self._here(name, question.since_ms) for name in question.queues}
+
+    def _here(self, name: str, since_ms: int) -> int:
+        readers = self._readers.of(name)
+        if name in self._arrivals or any(each.order or each.checking for each in readers):
+            return _UNKNOWN
+        # The declared queue holds the dead letters that are on their way to RabbitMQ.
+        queues = filter(None, [self._queues.get(name), *(each.queue for each in readers)])
+        return _oldest_of((entry for queue in queues for entry in queue.entries()), since_ms)
+
+
+def _oldest_of(entries: Iterable[QueueEntry], since_ms: int) -> int:
+    ids = [entry.batch.id for entry in entries if needs_key(entry)]
+    recent = [each for each in ids if each >> TIME_SHIFT >= since_ms]
+    if any(map(may_be_manifest, recent)):  # its chunks, in PostgreSQL, may be days older
+        return _UNKNOWN
+    return earliest(each >> TIME_SHIFT for each in recent)

@@ -1,0 +1,82 @@
+"""Pauses and resumes a queue at all servers.
+
+The pause is one of the queue's settings in PostgreSQL. A server that has learnt of it delivers
+nothing new, and requeues the batches that it has prefetched, so that a purge reaches them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from ciphermq.cluster.engine.connections import FAILURES
+from ciphermq.cluster.engine.reader import QueueReaders, ready_entries
+from ciphermq.cluster.engine.reader_manager import ReaderManager
+from ciphermq.cluster.engine.roll_call import RollCall, RollQuestion
+from ciphermq.cluster.engine.topology import ClusterTopology
+from ciphermq.errors import PreconditionFailed, Refused
+
+_SUBJECT: Final = "pause"
+_POLL_INTERVAL: Final = 5.0
+"""Seconds between two reads of a paused queue's settings."""
+
+
+class QueuePausing:
+    """One server's part in pausing queues."""
+
+    def __init__(
+        self,
+        topology: ClusterTopology,
+        roll_call: RollCall,
+        readers: QueueReaders,
+        manager: ReaderManager,
+    ) -> None:
+        self._topology = topology
+        self._roll_call = roll_call
+        self._readers = readers
+        self._manager = manager
+        roll_call.subjects[_SUBJECT] = self._answer
+
+    async def pause(self, name: str) -> None:
+        """Return when no server delivers from the queue; raise `PreconditionFailed` otherwise."""
+        if not (await self._roll_call.ask(_SUBJECT, [])).complete:
+            raise PreconditionFailed(
+                f"queue {name!r} was not paused: a server of the cluster is older than 2.0.0b3, "
+                "and would go on delivering, or it does not answer. Upgrade all servers, and "
+                "check that RabbitMQ has no alarm"
+            )
+        await self._topology.update_queue(name, {"paused": True})
+        if not (await self._roll_call.ask(_SUBJECT, [name])).complete:
+            raise PreconditionFailed(
+                f"queue {name!r} is paused, but a server has not confirmed that, and may still "
+                "deliver; pause the queue again"
+            )
+
+    async def resume(self, name: str) -> None:
+        """Let all servers deliver again. A server that is older or silent can't prevent that."""
+        await self._topology.update_queue(name, {"paused": False})
+
+    async def _answer(self, question: RollQuestion) -> dict[str, int]:
+        for name in question.queues:
+            await self._follow(name)
+        return {}
+
+    async def _follow(self, name: str) -> None:
+        await self._topology.learn_queue(name)
+        for reader in self._readers.of(name):
+            if reader.queue.spec.paused and (reader.consumers or ready_entries(reader.queue)):
+                with suppress(Refused, *FAILURES):  # a lost channel has returned everything
+                    await self._manager.requeue_ready(reader)
+
+    async def watch(self) -> None:
+        """Read the settings of paused queues again and again, until cancelled.
+
+        A paused queue can fill RabbitMQ's disk, and the alarm then holds up the notice of the
+        resume that would end it.
+        """
+        while True:
+            await asyncio.sleep(_POLL_INTERVAL)
+            for name in {each.name for each in self._readers if each.queue.spec.paused}:
+                with suppress(Refused):
+                    await self._follow(name)

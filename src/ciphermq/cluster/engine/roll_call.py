@@ -1,0 +1,115 @@
+"""Asks all servers of a cluster a question, and finds out whether every one has answered.
+
+No table lists the servers. But each server, of any version, consumes the queue `EXPIRED`. So an
+answer says how many of that queue's consumers are its server's, and the answers are complete when
+they account for all that RabbitMQ counts. An older server ignores the question, and so shows as a
+consumer that nobody accounts for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import msgspec
+
+from ciphermq._common.decoding import UNDECODABLE
+from ciphermq.cluster.engine.declarations import EXPIRED, Declarations
+from ciphermq.cluster.engine.notices import ServerNotices
+from ciphermq.cluster.engine.tasks import EngineTasks
+from ciphermq.errors import Refused
+
+_QUESTION: Final = "question "
+_ANSWER: Final = "answer "
+_ANSWER_TIMEOUT: Final = 5.0
+"""Seconds that the servers have to answer. Two roll calls must fit a client's request timeout."""
+_RECOUNT_INTERVAL: Final = 0.25
+
+
+class RollQuestion(msgspec.Struct, frozen=True):
+    """A question about some queues."""
+
+    id: str
+    subject: str
+    queues: list[str]
+    since_ms: int
+
+
+class _RollAnswer(msgspec.Struct, frozen=True):
+    id: str
+    server: str
+    consumers: int
+    values: dict[str, int]
+
+
+class RollResult(NamedTuple):
+    """The servers' answers, each with a number for some of the queues."""
+
+    answers: list[dict[str, int]]
+    complete: bool
+
+
+class RollCall:
+    """Sends questions, and answers those of all servers, this one included."""
+
+    def __init__(
+        self,
+        notices: ServerNotices,
+        declarations: Declarations,
+        tasks: EngineTasks,
+        consumers_here: Callable[[str], int],
+    ) -> None:
+        self._notices = notices
+        self._declarations = declarations
+        self._tasks = tasks
+        self._consumers_here = consumers_here
+        self._open: dict[str, asyncio.Queue[_RollAnswer]] = {}
+        self.server = secrets.token_hex(8)
+        """Names this server in notices, until it stops."""
+        self.subjects: dict[str, Callable[[RollQuestion], Awaitable[dict[str, int]]]] = {}
+        """What answers the questions of each subject. A refusal leaves a question unanswered."""
+
+    async def ask(self, subject: str, queues: list[str], since_ms: int = 0) -> RollResult:
+        """Return the answers when all servers have given theirs, or after the timeout."""
+        question = RollQuestion(secrets.token_hex(8), subject, queues, since_ms)
+        arrived = self._open[question.id] = asyncio.Queue()
+        answers: dict[str, _RollAnswer] = {}
+        loop, complete = asyncio.get_running_loop(), False
+        deadline = loop.time() + _ANSWER_TIMEOUT
+        try:
+            self._notices.send(_QUESTION + msgspec.json.encode(question).decode())
+            while not complete and loop.time() < deadline:
+                with suppress(TimeoutError):
+                    answer = await asyncio.wait_for(arrived.get(), _RECOUNT_INTERVAL)
+                    answers[answer.server] = answer
+                if self.server in answers and arrived.empty():
+                    _, counted = await self._declarations.counts(EXPIRED)  # 0: a slow leader
+                    complete = 0 < counted <= sum(each.consumers for each in answers.values())
+        finally:
+            del self._open[question.id]
+        return RollResult([each.values for each in answers.values()], complete)
+
+    def on_notice(self, notice: str) -> None:
+        """Handle a question or an answer; ignore other notices."""
+        with suppress(*UNDECODABLE):
+            if notice.startswith(_QUESTION):
+                question = msgspec.json.decode(notice.removeprefix(_QUESTION), type=RollQuestion)
+                if question.subject in self.subjects:
+                    self._tasks.start(self._answer(question))
+            elif notice.startswith(_ANSWER):
+                answer = msgspec.json.decode(notice.removeprefix(_ANSWER), type=_RollAnswer)
+                if answer.id in self._open:
+                    self._open[answer.id].put_nowait(answer)
+
+    async def _answer(self, question: RollQuestion) -> None:
+        with suppress(Refused, TimeoutError):
+            async with asyncio.timeout(_ANSWER_TIMEOUT):
+                # A server that has just started or reconnected is about to be counted.
+                while not self._consumers_here(EXPIRED):  # noqa: ASYNC110  (no event tells)
+                    await asyncio.sleep(_RECOUNT_INTERVAL)
+            values = await self.subjects[question.subject](question)
+            answer = _RollAnswer(question.id, self.server, self._consumers_here(EXPIRED), values)
+            self._notices.send(_ANSWER + msgspec.json.encode(answer).decode())
