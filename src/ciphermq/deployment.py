@@ -22,7 +22,7 @@ from ciphermq._common import disk
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.crypto.keystore.passphrase import STRONG, Cost
-from ciphermq.crypto.pki import keyfile, names
+from ciphermq.crypto.pki import certificate_file, keyfile, names
 from ciphermq.crypto.pki.authority import (
     CERTIFICATE,
     REVOCATION_LIST,
@@ -155,7 +155,7 @@ def renew_server(
         keyfile.write_key(key_path, keyfile.new_key(enrol.KEY_CURVE), None)
     key = keyfile.read_key(key_path, None)
     new = authority.issue_server(hosts or server_hosts(old), key.public_key(), now_ms=now_ms)
-    disk.write_file(path, new.public_bytes(Encoding.PEM), mode=disk.PUBLIC, replace=True)
+    certificate_file.replace(path, new)
     return new
 
 

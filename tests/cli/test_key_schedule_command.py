@@ -125,3 +125,17 @@ def test_keys_that_were_moved_for_a_mount(
     assert run_json(capsys, "identity", "show", str(mount))[1]["status"] == "no sealing keys"
     monkeypatch.setenv("CIPHERMQ_STATE_HOME", str(state))
     assert len(run_json(capsys, "identity", "show", str(mount))[1]["sealing_keys"]) == 1
+
+
+@pytest.mark.parametrize("value", ["5", '"30 days"'])
+def test_it_repairs_an_invalid_schedule(
+    deployment: Deployment, capsys: Capture, value: str
+) -> None:
+    path = deployment.identity("alice") / "identity.toml"
+    path.write_text(f"{path.read_text()}[rotation]\nevery_days = 2\nretention_days = {value}\n")
+    assert run(["keys", "schedule", "--offline", "9"]) != 0
+    assert "retention_days" in capsys.readouterr().err
+    assert run(["keys", "schedule", "--retention", "20"]) == 0
+    rotation = deployment.load("alice").settings.rotation
+    assert rotation is not None
+    assert (rotation.every_days, rotation.offline_days, rotation.retention_days) == (2, 14, 20)

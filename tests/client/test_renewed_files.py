@@ -207,7 +207,7 @@ async def test_a_disk_that_fails_once_does_not_end_the_hourly_check(
     text = (deployment.ca_dir / REVOCATION_LIST).read_bytes()
     (deployment.identity("alice") / files.CRL).write_bytes(text)
     async with asyncio.timeout(60):
-        while "hourly" not in caplog.text:
+        while "reload files" not in caplog.text:
             await asyncio.sleep(0.01)
         assert alice.identity.verifier.crl_number == 1
         lock.rmdir()

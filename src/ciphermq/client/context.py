@@ -26,7 +26,9 @@ from ciphermq.client.identity.files import AUDIT_HEADS
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.key_registration import KeyRegistration
 from ciphermq.client.maintenance.scheduler import Maintenance
+from ciphermq.crypto.pki import dates, names
 from ciphermq.errors import (
+    ClockWrong,
     ConnectionLost,
     TlsFailed,
     TokenAway,
@@ -91,7 +93,7 @@ class ClientContext:
         certificate is not valid now, since the broker's refusal would say less, and a `TokenError`
         when its token can't be used. An unavailable token is only logged."""
         if not await in_thread(self._must_recover):
-            await in_thread(self.identity.check, now_ms())
+            await in_thread(self._check_certificate)
         if not self.identity.told:
             self.warn()
         try:
@@ -167,7 +169,7 @@ class ClientContext:
             connection = await self._open_once()
         except TlsFailed:
             # If our own files explain the failure, this error also says what to do.
-            await in_thread(self.identity.check, now_ms())
+            await in_thread(self._check_certificate)
             if not await expired_crl.replace(
                 self.identity,
                 self.connection.url,
@@ -175,9 +177,11 @@ class ClientContext:
                 limit=self.timeouts.request,
                 now_ms=now_ms(),
             ):
+                await in_thread(self.identity.check, now_ms())
                 raise
             connection = await self._open_once()
         try:
+            self._check_broker(connection)
             self._check_hello(connection)
             self.witness.note_hello(connection, asked_ms)
             await self.crls.compare(connection)
@@ -188,6 +192,15 @@ class ClientContext:
             raise
         self.maintenance.note_change()
         return connection
+
+    def _check_certificate(self) -> None:
+        """Raise as `Identity.check` does, except for a CRL that the broker's may replace."""
+        try:
+            self.identity.check(now_ms())
+        except ClockWrong:
+            self.refresh()  # the former certificate may be valid
+            if not dates.has_begun(self.identity.certificate, now_ms()):
+                raise
 
     async def _open_once(self) -> BrokerConnection:
         return await open_connection(
@@ -203,7 +216,16 @@ class ClientContext:
         """Read for each connection: a renewed certificate or a newer CRL applies at once."""
         self.refresh()
         self.presented = self.identity.certificate
+        is_joined = any(crl.postdated for crl in self.identity.verifier.revocation_lists)
+        if is_joined and not expired_crl.needs_another(self.identity, now_ms()):
+            return expired_crl.context_without_crl(self.identity)  # see `_check_broker`
         return self.identity.ssl_context()
+
+    def _check_broker(self, connection: BrokerConnection) -> None:
+        """Raise `CertificateError` for a revoked broker: TLS knows nothing of a postdated CRL."""
+        if connection.transport is not None:
+            certificate = names.load(connection.transport.peer_certificate)
+            self.identity.verifier.check_not_revoked(certificate)
 
     def refresh(self) -> None:
         """Load the identity's files again, if they have changed."""
@@ -236,8 +258,9 @@ class ClientContext:
         return self.renewal.has_expired() and self.identity.directory.revocation() is None
 
     def warn(self) -> None:
-        """Log which certificates and keys expire soon."""
-        for warning in self.identity.warnings(now_ms()):
+        """Log which certificates and keys expire soon, except those that renew themselves."""
+        directory, needs_crl = self.identity.directory, not self.identity.settings.dedicated_issuer
+        for warning in directory.warnings(now_ms(), needs_crl=needs_crl, connecting=True):
             _log.warning(warning)
 
     # --- this client's key record ----------------------------------------------------------------

@@ -376,6 +376,10 @@ class Groups:
         made_ms, lists = record.not_before_ms, identity.verifier.revocation_lists
         if any(crl.this_update_ms > made_ms for crl in lists):
             return True
+        if made_ms > now_ms() + limits.CLOCK_SKEW * 1000:
+            if (broker_clock := self._context.connection.broker_clock) is not None:
+                broker_clock.check(now_ms())
+            return True  # it was signed while the clocks were ahead
         if self._has_revoked(record.certificates) or self._is_new_period(record):
             return True
         return now_ms() - made_ms >= min(_DAY_MS, (record.not_after_ms - made_ms) // 2)
@@ -682,6 +686,8 @@ class Groups:
                 group=record.group,
             )
             return ()
+        if own.secret.key_id not in identity.keyring:
+            identity.keys.look_ahead(own.secret.key_id, record.not_before_ms)
         opener = identity.keyring.find(own.secret.key_id)
         return groups.open_keys(record, identity.name, own.secret, opener)
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from ciphermq._common.clock import now_ms
+from ciphermq._common.clock import RemoteClock, now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.broker_connection import BrokerConnection
@@ -18,6 +18,7 @@ from ciphermq.errors import (
     ConnectionLost,
     IdentityError,
     KeyRecordExpired,
+    KeyRecordNotYetValid,
     NotFound,
     PreconditionFailed,
     StoreError,
@@ -107,14 +108,14 @@ class KeyRegistration:
         except NotFound:
             known = b""
         if known:
-            record = await in_thread(self._newest_record, record, known)
+            record = await in_thread(self._newest_record, record, known, connection.clock)
         if known != record:
             await connection.request(frames.KeyPut, record=record)
             _log.info("registered the key record", client=self._identity.name)
         self._on_registered()
         return record
 
-    def _newest_record(self, record: bytes, known: bytes) -> bytes:
+    def _newest_record(self, record: bytes, known: bytes, broker_clock: RemoteClock) -> bytes:
         """Return the record that the broker should have.
 
         That is `record`, unless another machine with a copy of this identity has registered `known`
@@ -133,6 +134,16 @@ class KeyRegistration:
             signed = keyrecord.parse(known)
             is_own = key_records.is_signed_by(signed, self._identity.certificate)
             return self._successor(record, signed.record.version) if is_own else record
+        except KeyRecordNotYetValid:
+            # Neither a copy whose clock is behind nor one that lacks a newer key may bring its
+            # former key back.
+            broker_clock.check(now_ms())
+            signed = keyrecord.parse(known)
+            said = signed.record
+            is_own = key_records.is_signed_by(signed, self._identity.certificate)
+            if is_own and self._identity.keys.look_ahead(said.key_id, said.not_before_ms):
+                return self._successor(record, said.version)
+            return record
         except CipherMQError:
             return record  # what the broker has is no record of ours
         if (keys := self._identity.scheduled_keys) is not None:

@@ -29,6 +29,7 @@ from ciphermq.crypto.pki.tls import ignore_dates
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
     CertificateError,
+    ConnectFailed,
     MalformedFrame,
     ProtocolNotOffered,
     Refused,
@@ -62,6 +63,15 @@ class RenewalRun:
     """By request."""
     failures: dict[str, str] = field(default_factory=dict)
     """By URL, why a server could not be served completely."""
+    published: bool = False
+    """Whether a server has taken the CRL."""
+    refused: bool = False
+    """Whether a server has failed although it was reachable."""
+
+    @property
+    def is_clock_in_doubt(self) -> bool:
+        """Whether the servers have behaved as they do when the CA's clock is wrong."""
+        return self.refused and not self.published
 
 
 async def run_once(
@@ -78,7 +88,8 @@ async def run_once(
     for faults of the CA's own files.
     """
     servers = split_url(url)
-    if recover:
+    # A recovery with a date in the future would revive every key that expires until then.
+    if recover or authority.enrolment.recovered_ms > now_ms():
         authority.enrol(lambda old: msgspec.structs.replace(old, recovered_ms=now_ms()))
     run = RenewalRun(authority.issue_crl(now_ms=now_ms()))
     verifier = ChainVerifier([authority.certificate.public_bytes(Encoding.DER)])
@@ -97,6 +108,7 @@ async def run_once(
                 await _serve(authority, connection, run)
         except (TransportError, RemoteProtocolError, Refused, CertificateError) as error:
             run.failures[server] = str(error)
+            run.refused |= not isinstance(error, ConnectFailed | ProtocolNotOffered)
     return run
 
 
@@ -125,6 +137,7 @@ async def _serve(authority: Authority, connection: ShortConnection, run: Renewal
     if takes_crl:
         await _catch_up(authority, connection, run)
         await connection.request(frames.CrlPut, crl=run.crl.der)
+        run.published = True
     if not (takes_crl and connection.hello.takes_renewals):
         raise ProtocolNotOffered(
             "this server carries no renewals: upgrade it, and give it a CRL in tls.crl_path"

@@ -82,7 +82,8 @@ class SelfRenewal:
 
     async def _exchange(self, connection: BrokerConnection | ShortConnection) -> bool:
         present = await in_thread(self._certificates)
-        if now_ms() < renewal_request.due_ms(present):
+        early = renewal_request.renews_early(self._identity.verifier, present[0])
+        if now_ms() < renewal_request.due_ms(present, early=early):
             return False
         if not connection.hello.takes_renewals:
             raise CertificateError("the broker carries no requests for renewals: upgrade it")

@@ -63,7 +63,7 @@ def verify(
 ) -> VerifiedGroup:
     """Verify `record` at `now_ms` and return it; `expected_group` is the group that was asked for.
 
-    `ended`: accept a record that has expired, or whose owner's certificate has expired since.
+    `ended`: accept a record of any date, also if its owner's certificate has expired since.
     Members do, because messages that were sealed before may still wait. Raises a `KeyRecordError`
     for each kind of fault, and `RevocationListStale` or `ClockWrong` when this machine can't check
     the record. `check_version` and `key_records.check_pin` compare it with what was seen before.
@@ -160,9 +160,10 @@ def _check_dates(said: GroupRecord, now_ms: int, *, ended: bool) -> None:
             f"{dates.to_text(said.not_after_ms)}: it is renewed when "
             f"{ids.group_owner(said.group)!r} next connects, or runs `ciphermq groups renew`"
         )
-    if now_ms < said.not_before_ms - _SKEW_MS:
+    if now_ms < said.not_before_ms - _SKEW_MS and not ended:
         raise KeyRecordNotYetValid(
             f"the record of the group {said.group!r} is valid from "
             f"{dates.to_text(said.not_before_ms)}, but this machine's clock says "
-            f"{dates.to_text(now_ms)}: one of the two clocks is wrong"
+            f"{dates.to_text(now_ms)}: one of the two clocks is wrong. If they are right now, its "
+            "owner replaces the record when it next connects, or runs `ciphermq groups renew`"
         )

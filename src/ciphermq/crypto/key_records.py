@@ -233,10 +233,17 @@ def _not_now(signed: SignedRecord[KeyRecord], now_ms: int, error: Exception) -> 
     """The error for an owner's certificate that has expired or is not valid yet."""
     client = signed.record.client
     if now_ms < dates.to_ms(names.load(signed.chain[0]).not_valid_before_utc):
-        return KeyRecordNotYetValid(f"{error}: check this machine's clock")
+        return KeyRecordNotYetValid(f"{error}: check this machine's clock. {_if_right(client)}")
     return KeyRecordExpired(
         f"{error}: {client!r} must renew its certificate (`ciphermq identity renew`) and "
         "register again"
+    )
+
+
+def _if_right(client: str) -> str:
+    return (
+        f"If the clocks are right now, {client!r} replaces its record when it next receives, or "
+        "runs `ciphermq keys renew`"
     )
 
 
@@ -265,5 +272,6 @@ def _check_dates(said: KeyRecord, now_ms: int) -> None:
     if now_ms < said.not_before_ms - _SKEW_MS:
         raise KeyRecordNotYetValid(
             f"the key of {said.client!r} is valid from {dates.to_text(said.not_before_ms)}, but "
-            f"this machine's clock says {dates.to_text(now_ms)}: one of the two clocks is wrong"
+            f"this machine's clock says {dates.to_text(now_ms)}: one of the two clocks is wrong. "
+            + _if_right(said.client)
         )

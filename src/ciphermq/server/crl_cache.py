@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 from typing import Final
 
+from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto.pki import crl_file
 from ciphermq.crypto.pki.verify import ChainVerifier
@@ -29,11 +30,13 @@ def crl_cache_path(settings: ServerSettings, *, shared: bool) -> Path | None:
 
 
 def use_cached_crls(verifier: ChainVerifier, cache: Path) -> None:
-    """Use the cached CRLs if they are newer, even expired ones.
+    """Use the cached CRLs if they are newer, even expired ones, or the others are postdated.
 
     Older CRLs would accept clients again that were revoked since.
     """
     try:
-        verifier.use_newer(crl_file.read(cache, verifier.authorities))
+        for crl in crl_file.read(cache, verifier.authorities):
+            if not verifier.use_newer([crl]):
+                verifier.fall_back(crl, now_ms())
     except IdentityError as error:
         _log.error("the cached CRLs can't be read", reason=str(error))

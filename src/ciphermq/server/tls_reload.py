@@ -21,6 +21,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -32,14 +33,16 @@ from ciphermq.crypto.pki.tls import ignore_dates
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
     CipherMQError,
+    ClockWrong,
     IdentityError,
     ReceiverFault,
 )
-from ciphermq.server.crl_cache import use_cached_crls
+from ciphermq.server.crl_cache import CRL_CACHE, use_cached_crls
 from ciphermq.server.reloader import Reloader, Stamp, stamp
 from ciphermq.server.settings import TlsSection
 from ciphermq.server.tls_state import (
     TlsState,
+    certificate_in_use,
     load,
     make_context,
 )
@@ -225,13 +228,24 @@ class TlsReloader(Reloader):
         """Use newer CRLs of the present CAs; return whether there were any."""
         verifier = self.current.verifier
         newer = await asyncio.to_thread(self._newer_crls, verifier)
+        before = verifier.revocation_lists
         for crl in newer:
-            verifier.use(crl)
-        if newer:
+            if crl.is_postdated(self._now_ms()):
+                verifier.add_revocations(crl)
+                await asyncio.to_thread(self._keep_for_restart, before)
+            else:
+                verifier.use(crl)
+        if changed := verifier.revocation_lists is not before:
             number = verifier.crl_number
             _log.warning("the newer CRL is used anyway", number=number)
             self._audit.note("new revocation list", revocation_list=number)
-        return bool(newer)
+        return changed
+
+    def _keep_for_restart(self, crls: Iterable[RevocationList]) -> None:
+        """Cache the valid CRLs, since `crl_path` has a postdated one in their place."""
+        if self._cache is None and self._renewed is not None:
+            with suppress(IdentityError):
+                crl_file.write(self._renewed.with_name(CRL_CACHE), crls)
 
     def _newer_crls(self, verifier: ChainVerifier) -> list[RevocationList]:
         """Return the CRLs in the file that `verifier` can use and doesn't use yet."""
@@ -245,7 +259,8 @@ class TlsReloader(Reloader):
         for der in ders:
             try:
                 crl = RevocationList(der, verifier.authorities)
-                crl.check_current(self._now_ms())
+                with suppress(ClockWrong):  # the revocations of a postdated CRL count
+                    crl.check_current(self._now_ms())
             except ReceiverFault:
                 continue  # expired, or not signed by these CAs
             before = in_use.get(crl.issuer)
@@ -274,6 +289,9 @@ class TlsReloader(Reloader):
         new.check_dates(self._files.cert_path, self._now_ms())
         # An older CRL would accept clients again that were revoked since.
         of_files.check_not_older(self._of_files)
+        for crl in self.current.verifier.revocation_lists:
+            if crl.postdated is not None:
+                new.verifier.add_revocations(crl.postdated)
         return self._with_crls_cached(new, stamps), of_files
 
     def _log_reload(self, new: TlsState) -> None:
@@ -291,4 +309,5 @@ class TlsReloader(Reloader):
     def _stamps(self) -> _Stamps:
         files = self._files
         paths = (files.cert_path, files.key_path, files.ca_cert_path, files.crl_path)
-        return tuple(stamp(path) for path in (*paths, self._renewed))
+        in_use = certificate_in_use(files, self._renewed)  # changes with the clock too
+        return tuple(stamp(path) for path in (*paths, self._renewed, in_use))

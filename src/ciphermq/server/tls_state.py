@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq._common import limits
-from ciphermq.crypto.pki import authority, dates, names, pem
+from ciphermq._common import clock, limits
+from ciphermq.crypto.pki import authority, certificate_file, dates, names, pem
 from ciphermq.crypto.pki.crl import TIMER_STOPPED, RevocationList
 from ciphermq.crypto.pki.names import UNREADABLE
 from ciphermq.crypto.pki.renewal_request import holder_of, is_later
@@ -78,7 +78,8 @@ class TlsState(NamedTuple):
         if now_ms < start_ms - limits.CLOCK_SKEW * 1000:
             raise ClockWrong(
                 f"{path} is valid from {dates.to_text(start_ms)}, but this machine's clock says "
-                f"{dates.to_text(now_ms)}: set the clock"
+                f"{dates.to_text(now_ms)}: set the clock. If it is right, run "
+                f"{_command('server', path)}"
             )
         if now_ms > expiry_ms:
             raise CertificateError(
@@ -181,14 +182,18 @@ def renewed_path(settings: ServerSettings) -> Path:
     return settings.storage.directory / RENEWED
 
 
-def _with_renewed(files: TlsSection, renewed: Path | None) -> TlsSection:
-    """Return `files` with the path `renewed`, if that has a later certificate of their holder."""
+def certificate_in_use(files: TlsSection, renewed: Path | None) -> Path:
+    """Return the file with the server's newest certificate that is not dated in the future."""
+    now_ms = clock.now_ms()
+    path = certificate_file.in_use(files.cert_path, now_ms)
     with suppress(IdentityError, OSError):
         if renewed is not None and renewed.exists():
-            own, new = first_certificate(files.cert_path), first_certificate(renewed)
-            if holder_of(new) == holder_of(own) and is_later(new, own):
-                return files.model_copy(update={"cert_path": renewed})
-    return files
+            renewed = certificate_file.in_use(renewed, now_ms)
+            own, new = first_certificate(path), first_certificate(renewed)
+            is_better = is_later(new, own) or not dates.has_begun(own, now_ms)
+            if holder_of(new) == holder_of(own) and dates.has_begun(new, now_ms) and is_better:
+                return renewed
+    return path
 
 
 def load(files: TlsSection, *, tls_1_2: bool = False, renewed: Path | None = None) -> TlsState:
@@ -198,7 +203,7 @@ def load(files: TlsSection, *, tls_1_2: bool = False, renewed: Path | None = Non
     Raises `IdentityError` or `ConfigError` naming the file that can't be used.
     """
     stray_key = _look_for_ca_key(files)
-    files = _with_renewed(files, renewed)
+    files = files.model_copy(update={"cert_path": certificate_in_use(files, renewed)})
     context = make_context(files, files.crl_path, tls_1_2)
     authorities = _certificates(files.ca_cert_path)
     ders = [certificate.public_bytes(Encoding.DER) for certificate in authorities]

@@ -91,11 +91,11 @@ def test_nothing_is_issued_that_is_not_in_the_log(ca: Authority) -> None:
     assert len(ca.issued()) == 1
 
 
-def test_only_the_last_third_counts(ca: Authority) -> None:
+def test_only_the_last_fifteen_days_count(ca: Authority) -> None:
     alice = Holder(ca, "alice")
-    assert decided(ca, alice.asks(19), 19).result == "not-due"
-    assert decided(ca, alice.asks(19), 21).result == "not-due"
-    assert decided(ca, alice.asks(20.1), 21).result == "renewed"
+    assert decided(ca, alice.asks(14), 14).result == "not-due"
+    assert decided(ca, alice.asks(14), 16).result == "not-due"
+    assert decided(ca, alice.asks(15.1), 16).result == "renewed"
 
 
 @pytest.mark.parametrize(("name", "at"), [("carol", 300), ("a.example b.example", 300)])

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq import deployment as real
+from ciphermq._common import disk
 from ciphermq.crypto.pki import keyfile
 from ciphermq.crypto.pki.authority import Authority
 from ciphermq.errors import AccessRefused, TlsFailed
@@ -269,8 +270,13 @@ def expired_certificate(deployment: Deployment) -> None:
     (deployment.server_dir / "server.crt").write_bytes(made.public_bytes(Encoding.PEM))
 
 
-def not_yet(deployment: Deployment) -> None:
-    real.renew_server(deployment.made, deployment.authority, now_ms=now_ms() + 3 * DAY_MS)
+def not_yet(deployment: Deployment) -> x509.Certificate:
+    """As if it were copied from the CA's machine: no former certificate is beside it."""
+    path = deployment.server_dir / "server.crt"
+    present = x509.load_pem_x509_certificate(path.read_bytes())
+    new = deployment.authority.successor(present, now_ms() + 3 * DAY_MS)
+    disk.write_file(path, new.public_bytes(Encoding.PEM), replace=True)
+    return new
 
 
 def no_crl(deployment: Deployment) -> None:
@@ -374,7 +380,7 @@ async def test_refused_files_are_retried(
     later = 0
     rig = await start(tls=SOON)
     monkeypatch.setattr(rig.broker.server._tls, "_now_ms", lambda: now_ms() + later)
-    made = real.renew_server(deployment.made, deployment.authority, now_ms=now_ms() + 3 * DAY_MS)
+    made = not_yet(deployment)
     await until(lambda: reloads(rig, failed=True) == 1)
     assert await served(rig) != made.serial_number
     later = 3 * DAY_MS

@@ -133,10 +133,10 @@ class SelfRenewing(Feature):
 
 @with_any_broker
 def the_broker_cant_have_a_certificate_issued(ledger: Ledger) -> Iterator[str]:
-    """Replayed requests get the CA to issue nothing before a last third."""
+    """Replayed requests get the CA to issue nothing before a second half."""
     for name, lives in ledger.record(Renewed).issued.items():
         for (begin, end), (renewed, _) in pairwise(lives):
-            if renewed + 3 * CLOCK_SKEW * 1000 < end - (end - begin) // 3:
+            if renewed + 3 * CLOCK_SKEW * 1000 < end - (end - begin) // 2:
                 yield f"{name} got a certificate {end - renewed} ms before the last one's expiry"
 
 

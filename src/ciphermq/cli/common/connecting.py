@@ -55,7 +55,8 @@ def load_identity(access: ConnectionOptions, *, administers: bool = False) -> Id
     )
     if encrypted and access.passphrase_file is None:
         identity.key_commands = key_service.command_for(PASSPHRASE_VARIABLE)
-    for warning in identity.warnings(now_ms()):
+    needs_crl = not identity.settings.dedicated_issuer
+    for warning in identity.directory.warnings(now_ms(), needs_crl=needs_crl, connecting=True):
         print(f"ciphermq: warning: {warning}", file=sys.stderr)
     identity.told = True
     return identity

@@ -80,7 +80,7 @@ def enrol(
 ) -> None:
     """Choose whose certificates renew themselves. Without arguments, show that.
 
-    An enrolled client or server asks in the last third of its certificate's lifetime, and `ca
+    An enrolled client or server asks well before its certificate expires, and `ca
     renew` answers. Whoever steals its key can do the same, until you revoke it.
     """
     from msgspec import structs
@@ -221,7 +221,7 @@ def renew(
             authority, url, server_name=server_name or name or None, recover=recover
         )
     )
-    written = _update_mounts(mounts, authority, done.failures) if mounts else []
+    written = _update_mounts(mounts, authority, done) if mounts else []
     _print_run(done, written, as_json=as_json)
     if recover:
         warn_of_lapsed(authority, authority.enrolment.clients)
@@ -261,7 +261,7 @@ def check_mounts(mounts: Path | None) -> None:
         raise UsageError(f"--mounts {mounts}: there is no such directory")
 
 
-def _update_mounts(top: Path, authority: CaDirectory, failures: dict[str, str]) -> list[Path]:
+def _update_mounts(top: Path, authority: CaDirectory, done: RenewalRun) -> list[Path]:
     from ciphermq.client.identity import renewed_mounts
 
     written = []
@@ -272,9 +272,11 @@ def _update_mounts(top: Path, authority: CaDirectory, failures: dict[str, str]) 
         )
     for directory in directories:
         try:
-            written += renewed_mounts.update(directory, authority)
+            written += renewed_mounts.update(
+                directory, authority, doubts_clock=done.is_clock_in_doubt
+            )
         except (CipherMQError, OSError) as error:
-            failures[str(directory)] = str(error)
+            done.failures[str(directory)] = str(error)
     return written
 
 

@@ -13,7 +13,7 @@ from ciphermq.cli.common.connection_options import ConnectionOptions
 from ciphermq.cli.common.options import JsonOption, home_directory
 from ciphermq.cli.common.output import moment, print_json, report
 from ciphermq.cli.common.values import DurationParser
-from ciphermq.errors import IdentityNotFound, UsageError
+from ciphermq.errors import ConfigError, IdentityNotFound, UsageError
 
 _DAY_MS: Final = DAY * 1000
 
@@ -72,7 +72,10 @@ def schedule(
         return
     changed = {}
     for path in _chosen(access, everybody=everybody):
-        settings = IdentitySettings.read(path)
+        try:
+            settings = IdentitySettings.read(path)
+        except ConfigError:
+            settings = IdentitySettings.read(path, given)  # the new values may repair the file
         before = structs.asdict(settings.rotation or RotationSettings())
         try:
             rotation = RotationSettings(**(before | given))

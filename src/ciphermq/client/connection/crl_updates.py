@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -19,6 +20,7 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import (
     CipherMQError,
+    ClockWrong,
     IdentityError,
     NotFound,
     ReceiverFault,
@@ -158,7 +160,8 @@ class CrlUpdates:
             return
 
         def install() -> bool:
-            RevocationList(der, verifier.authorities).check_current(now_ms())
+            with suppress(ClockWrong):  # the revocations of a postdated CRL count
+                RevocationList(der, verifier.authorities).check_current(now_ms())
             return self._identity.install_crl(der)
 
         try:

@@ -1,6 +1,6 @@
-"""Gets the next CRL from the broker when the client's own has expired.
+"""Gets the next CRL from the broker when the client's own has expired, or is dated in the future.
 
-With an expired CRL the client can't check the broker's certificate, so TLS always refuses the
+With such a CRL the client can't check the broker's certificate, so TLS always refuses the
 broker, and the client can't get the newer CRL. So the client makes one more connection, only for
 that CRL. It checks the broker's CA and name as always, and its revocation by the expired
 CRL. It accepts nothing there but a CRL that a trusted CA signed and that is newer than all
@@ -24,9 +24,10 @@ from ciphermq.transport.options import LinkOptions
 _log = get_logger("client")
 
 
-def have_ended(identity: Identity, now_ms: int) -> bool:
-    """Whether a CRL of this identity has expired, by this machine's clock."""
-    return any(now_ms > crl.next_update_ms for crl in identity.verifier.revocation_lists)
+def needs_another(identity: Identity, now_ms: int) -> bool:
+    """Whether a CRL of this identity has expired or is not valid yet, by this machine's clock."""
+    crls = identity.verifier.revocation_lists
+    return any(now_ms > crl.next_update_ms or crl.is_postdated(now_ms) for crl in crls)
 
 
 async def replace(
@@ -36,7 +37,7 @@ async def replace(
     whether a new CRL was installed. Raises nothing: the caller already has the error of its
     connection."""
     try:
-        if not await in_thread(have_ended, identity, now_ms):
+        if not await in_thread(needs_another, identity, now_ms):
             return False
         context = await in_thread(context_without_crl, identity)
         async with (

@@ -15,7 +15,7 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
 from ciphermq.crypto.group_records import VerifiedGroup
 from ciphermq.crypto.key_records import VerifiedRecord
-from ciphermq.errors import NotFound, RevocationListStale, UnknownReceiver
+from ciphermq.errors import ClockWrong, NotFound, RevocationListStale, UnknownReceiver
 from ciphermq.protocol.cmq2 import frames
 
 T = TypeVar("T")
@@ -96,8 +96,8 @@ async def _fetch(
     # In threads: `accept` takes a lock, and reads and may write the trust file.
     try:
         return await in_thread(accept, record)
-    except RevocationListStale:
-        # Our CRL has expired; the broker may have the next one.
+    except (RevocationListStale, ClockWrong):
+        # Our CRL has expired or is dated in the future; the broker may have the next one.
         if not await context.crls.fetch():
             raise
         return await in_thread(accept, record)

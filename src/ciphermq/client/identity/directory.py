@@ -26,13 +26,12 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import clock, disk, limits, textfile
 from ciphermq.client.identity import files
 from ciphermq.client.identity.mounted_trust import MountedTrust
 from ciphermq.client.identity.trust import TrustFile
-from ciphermq.crypto.pki import dates, names, pem
+from ciphermq.crypto.pki import certificate_file, crl_file, dates, names, pem
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
@@ -52,6 +51,8 @@ LOW_STATE_SPACE: Final = 4 * limits.MIB  # limit
 _GENERATION: Final = "..data"
 """Kubernetes' symbolic link to the present files of a volume. Each file is a link through it."""
 _MEMORY_FILES: Final = Path("/proc/self/fd")
+_POSTDATED: Final = "postdated-crl.pem"
+_FETCHED_CRL: Final = "this identity fetches the broker's when it next connects"
 _NEXT_CRL: Final = (
     "the broker sends the next one, after `ciphermq ca crl` has made it on the CA's machine"
 )
@@ -195,12 +196,12 @@ class IdentityDirectory:
 
     def certificate_file(self, name: str = files.CERTIFICATE) -> Path:
         """The file of `certificate`."""
-        return self._certificate(name)[0] / name
+        return self._certificate(name)[0]
 
     def _certificate(self, name: str) -> tuple[Path, x509.Certificate]:
-        own = files.read_certificate(self.path, name)
+        own_file, own = _in_use(self.path / name)
         if not self.mounted:
-            return self.path, own
+            return own_file, own
         if state_name(own) != self.state.name:
             raise CertificateError(
                 f"{self.path / name} is now of another client or CA, whose state is not in "
@@ -208,15 +209,15 @@ class IdentityDirectory:
             )
         # The mount's certificate takes the place of a damaged one.
         with suppress(IdentityError):
-            renewed = files.read_certificate(self.state, name)
+            renewed_file, renewed = _in_use(self.state / name)
             if (
                 renewed.public_key() == own.public_key()
                 and names.client_id_of(renewed) == self._name
                 and _rank(renewed) > _rank(own)
                 and any(names.issued_by(renewed, each) for each in self._authorities())
             ):
-                return self.state, renewed
-        return self.path, own
+                return renewed_file, renewed
+        return own_file, own
 
     def store_certificate(
         self,
@@ -232,8 +233,7 @@ class IdentityDirectory:
                 return
             for name, each in ((files.TLS_CERTIFICATE, second), (files.CERTIFICATE, certificate)):
                 if each is not None:
-                    text = each.public_bytes(Encoding.PEM)
-                    disk.write_file(self.state / name, text, mode=disk.PUBLIC, replace=True)
+                    certificate_file.replace(self.state / name, each)
 
     def _authorities(self) -> list[x509.Certificate]:
         return [names.load(der) for der in files.read_ca_certificates(self.path)]
@@ -254,9 +254,28 @@ class IdentityDirectory:
                 if der in own:
                     return own  # whoever uses it reports its fault
                 continue
-            if crl.number > newest.setdefault(crl.issuer, crl).number:
+            first = newest.setdefault(crl.issuer, crl)
+            # Only the mount's CRL yields for its date. The state's has been in use, and a clock
+            # that is set back must not replace it with an older one.
+            yields = first.is_postdated(clock.now_ms()) and not crl.is_postdated(clock.now_ms())
+            if crl.number > first.number or yields:
                 newest[crl.issuer] = crl
         return tuple(crl.der for crl in newest.values())
+
+    def postdated_crls(self) -> list[RevocationList]:
+        """The CRLs that were set aside for a date in the future. Their revocations count."""
+        path = self.state / _POSTDATED
+        found = crl_file.read(path, self._authorities()) if path.exists() else []
+        if self.mounted:
+            mounted = crl_file.signed_by(files.read_crls(self.path), self._authorities())
+            found += [crl for crl in mounted if crl.is_postdated(clock.now_ms())]
+        return found
+
+    def store_postdated_crl(self, crl: RevocationList) -> None:
+        """Store a verified CRL for its revocations alone. Raises as `locked` does."""
+        with self.locked():
+            ordered = sorted([*self.postdated_crls(), crl], key=lambda each: each.number)
+            crl_file.write(self.state / _POSTDATED, {one.issuer: one for one in ordered}.values())
 
     def _crls_of_state(self) -> tuple[bytes, ...]:
         if self.mounted:
@@ -323,29 +342,40 @@ class IdentityDirectory:
             return error
         return None
 
-    def warnings(self, now_ms: int, *, needs_crl: bool = True) -> list[str]:
-        """Warnings for the owner: what expires soon, has expired, or is missing."""
+    def certificate_warnings(self, now_ms: int) -> list[str]:
+        """Warnings that the identity's own certificates expire soon, or have expired."""
         certificate = self.certificate()
-        authorities = self._authorities()
         name = names.client_id_of(certificate)
         own = {f"the certificate of {name!r}": certificate}
         if (self.path / files.TLS_CERTIFICATE).exists():
             own[f"the certificate of {name!r} for TLS"] = self.certificate(files.TLS_CERTIFICATE)
-        found = [
-            warning and f"{warning}: have its CA renew it (`ciphermq identity renew {name}`)"
+        return [
+            f"{warning}: have its CA renew it (`ciphermq identity renew {name}`)"
             for title, each in own.items()
-            for warning in [dates.certificate_warning(each, title, now_ms)]
+            if (warning := dates.certificate_warning(each, title, now_ms))
         ]
-        found += [dates.certificate_warning(one, "the CA", now_ms) for one in authorities]
+
+    def warnings(
+        self, now_ms: int, *, needs_crl: bool = True, connecting: bool = False
+    ) -> list[str]:
+        """Warnings for the owner: what expires soon, has expired, or is missing.
+
+        `connecting`: leave out what self-renewal may replace in a moment.
+        """
+        authorities, own = self._authorities(), self.certificate_warnings(now_ms)
+        found = [dates.certificate_warning(one, "the CA", now_ms) for one in authorities]
         found.append(self.state_warning())
         try:
             lists = [RevocationList(der, authorities) for der in self.crls()]
         except RevocationListStale as error:
-            return [*filter(None, found), str(error)]
+            return [*own, *filter(None, found), str(error)]
         if needs_crl and not lists:
             found.append("there is no CRL (crl.pem), so no certificate can be checked")
-        found += [crl.warning(now_ms, _NEXT_CRL) for crl in lists]
-        return [sentence for sentence in found if sentence]
+        renews = any(crl.grace_days is not None for crl in lists)
+        if renews and connecting:
+            return [*filter(None, found)]
+        found += [crl.warning(now_ms, _FETCHED_CRL if renews else _NEXT_CRL) for crl in lists]
+        return [*own, *filter(None, found)]
 
     def moved_keys_warning(self) -> str | None:
         """For an identity with a schedule, a warning that its sealing keys are not found."""
@@ -420,10 +450,16 @@ def state_name(certificate: x509.Certificate) -> str:
     return f"{name}-{digest.hexdigest()[:16]}"
 
 
-def _rank(certificate: x509.Certificate) -> tuple[bool, int, int]:
-    """Of two certificates for one key, the one that has not expired counts, and then the newer."""
-    end_ms = dates.to_ms(certificate.not_valid_after_utc)
-    return end_ms >= clock.now_ms(), dates.to_ms(certificate.not_valid_before_utc), end_ms
+def _in_use(path: Path) -> tuple[Path, x509.Certificate]:
+    path = certificate_file.in_use(path, clock.now_ms())
+    return path, files.read_certificate(path.parent, path.name)
+
+
+def _rank(certificate: x509.Certificate) -> tuple[bool, bool, int, int]:
+    """Ranks the certificates of one key: valid before expired, which can still ask for its renewal,
+    before not yet valid. Then the newer one counts."""
+    (begin_ms, end_ms), now_ms = dates.validity_ms(certificate), clock.now_ms()
+    return begin_ms <= now_ms, end_ms >= now_ms, begin_ms, end_ms
 
 
 def _crl_text(crls: Sequence[bytes]) -> bytes:

@@ -28,7 +28,7 @@ from ciphermq.client.identity.scheduled_keys import ScheduledKeys
 from ciphermq.client.identity.sealing_keys import SealingKeys
 from ciphermq.crypto import fips
 from ciphermq.crypto.keystore.passphrase import STRONG, Cost
-from ciphermq.crypto.pki import dates, keyfile, names, pem
+from ciphermq.crypto.pki import certificate_file, dates, keyfile, names, pem
 from ciphermq.crypto.pki.authority import (
     Authority,
     CaDirectory,
@@ -489,8 +489,7 @@ def _write_certificate(
 ) -> None:
     for name, each in ((files.TLS_CERTIFICATE, second), (files.CERTIFICATE, certificate)):
         if each is not None:
-            text = each.public_bytes(Encoding.PEM)
-            disk.write_file(path / name, text, mode=disk.PUBLIC, replace=True)
+            certificate_file.replace(path / name, each)
     if not (path / files.NEXT_KEY).exists():  # otherwise the answer to the request still comes
         (path / files.REQUEST).unlink(missing_ok=True)
 

@@ -23,6 +23,7 @@ directory: see `ciphermq.client.identity.directory`.
 from __future__ import annotations
 
 import tomllib
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -208,11 +209,14 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.token is not None and self.token.signing_id is not None
 
     @classmethod
-    def read(cls, directory: Path) -> IdentitySettings:
-        """Raises `IdentityNotFound` when there is no identity, `ConfigError` for a bad value."""
+    def read(cls, directory: Path, schedule: Mapping[str, int] | None = None) -> IdentitySettings:
+        """Raises `IdentityNotFound` when there is no identity, `ConfigError` for a bad value.
+
+        `schedule`: values for ``[rotation]`` that replace the file's before they are checked.
+        """
         path = directory / SETTINGS
         try:
-            return cls.parse(path.read_bytes(), str(path))
+            return cls.parse(path.read_bytes(), str(path), schedule)
         except (FileNotFoundError, NotADirectoryError):
             raise IdentityNotFound(
                 f"there is no identity in {directory}: make one with `ciphermq identity add`, or "
@@ -222,11 +226,15 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise IdentityError(f"{path} can't be read: {error.strerror}") from error
 
     @classmethod
-    def parse(cls, content: bytes, where: str) -> IdentitySettings:
+    def parse(
+        cls, content: bytes, where: str, schedule: Mapping[str, int] | None = None
+    ) -> IdentitySettings:
         """Raises `ConfigError`, which names `where`."""
         try:
             values = tomllib.loads(textfile.decode(content))
             _check_names(values)
+            if schedule is not None and isinstance(values.setdefault("rotation", {}), dict):
+                values["rotation"].update(schedule)
             _check_days(values.get("rotation"))
             settings = msgspec.convert(values, cls)
         except UnicodeDecodeError as error:

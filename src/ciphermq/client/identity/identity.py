@@ -17,7 +17,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq._common import limits
+from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.identity import files
 from ciphermq.client.identity.directory import IdentityDirectory, store_crl
@@ -235,6 +235,8 @@ class Identity:
         verifier = ChainVerifier(authorities, dedicated=self.settings.dedicated_issuer)
         for der in self.crl_ders:
             self.trust.note_crl(verifier.use_crl(der))
+        for crl in self.directory.postdated_crls():
+            verifier.add_revocations(crl)
         return verifier
 
     def _whom_it_believes(self) -> tuple[tuple[bytes, ...], set[bytes]]:
@@ -283,6 +285,8 @@ class Identity:
                 self.verifier = verifier
                 self.ca_ders = authorities
             renewed = True
+        for crl in self.directory.postdated_crls():
+            renewed |= self.verifier.add_revocations(crl)
         return renewed
 
     def check(self, now_ms: int) -> int:
@@ -311,7 +315,8 @@ class Identity:
                 raise ClockWrong(
                     f"{self._title} is valid from {dates.to_text(begin_ms)}, when it was made, but "
                     f"this machine's clock says {dates.to_text(now_ms)}. The clock is probably "
-                    "wrong: set it"
+                    f"wrong: set it. If it is right, run `ciphermq identity renew {self.name}` "
+                    "where the CA is"
                 ) from error
             raise CertificateError(
                 f"{error}, by this machine's clock. If the clock is right, {self._renewal}"
@@ -378,7 +383,11 @@ class Identity:
 
         def make() -> ssl.SSLContext:
             # With a full disk, the stored CRL expires while a newer one is in use.
-            unstored = self._outdated and [crl.der for crl in self.verifier.revocation_lists]
+            crls = self.verifier.revocation_lists
+            differs = self._outdated or any(crl.postdated for crl in crls)
+            # OpenSSL can't join two CRLs. With the postdated one it refuses every server, and
+            # without it would accept a revoked one.
+            unstored = [(crl.postdated or crl).der for crl in crls] if differs else None
             with self.directory.crl_file(unstored) as revocations:
                 return tls.client_context(
                     certificate=self.directory.certificate_file(certificate),
@@ -518,7 +527,7 @@ class Identity:
             self.trust.trust(client, self._key_sha256, now_ms)
 
     def install_crl(self, der: bytes) -> bool:
-        """Use and store a newer CRL.
+        """Use and store a newer CRL. If it is dated in the future, only its revocations count.
 
         Args:
             der: The CRL, in DER.
@@ -532,6 +541,14 @@ class Identity:
             StoreError: The trust file can't be used. It is in use all the same.
         """
         crl = RevocationList(der, self.verifier.authorities)
+        now_ms, crls = clock.now_ms(), self.verifier.revocation_lists
+        if crl.is_postdated(now_ms) and any(
+            each.issuer == crl.issuer and each.number < crl.number and not each.is_postdated(now_ms)
+            for each in crls
+        ):
+            if revokes := self.verifier.add_revocations(crl):
+                self.directory.store_postdated_crl(crl)
+            return revokes
         # In use before it is stored: a revocation must hold even if another process has stored the
         # CRL already, or the disk is full.
         newer = self.verifier.use_newer([crl])

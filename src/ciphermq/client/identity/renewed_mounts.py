@@ -11,8 +11,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import disk
+from ciphermq._common.clock import now_ms
 from ciphermq.client.identity import files
-from ciphermq.crypto.pki import renewing
+from ciphermq.crypto.pki import crl_file, dates, renewing
 from ciphermq.crypto.pki.authority import CaDirectory
 from ciphermq.crypto.pki.renewal_request import is_later
 
@@ -25,20 +26,26 @@ def directories(top: Path) -> list[Path]:
     return [each for each in places if any((each / name).is_file() for name in _CERTIFICATES)]
 
 
-def update(directory: Path, authority: CaDirectory) -> list[Path]:
+def update(directory: Path, authority: CaDirectory, *, doubts_clock: bool = False) -> list[Path]:
     """Replace the certificates and the CRL in `directory` with newer ones; return those files.
 
+    With `doubts_clock`, the CRL is written only for a new revocation: its dates may be wrong.
     Keys and the certificates of other CAs are left alone. Raises `IdentityError` or `OSError`.
     """
     written = []
     with authority.newest_crl() as crl:
         found = list(_certificates(directory, authority))
         for path, present, newest in found:
-            if is_later(newest, present) and newest.serial_number not in crl.serials:
+            # A mount's certificate may have been issued while the clocks were ahead.
+            repairs = dates.has_begun(newest, now_ms()) and not dates.has_begun(present, now_ms())
+            is_better = is_later(newest, present) or (repairs and not doubts_clock)
+            if is_better and newest.serial_number not in crl.serials:
                 text = newest.public_bytes(Encoding.PEM)
                 disk.write_file(path, text, mode=disk.PUBLIC, replace=True)
                 written.append(path)
-        if found and crl.der not in files.read_crls(directory):
+        stored = files.read_crls(directory) if found else ()
+        before = crl_file.signed_by(stored, [authority.certificate]) if doubts_clock else ()
+        if found and crl.der not in stored and all(crl.serials - each.serials for each in before):
             files.write_crls(directory, crl)
             written.append(directory / files.CRL)
     return written
@@ -51,4 +58,4 @@ def _certificates(
         if (directory / name).is_file():
             present = files.read_certificate(directory, name)
             if history := renewing.history_of(authority, present):
-                yield directory / name, present, history[-1]
+                yield directory / name, present, renewing.newest_of(authority, history, now_ms())

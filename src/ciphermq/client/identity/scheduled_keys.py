@@ -49,6 +49,9 @@ if TYPE_CHECKING:
 _MOST_DAYS: Final = limits.CA_LIFETIME // limits.DAY
 """Keys are derived this far beyond a seed at most. A clock that says more is wrong, and would keep
 the process busy for minutes."""
+_DAYS_AHEAD: Final = 400
+"""How far ahead a registered key is searched for: a copy whose clock was ahead by a year may have
+deleted all earlier ones."""
 _LATE_MS: Final = 2 * 3_600_000
 """Added to a record's life: a client notices a new period only at its next hourly check."""
 _CHECK_GAP_MS: Final = 50 * 60_000
@@ -101,6 +104,24 @@ class ScheduledKeys(SealingKeys):
         """Follow the clock and other processes. This also derives the keys of the days between the
         scheduled ones, which a copy with another schedule may have registered."""
         self._follow(step=1)
+
+    def look_ahead(self, key_id: bytes, made_ms: int | None = None) -> bool:
+        """See `SealingKeys.look_ahead`."""
+        if key_id in self.keyring or super().look_ahead(key_id):
+            return True
+        today = clock.now_ms() // DAY_MS
+        days = range(today, today + _DAYS_AHEAD)
+        if made_ms is not None:
+            last = min(made_ms // DAY_MS + 1, today + _MOST_DAYS)
+            days = range(max(today, last - self.schedule.record_days - 2), last + 1)
+        for seed, seed_ms in self._seeds.held:
+            later = seed
+            for day in days if fips.allows(seed.suite) and today < seed.day + _MOST_DAYS else ():
+                later = later.advanced_to(day)
+                if later.opener().key_id == key_id:
+                    self._key_of(later, seed_ms)
+                    return True
+        return False
 
     def _load(self) -> None:
         self._follow(self.schedule.every_days)
@@ -213,8 +234,7 @@ class ScheduledKeys(SealingKeys):
     def prefers(self, known: KeyRecord, own: bytes) -> bool:
         """Whether the broker's verified record `known` should stay in the place of this copy's
         `own`. Raises `IdentityError` if its key is of a seed that this copy lacks."""
-        if known.key_id not in self.keyring:
-            self.reload()
+        self.look_ahead(known.key_id)
         ours = keyrecord.parse(own).record
         if known.key_id == ours.key_id:
             return (known.not_after_ms, known.version) > (ours.not_after_ms, ours.version)

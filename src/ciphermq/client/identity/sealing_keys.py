@@ -125,6 +125,14 @@ class SealingKeys:
         """Load the keys that other processes of this identity have made."""
         self._load()
 
+    def look_ahead(self, key_id: bytes, made_ms: int | None = None) -> bool:
+        """Load a key that a clock which was ahead has chosen, and return whether it is here.
+
+        `made_ms`: the date of what was sealed to it, if that shows the clock's error.
+        """
+        self.reload()
+        return key_id in self.keyring
+
     def last_record(self) -> bytes | None:
         """The newest record that was made; None when none was."""
         return read_record(self.directory, self._mounted())

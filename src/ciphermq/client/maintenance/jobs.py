@@ -6,6 +6,8 @@ import math
 from functools import partial
 from typing import Final
 
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.alerts import key_service_checks
 from ciphermq.client.context import ClientContext
@@ -15,6 +17,9 @@ from ciphermq.client.maintenance.scheduler import Job, Schedule, Trigger
 from ciphermq.crypto.pki import dates
 
 _CHECKS_IN_A_LIFETIME: Final = 12
+
+_user_log = get_logger("client.connection")
+"""Commands print this log."""
 
 
 def schedule_of(context: ClientContext, groups: Groups) -> Schedule:
@@ -26,6 +31,7 @@ def schedule_of(context: ClientContext, groups: Groups) -> Schedule:
         Job("exchange CRLs", hourly, partial(_exchange_crls, context)),
         Job("renew certificate", start | change | hourly, partial(_renew, context)),
         Job("warn of expiry", Trigger.DAILY, partial(in_thread, context.warn), needs_broker=False),
+        Job("warn of late renewal", start | Trigger.DAILY, partial(_warn_if_late, identity)),
         Job("record audit head", hourly, partial(_record_audit_head, context)),
         Job("renew key record", hourly, context.registration.renew),
         *(
@@ -67,6 +73,15 @@ async def _renew(context: ClientContext) -> None:
     """Ask for the next certificate if that is due, and sign the key record with a new one."""
     if context.identity.verifier.renews and await context.renewal.renew(await context.connected()):
         await context.registration.renew()
+
+
+async def _warn_if_late(identity: Identity) -> None:
+    """Warn of what still expires soon, now that the broker has been asked for the next."""
+    if identity.verifier.renews:
+        own = await in_thread(identity.directory.certificate_warnings, now_ms())
+        crls = [crl.warning(now_ms()) for crl in identity.verifier.revocation_lists]
+        for warning in filter(None, [*own, *crls]):
+            _user_log.warning(warning)
 
 
 async def _record_audit_head(context: ClientContext) -> None:

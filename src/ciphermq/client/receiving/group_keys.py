@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.fetch_cache import FetchCache
@@ -155,7 +156,7 @@ class GroupKeys:
                 return _Membership(False)
             if member.secret is None:
                 return _Membership(True)
-            opener = await self._opener(member.secret.key_id)
+            opener = await self._opener(member.secret.key_id, record.not_before_ms)
             keys = await in_thread(open_keys, record, identity.name, member.secret, opener)
             # A former key that FIPS 140 mode excludes is not missing from the record.
             usable = [key for key in keys if fips.allows(key.suite)]
@@ -170,12 +171,15 @@ class GroupKeys:
             unknown = isinstance(error, TransportError | Refused | IdentityError | StoreError)
             return _Membership(True, answered=not unknown)
         self._keyrings[group] = keyring
-        return _Membership(True, record.not_before_ms if len(usable) == len(keys) else 0)
+        # A date in the future doesn't show that the record is newer than a batch.
+        is_proof = len(usable) == len(keys) and record.not_before_ms <= now_ms() + _CLOCKS_MS
+        return _Membership(True, record.not_before_ms if is_proof else 0)
 
-    async def _opener(self, key_id: bytes) -> Opener:
+    async def _opener(self, key_id: bytes, made_ms: int) -> Opener:
         keys = self._context.identity.keys
         if key_id not in keys.keyring:
-            await in_thread(keys.reload)  # another process may have made that key
+            # Another process may have made that key, or the clocks were ahead.
+            await in_thread(keys.look_ahead, key_id, made_ms)
         return keys.keyring.find(key_id)
 
 

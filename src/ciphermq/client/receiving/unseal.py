@@ -182,9 +182,14 @@ class Unsealer:
             return await self._open(delivery, queue, acceptance)
         except KeyMissing:
             # Another process of this identity may have made a new key.
-            await in_thread(self._context.identity.keys.reload)
+            keys = self._context.identity.keys
+            await in_thread(keys.reload)
+            if postdated_ms := self._postdated_ms(delivery):
+                for ref in delivery.receivers:
+                    if ref.client == self._context.name:
+                        await in_thread(keys.look_ahead, ref.key_id, postdated_ms)
             return await self._open_or_explain(delivery, queue, acceptance)
-        except RevocationListStale:
+        except (RevocationListStale, ClockWrong):
             try:
                 newer = await self._context.crls.fetch()
             except CipherMQError:
@@ -252,8 +257,27 @@ class Unsealer:
     def _verify(self, delivery: BrokerDelivery, receiver: str) -> VerifiedBatch:
         verifier = self._context.identity.verifier
         return verify_batch(
-            delivery.frame.sealed, receiver=receiver, verifier=verifier, now_ms=now_ms()
+            delivery.frame.sealed,
+            receiver=receiver,
+            verifier=verifier,
+            now_ms=now_ms(),
+            published_ms=self._postdated_ms(delivery),
         )
+
+    def _postdated_ms(self, delivery: BrokerDelivery) -> int:
+        """When the broker accepted a batch, if its clock was ahead then and is right now; else 0.
+
+        Such a batch would otherwise stop its queue until that date.
+        """
+        published_ms = delivery.frame.published_ms
+        broker_clock = self._context.connection.broker_clock
+        if broker_clock is None or published_ms <= now_ms() + limits.CLOCK_SKEW * 1000:
+            return 0
+        try:
+            broker_clock.check(now_ms())
+        except ClockWrong:
+            return 0
+        return published_ms
 
     def _refuse(
         self, delivery: BrokerDelivery, bits: Bitmap, queue: str, error: BatchError

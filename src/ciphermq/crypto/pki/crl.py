@@ -8,6 +8,7 @@ other errors would send good batches to the dead letters.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from copy import copy
 from hashlib import sha256
 
 from cryptography import x509
@@ -21,6 +22,7 @@ from ciphermq.errors import ClockWrong, RevocationListStale
 _KNOWN_CRITICAL = frozenset({x509.CRLNumber.oid, x509.AuthorityKeyIdentifier.oid})
 
 _RENEWAL = "run `ciphermq ca crl` where the CA is; a broker elsewhere needs the new crl.pem"
+_NEXT_RUN = "the next run of `ciphermq ca renew` replaces that CRL"
 TIMER_STOPPED = "run `ciphermq ca renew` where the CA is, and see why its timer has not"
 
 
@@ -45,6 +47,8 @@ class RevocationList:
             """Whether the CA asks clients to put this CRL's number into each batch."""
             self.grace_days = _grace_days(crl)
             """The grace period of expired certificates; None: the CA renews none on request."""
+            self.renews_early = any(each.oid == names.EARLY_RENEWAL for each in crl.extensions)
+            """Whether clients may ask for their renewals early enough for weekly runs."""
             self.points = _points(crl)
             """The distribution points that this CRL is restricted to: it only covers certificates
             that name one of them. Empty: no restriction."""
@@ -62,6 +66,21 @@ class RevocationList:
         self.this_update_ms = dates.to_ms(this_update)
         self.next_update_ms = dates.to_ms(next_update)
 
+        self.postdated: RevocationList | None = None
+        """A later CRL that is dated in the future, and whose revocations are among `serials`."""
+
+    def is_postdated(self, now_ms: int) -> bool:
+        """Whether its date is in the future. TLS allows no clock skew, so neither does this."""
+        return now_ms < self.this_update_ms
+
+    def with_revocations_of(self, postdated: RevocationList) -> RevocationList:
+        """This CRL, for which the revocations of a later one count too."""
+        if postdated.number <= self.number or postdated.serials <= self.serials:
+            return self
+        both = copy(self)
+        both.serials, both.postdated = self.serials | postdated.serials, postdated
+        return both
+
     def check_current(self, now_ms: int) -> None:
         """Raise `RevocationListStale` if the CRL has expired, `ClockWrong` if its date is in the
         future."""
@@ -73,16 +92,18 @@ class RevocationList:
         if now_ms < self.this_update_ms - limits.CLOCK_SKEW * 1000:
             raise ClockWrong(
                 f"CRL {self.number} is of {dates.to_text(self.this_update_ms)}, but "
-                f"this machine's clock says {dates.to_text(now_ms)}: set the clock"
+                f"this machine's clock says {dates.to_text(now_ms)}: set the clock. If it is "
+                f"right, {_RENEWAL if self.grace_days is None else _NEXT_RUN}"
             )
 
-    def warning(self, now_ms: int, then: str = _RENEWAL) -> str | None:
+    def warning(self, now_ms: int, then: str | None = None) -> str | None:
         """A warning that the CRL expires soon, with what to do `then`; None while it is valid for
         long enough."""
         notice_ms = dates.crl_notice_ms(self.this_update_ms, self.next_update_ms)
         what = f"CRL {self.number}"
         said = dates.ending(what, self.next_update_ms, notice_ms, now_ms)
-        return said and f"{said}: {then if self.grace_days is None else TIMER_STOPPED}"
+        then = then or (_RENEWAL if self.grace_days is None else TIMER_STOPPED)
+        return said and f"{said}: {then}"
 
 
 def _signer(

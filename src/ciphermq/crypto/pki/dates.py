@@ -38,6 +38,11 @@ def validity_ms(certificate: x509.Certificate) -> tuple[int, int]:
     return to_ms(certificate.not_valid_before_utc), to_ms(certificate.not_valid_after_utc)
 
 
+def has_begun(certificate: x509.Certificate, now_ms: int) -> bool:
+    """Whether `certificate` is valid or expired, and not dated in the future."""
+    return to_ms(certificate.not_valid_before_utc) <= now_ms
+
+
 def to_text(ms: int) -> str:
     """Format `ms` for people: ``2030-01-31 09:05 UTC``."""
     return f"{from_ms(ms):%Y-%m-%d %H:%M} UTC"

@@ -55,6 +55,10 @@ period in days."""
 RENEWAL_AGENT_USAGE: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.4")
 """The extended key usage with which the CA's own command collects requests at a broker."""
 
+EARLY_RENEWAL: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.5")
+"""An extension of a CRL, with the value NULL: the CA answers a client's request before the last
+third of its certificate. Earlier releases refuse such a request, and fail their timer's run."""
+
 URI_SCHEME: Final = "ciphermq:"
 
 _CN: Final = NameOID.COMMON_NAME

@@ -166,6 +166,8 @@ def revocation_list(
         digits = grace_days.to_bytes(grace_days.bit_length() // 8 + 1)
         grace = x509.UnrecognizedExtension(names.SELF_RENEWAL, bytes([2, len(digits)]) + digits)
         builder = builder.add_extension(grace, critical=False)
+        early = x509.UnrecognizedExtension(names.EARLY_RENEWAL, b"\x05\x00")
+        builder = builder.add_extension(early, critical=False)
     for entry in revoked:
         builder = builder.add_revoked_certificate(entry)
     return builder.sign(issuer.key, _HASH)

@@ -31,6 +31,11 @@ from ciphermq.errors import CertificateError, IdentityError
 RENEWAL_REQUEST_LIFETIME: Final = 7 * limits.DAY  # limit
 """How long a request for a renewal counts. A holder that still asks makes a new one every hour."""
 
+EARLY_RENEWAL: Final = 15 * limits.DAY  # limit
+"""How long before its certificate's expiry a client asks for the next at the latest, though not in
+the first half of its lifetime. A weekly program asks in one run, and gets the answer in the
+next."""
+
 MAX_REQUEST: Final = 2 * limits.MAX_CHAIN + 256
 """Two certificates and a signature."""
 
@@ -123,9 +128,20 @@ def _extension(certificate: x509.Certificate, oid: x509.ObjectIdentifier) -> byt
     return b"".join(each.value.public_bytes() for each in certificate.extensions if each.oid == oid)
 
 
-def due_ms(certificates: Sequence[x509.Certificate]) -> int:
-    """When the first of `certificates` enters the last third of its lifetime."""
-    return min(end - (end - begin) // 3 for begin, end in map(dates.validity_ms, certificates))
+def due_ms(certificates: Sequence[x509.Certificate], *, early: bool = False) -> int:
+    """When the first of `certificates` enters the last third of its lifetime, or with `early` the
+    time of `EARLY_RENEWAL`."""
+    early_ms = EARLY_RENEWAL * 1000 if early else 0
+    return min(
+        end - max((end - begin) // 3, min((end - begin) // 2, early_ms))
+        for begin, end in map(dates.validity_ms, certificates)
+    )
+
+
+def renews_early(verifier: ChainVerifier, certificate: x509.Certificate) -> bool:
+    """Whether the CA of `certificate` has announced that it answers early requests."""
+    crls = verifier.revocation_lists
+    return any(crl.renews_early and crl.issuer.subject == certificate.issuer for crl in crls)
 
 
 def is_later(one: x509.Certificate, other: x509.Certificate) -> bool:

@@ -95,7 +95,7 @@ def decide(authority: Authority, data: bytes, now_ms: int) -> RenewalOutcome:
             return RenewalOutcome(
                 RenewalResult.UNKNOWN, name_of(asked[0]), reason, holder=holder_of(asked[0])
             )
-        newest = tuple(history[-1] for history in histories)
+        newest = tuple(newest_of(authority, history, now_ms) for history in histories)
         result, reason = _judge(authority, request, histories, now_ms)
         outcome = RenewalOutcome(result, name_of(newest[0]), reason, holder=holder_of(newest[0]))
         if result is RenewalResult.REPEATED:
@@ -128,7 +128,8 @@ def _judge(
     histories: Sequence[Sequence[x509.Certificate]],
     now_ms: int,
 ) -> tuple[RenewalResult, str]:
-    enrolment, newest = authority.enrolment, [history[-1] for history in histories]
+    enrolment = authority.enrolment
+    newest = [newest_of(authority, history, now_ms) for history in histories]
     # 2. The request is recent.
     if why := request.why_not_current(now_ms):
         return RenewalResult.REPLAYED, why
@@ -141,11 +142,12 @@ def _judge(
     # 4. The operator has enrolled it.
     if not authority.is_enrolled(newest[0]):
         return RenewalResult.NOT_ENROLLED, "it is not enrolled: see `ciphermq ca enrol`"
-    # 5. It was made in the last third of the newest certificate. So no request counts twice.
+    # 5. It was made when the newest certificate was due. So no request counts twice.
     end_ms = min(dates.to_ms(each.not_valid_after_utc) for each in newest)
-    if request.made_ms < due_ms(newest) - _SKEW_MS:
+    first_ms = due_ms(newest, early=issued_as(newest[0]).is_client)
+    if request.made_ms < first_ms - _SKEW_MS:
         if list(request.certificates) == newest:
-            return RenewalResult.NOT_DUE, f"it is due on {dates.to_text(due_ms(newest))}"
+            return RenewalResult.NOT_DUE, f"it is due on {dates.to_text(first_ms)}"
         issued = dates.to_text(dates.to_ms(newest[0].not_valid_before_utc) + _SKEW_MS)
         result = RenewalResult.REPEATED if now_ms < end_ms else RenewalResult.REPLAYED
         return result, f"the request is answered already, with the certificate of {issued}"
@@ -200,6 +202,18 @@ def history_of(authority: CaDirectory, certificate: x509.Certificate) -> list[x5
         if holder_of(each.certificate) == holder
         and names.same_usages(each.certificate, certificate)
     ]
+
+
+def newest_of(
+    authority: CaDirectory, history: Sequence[x509.Certificate], now_ms: int
+) -> x509.Certificate:
+    """The certificate of a `history_of` that its holder should use.
+
+    Dates decide, since the last one may have been issued by a wrong clock.
+    """
+    revoked = authority.revocation_list().serials
+    usable = [c for c in history if dates.has_begun(c, now_ms) and c.serial_number not in revoked]
+    return max(reversed(usable), key=lambda each: each.not_valid_before_utc, default=history[-1])
 
 
 def name_of(certificate: x509.Certificate) -> str:

@@ -151,7 +151,7 @@ class ChainVerifier:
             ):
                 raise CertificateError(
                     f"the certificate (serial {names.format_serial(serial)}) has been revoked, "
-                    f"says CRL {crl.number}"
+                    f"says CRL {(crl.postdated or crl).number}"
                 )
 
     def check_issued_here(self, certificate: x509.Certificate) -> None:
@@ -179,6 +179,26 @@ class ChainVerifier:
         highest = max(lowest, old.number if old else 0)
         if new.number < highest:
             raise _older(new.number, highest)
+        if old is not None and old.postdated is not None:
+            new = new.with_revocations_of(old.postdated)
+        self._put(new)
+
+    def add_revocations(self, postdated: RevocationList) -> bool:
+        """Let the revocations of a CRL count that is dated in the future, while the CRL in use
+        stays. Return whether any of them is new."""
+        old = self._crls.get(postdated.issuer)
+        if old is None or (new := old.with_revocations_of(postdated)) is old:
+            return False
+        self._put(new)
+        return True
+
+    def fall_back(self, earlier: RevocationList, now_ms: int) -> None:
+        """Use `earlier` if the CRL in use is dated in the future, and keep all revocations."""
+        old = self._crls.get(earlier.issuer)
+        if old is not None and old.is_postdated(now_ms) and not earlier.is_postdated(now_ms):
+            self._put(earlier.with_revocations_of(old))
+
+    def _put(self, new: RevocationList) -> None:
         self._crls[new.issuer] = new
         self.revocation_lists = tuple(self._crls.values())
 
@@ -191,6 +211,8 @@ class ChainVerifier:
             old = self._crls.get(new.issuer)
             if new.issuer in self.authorities and (old is None or new.number > old.number):
                 self.use(new)
+            elif new.postdated is not None:
+                self.add_revocations(new.postdated)
         return self.revocation_lists is not before
 
     def copy(self) -> ChainVerifier:

@@ -171,9 +171,10 @@ def verify_batch(
     verifier: ChainVerifier,
     now_ms: int,
     label: bytes = derivation.SIGNATURE_LABEL,
+    published_ms: int = 0,
 ) -> VerifiedBatch:
     """Verify `sealed` for the client `receiver`. Needs no private key. `label`: what such a batch
-    is signed for.
+    is signed for. `published_ms`: a date in the future up to which the batch may have been made.
 
     Raises a kind of `BatchError` when the batch is at fault and belongs in the dead letters, and a
     kind of `ReceiverFault` when this machine can't check the batch now.
@@ -181,7 +182,14 @@ def verify_batch(
     # 0. The batch is well formed and within the limits, and its version and suites are known.
     envelope = envelope_codec.parse(sealed)
     # 1 to 6. Certificate, sender, receiver, times and signature: see `verify`.
-    verified = verify(envelope, receiver=receiver, verifier=verifier, now_ms=now_ms, label=label)
+    verified = verify(
+        envelope,
+        receiver=receiver,
+        verifier=verifier,
+        now_ms=now_ms,
+        label=label,
+        published_ms=published_ms,
+    )
     return VerifiedBatch(envelope, verified, receiver)
 
 

@@ -48,6 +48,7 @@ def verify(
     verifier: ChainVerifier,
     now_ms: int,
     label: bytes = derivation.SIGNATURE_LABEL,
+    published_ms: int = 0,
 ) -> Verified:
     """Do steps 1 to 6 of opening a batch; raises a `BatchError` or a `ReceiverFault`."""
     header = envelope.header
@@ -63,7 +64,7 @@ def verify(
     index = _own_index(header, receiver)
     # 5. The batch has not expired and is not from the future. Its age alone is no reason to refuse
     # it: the Inbox distinguishes new batches from duplicates, and knows how far back it remembers.
-    _check_times(header, now_ms)
+    _check_times(header, max(now_ms, min(published_ms, header.created_ms)))
     # 6. The signature covers every byte of header, wraps and body. It is checked last because it is
     # the only expensive check.
     bound = derivation.binding(envelope.header_bytes, envelope.wraps)

@@ -59,7 +59,7 @@ class RenewalDesk:
         holder = holder_of(request.certificate)
         row = await self._catalog.renewals.get(holder)
         newer = _newer(row.answer, request.certificate, now_ms)
-        if (not newer or due_ms(newer) <= now_ms) and _replaces(request, row.request):
+        if (not newer or due_ms(newer) <= now_ms) and _replaces(request, row.request, now_ms):
             await self._catalog.renewals.put_request(holder, data)
             _log.info("a renewal is asked for", client=client or "(this server)")
         return RenewalAnswer(row.answer if newer else b"", row.refusal)
@@ -146,11 +146,13 @@ def _newer(answer: bytes, present: x509.Certificate, now_ms: int) -> tuple[x509.
         found = parse_answer(answer)
     except CertificateError:
         return ()
-    return found if is_later(found[0], present) and now_ms < dates.validity_ms(found[0])[1] else ()
+    is_valid = now_ms in range(*dates.validity_ms(found[0]))
+    return found if is_valid and is_later(found[0], present) else ()
 
 
-def _replaces(request: RenewalRequest, stored: bytes) -> bool:
+def _replaces(request: RenewalRequest, stored: bytes, now_ms: int) -> bool:
     try:
-        return request.made_ms >= RenewalRequest.parse(stored).made_ms + _REWRITE_MS
+        before = RenewalRequest.parse(stored)
     except CertificateError:
         return True
+    return bool(before.why_not_current(now_ms)) or request.made_ms >= before.made_ms + _REWRITE_MS

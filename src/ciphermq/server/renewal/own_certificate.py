@@ -11,13 +11,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import disk
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.crypto.keystore.signatures import FileSigner
-from ciphermq.crypto.pki import dates, keyfile, renewal_request
+from ciphermq.crypto.pki import certificate_file, dates, keyfile, renewal_request
 from ciphermq.errors import CipherMQError
 from ciphermq.server.renewal.desk import RenewalDesk
 from ciphermq.server.settings import TlsSection
@@ -86,7 +87,7 @@ class OwnCertificate:
         (new,) = renewal_request.check_answer(
             answer.certificates, [state.certificate], state.verifier, self._now_ms()
         )
-        await in_thread(self._store, new.public_bytes(Encoding.PEM), state)
+        await in_thread(self._store, new, state)
         _log.info(
             "the server's certificate is renewed",
             valid_until=dates.to_text(dates.validity_ms(new)[1]),
@@ -100,13 +101,14 @@ class OwnCertificate:
         signer = FileSigner(key, (state.certificate.public_bytes(Encoding.DER),))
         return renewal_request.make(signer, [state.certificate], self._now_ms())
 
-    def _store(self, text: bytes, state: TlsState) -> None:
+    def _store(self, new: x509.Certificate, state: TlsState) -> None:
         """Prefer `cert_path`, which backups and older releases read."""
         path = self._files.cert_path
         # A link, or a file that has been replaced meanwhile, is somebody else's.
         with suppress(OSError):  # a read-only mount
-            if not path.is_symlink() and first_certificate(path) == state.certificate:
-                disk.write_file(path, text, mode=disk.PUBLIC, replace=True)
+            in_use = certificate_file.in_use(path, self._now_ms())
+            if not path.is_symlink() and first_certificate(in_use) == state.certificate:
+                certificate_file.replace(path, new)
                 return
         with disk.writing(self._spare):
-            disk.write_file(self._spare, text, mode=disk.PUBLIC, replace=True)
+            certificate_file.replace(self._spare, new)

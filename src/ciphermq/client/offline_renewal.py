@@ -1,0 +1,58 @@
+"""Fetches a waiting certificate or CRL for an identity that must sign before it has connected.
+
+A job that fills an encrypted Outbox and then relays it would otherwise fail at each run, before it
+reaches the connection that repairs its files.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from ciphermq._common import clock, greenlets, threads
+from ciphermq.client.connecting import URL_VARIABLE
+from ciphermq.client.identity.identity import Identity
+from ciphermq.errors import CertificateError, CipherMQError, ClockWrong
+from ciphermq.transport.options import LinkOptions
+
+_TIMEOUT: Final = 5.0
+"""Seconds for one attempt. The caller may be in a database transaction."""
+_PAUSE: Final = 60.0
+"""Seconds between two attempts, so that an unreachable broker doesn't slow every call down."""
+
+_next_attempt: WeakKeyDictionary[Identity, float] = WeakKeyDictionary()
+
+
+def check_or_renew(identity: Identity) -> None:
+    """Raise as `Identity.check` does, unless the broker has what makes the identity valid again."""
+    try:
+        identity.check(clock.now_ms())
+    except (CertificateError, ClockWrong) as error:
+        if not identity.verifier.renews or identity.directory.revocation() is not None:
+            raise
+        now = clock.source.monotonic()
+        if now < _next_attempt.get(identity, now):
+            raise
+        _next_attempt[identity] = now + _PAUSE
+        try:
+            # The caller's thread may be running an event loop.
+            with threads.standard_pool(1, "ciphermq renewal") as pool:
+                pool.submit(_fetch, identity).result()
+        except (CipherMQError, OSError) as failure:
+            raise type(error)(
+                f"{error}. The broker could not be asked for newer files "
+                f"({str(failure) or 'no answer'}): set {URL_VARIABLE} if it has another address, "
+                "or run `ciphermq keys renew` here"
+            ) from failure
+        identity.check(clock.now_ms())
+
+
+def _fetch(identity: Identity) -> None:
+    from ciphermq.client.self_renewal import SelfRenewal
+
+    url = os.environ.get(URL_VARIABLE) or identity.url
+    work = SelfRenewal(identity).recover(url, LinkOptions(), _TIMEOUT)
+    with asyncio.Runner(loop_factory=greenlets.new_event_loop) as runner:
+        runner.run(asyncio.wait_for(work, _TIMEOUT))

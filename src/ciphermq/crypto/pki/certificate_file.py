@@ -1,0 +1,55 @@
+"""A certificate's file, and beside it the certificate that its last renewal has replaced.
+
+If the clocks of CA and holder were both ahead at a renewal, the new certificate is not valid yet
+when they are right again. The holder then uses the former one. Only its own clock decides that, and
+nothing is written, so a broker can't bring a former certificate back.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from ciphermq._common import disk
+from ciphermq.crypto.pki import dates, names
+from ciphermq.crypto.pki.renewal_request import holder_of
+
+
+def in_use(path: Path, now_ms: int) -> Path:
+    """Return `path`, or the former certificate's file while the one in `path` is not valid yet."""
+    former = _read(_former_path(path))
+    if former is None or (present := _read(path)) is None:
+        return path
+    stands_in = dates.has_begun(former, now_ms) and not dates.has_begun(present, now_ms)
+    return _former_path(path) if stands_in and holder_of(former) == holder_of(present) else path
+
+
+def replace(path: Path, new: x509.Certificate) -> None:
+    """Write `new` to `path`, and keep the former certificate of that holder. Raises `OSError`."""
+    present, former = _read(path), _read(_former_path(path))
+    if present is not None and present != new and holder_of(present) == holder_of(new):
+        begin_ms, end_ms = dates.validity_ms(present)
+        served_ms = dates.validity_ms(new)[0] - begin_ms
+        # A second renewal by the same wrong clock must not push the valid certificate out.
+        has_served = served_ms >= min(dates.DAY_MS, (end_ms - begin_ms) // 4)
+        if has_served or former is None or holder_of(former) != holder_of(new):
+            _write(_former_path(path), present)
+    _write(path, new)
+
+
+def _former_path(path: Path) -> Path:
+    return path.with_name(f"{path.name}.former")
+
+
+def _read(path: Path) -> x509.Certificate | None:
+    """None if the file is unusable, which is for the user of the certificate to report."""
+    try:
+        return names.readable(x509.load_pem_x509_certificate(path.read_bytes()))
+    except (OSError, *names.UNREADABLE):
+        return None
+
+
+def _write(path: Path, certificate: x509.Certificate) -> None:
+    disk.write_file(path, certificate.public_bytes(Encoding.PEM), mode=disk.PUBLIC, replace=True)
