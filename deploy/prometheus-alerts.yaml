@@ -46,6 +46,7 @@ groups:
           ciphermq_queue_messages_ready{queue!~"dead[.].*"} > 0
           and ciphermq_queue_consumers == 0
           and ciphermq_queue_oldest_ready_seconds > 900
+          unless ciphermq_queue_paused == 1
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -55,11 +56,30 @@ groups:
         expr: >
           ciphermq_queue_oldest_ready_seconds{queue!~"dead[.].*"} > 900
           and ciphermq_queue_consumers > 0
+          unless ciphermq_queue_paused == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The first message in {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}"
           action: "The receivers are too slow or stand still. The page says what holds the queue up."
+      - alert: CipherMQQueueStuck
+        # A retried message is ready at times. Only one that stays ready is left to the rules above.
+        expr: >
+          ciphermq_queue_oldest_message_seconds{queue!~"dead[.].*"} > 900
+          unless min_over_time(ciphermq_queue_oldest_ready_seconds[5m]) > 900
+          unless ciphermq_queue_paused == 1
+        for: 6m
+        labels: {severity: warning}
+        annotations:
+          summary: "A message in {{ $labels.queue }} is not done after {{ $value | humanizeDuration }}"
+          action: "A handler hangs, or requeues it again and again. See the page and the worker's log."
+      - alert: CipherMQQueuePaused
+        expr: ciphermq_queue_paused == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.queue }} has been paused for an hour"
+          action: "`ciphermq queues resume` lets it deliver again."
       - alert: CipherMQClientAlert
         expr: ciphermq_client_alerts > 0
         for: 5m

@@ -108,6 +108,11 @@ async def test_a_released_broker_shows_queues_and_updates_none(
             await bob.declare_queue("jobs", max_messages=5)
             with pytest.raises(Unavailable):
                 await bob.update_queue("jobs", max_messages=6)
+            with pytest.raises(Unavailable):
+                await bob.pause_queue("jobs")
+            for call in (bob.open_dead_letters, bob.redrive_dead_letter, bob.drop_dead_letter):
+                with pytest.raises(Unavailable):
+                    await call("dead.jobs", "0" * 32)
             assert (await bob.queue_info("jobs"))["max_messages"] == 5
             assert bob.connections == 1
     finally:

@@ -10,7 +10,7 @@ import pytest
 
 import ciphermq
 from ciphermq.client.client import Client
-from ciphermq.errors import UnknownReceiver, Unroutable
+from ciphermq.errors import PreconditionFailed, Unavailable, UnknownReceiver, Unroutable
 from support.cluster_servers import Servers
 
 pytestmark = pytest.mark.crash
@@ -83,6 +83,9 @@ async def test_a_server_of_release_b1_works_beside_a_new_one(
                 await bob.declare_queue(queue)
                 async with servers.client("bob", here) as other_bob:
                     await other_bob.declare_queue(queue)
+                # The old server would go on delivering, so neither pauses the queue.
+                with pytest.raises(PreconditionFailed if old else Unavailable):
+                    await bob.pause_queue(queue)
                 await alice.sender("bob").send(f"delayed {here}", delay=1)
                 await alice.sender(group).send("for any member")
                 await alice.sender("bob", queue=queue).send("a job")

@@ -41,6 +41,18 @@ async def update_queue(context: ClientContext, name: str, properties: Mapping[st
     context.store.declared(frames.Update, **members)
 
 
+async def set_paused(context: ClientContext, name: str, *, paused: bool) -> None:
+    """Send PAUSE, unless the broker is too old for it."""
+    connection = await context.connection.wait_connected(context.timeouts.request)
+    if not connection.hello.takes_pauses:
+        raise Unavailable(
+            f"this broker ({connection.hello.software}) can't pause or resume queues: upgrade it, "
+            "and in a cluster all servers"
+        )
+    pause = partial(connection.request, frames.Pause, queue=name, paused=paused)
+    await while_unavailable(pause, context.timeouts.request)
+
+
 async def queue_info(rows: Rows, name: str) -> dict[str, Any]:
     """Return a queue's row with its bindings, and with the defaults that the broker omits."""
     # Rows are sorted by name, so a name comes before all that begin with it.
@@ -57,6 +69,7 @@ async def queue_info(rows: Rows, name: str) -> dict[str, Any]:
         "name": name,
         **{member: getattr(defaults, member) for member in QUEUE_PROPERTIES},
         "messages_delayed": 0,
+        "paused": False,
         **row,
         "bindings": bindings,
     }

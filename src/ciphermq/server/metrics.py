@@ -69,6 +69,11 @@ FAMILIES: Final[tuple[Family, ...]] = (
     Family("messages_unacked", "gauge", "Messages delivered and not acknowledged"),
     Family("dead_letters", "gauge", "Messages in dead-letter queues (`dead.…`)"),
     Family("oldest_ready_seconds", "gauge", "Age of the oldest ready message; 0 if there is none"),
+    Family(
+        "oldest_message_seconds",
+        "gauge",
+        "Age of the oldest ready, unacked or retried message, without dead letters",
+    ),
     Family("batches_confirmed", "counter", "Publishes that were confirmed"),
     Family("batches_refused", "counter", "Publishes that were refused"),
     Family("batches_unconfirmed", "gauge", "Publishes that wait for the disk, or for RabbitMQ"),
@@ -176,6 +181,13 @@ QUEUE_FAMILIES: Final[tuple[Family, ...]] = (
     Family("queue_bytes", "gauge", "Sealed bytes of a queue, with large payloads", ("queue",)),
     Family("queue_consumers", "gauge", "Consumers of a queue", ("queue",)),
     Family("queue_oldest_ready_seconds", "gauge", "Age of the oldest ready message", ("queue",)),
+    Family(
+        "queue_oldest_message_seconds",
+        "gauge",
+        "Age of the oldest ready, unacked or retried message",
+        ("queue",),
+    ),
+    Family("queue_paused", "gauge", "1 while an operator has paused the queue", ("queue",)),
     Family("queue_messages_received", "counter", "Messages that came in", ("queue",)),
     Family("queue_messages_delivered", "counter", "Messages that were delivered", ("queue",)),
     Family("queue_messages_acked", "counter", "Messages that were acknowledged", ("queue",)),
@@ -206,7 +218,8 @@ async def page(sources: MetricSources, *, names: bool) -> bytes:
     engine = sources.context.engine
     waiting = iter(engine.queue_names())
     while some := list(islice(waiting, limits.HTTP_METRIC_SLICE)):
-        queues.add([info for name in some if (info := engine.queue(name)) is not None])
+        found = [info for name in some if (info := engine.queue(name)) is not None]
+        queues.add(found, {name: engine.oldest_message_ms(name) for name in some})
         await asyncio.sleep(0)
     values = {**dict(_values(sources)), **_certificates(sources, names=names), **queues.sums()}
     values["client_alerts"] = client_alerts(sources.context, names=names)
@@ -233,17 +246,19 @@ class _Queues:
         self._left = HTTP_METRIC_QUEUES if names else 0
         self._ready = self._delayed = self._unacked = self._dead = self._count = 0
         self._oldest_ms = now_ms
+        self._greatest_age = 0.0
         self._metrics = [full_name(PREFIX, family) for family in QUEUE_FAMILIES]
         self._lines: list[list[str]] = [[] for _ in QUEUE_FAMILIES]
 
-    def add(self, queues: list[QueueInfo]) -> None:
+    def add(self, queues: list[QueueInfo], oldest_message_ms: Mapping[str, int]) -> None:
         """Count the queues, and write the lines of as many as may be named.
 
         Queues with the chunks of a payload are left out: nobody waits for them.
         """
         queues = [info for info in queues if parse_queue(info.spec.name) is None]
         self._count += len(queues)
-        for info in queues:
+        ages = [self._age(oldest_message_ms[info.spec.name]) for info in queues]
+        for info, age in zip(queues, ages, strict=True):
             self._unacked += info.messages_unacked
             self._delayed += info.messages_delayed
             shared = 0 if self._cluster is None else self._cluster.shared_batches(info.spec.name)
@@ -253,17 +268,21 @@ class _Queues:
             else:
                 self._shared_ready += shared
                 self._ready += info.messages_ready
+                self._greatest_age = max(self._greatest_age, age)
                 if 0 < info.oldest_ms < self._oldest_ms:
                     self._oldest_ms = info.oldest_ms
         named = queues[: self._left]
         self._left -= len(named)
         labels = [_escaped(info.spec.name) for info in named]
-        columns = zip(*map(self._numbers, named), strict=True)
+        columns = zip(*map(self._numbers, named, ages), strict=True)
         for lines, metric, column in zip(self._lines, self._metrics, columns, strict=False):
             both = zip(labels, column, strict=True)
             lines += [f'{metric}{{queue="{label}"}} {number}\n' for label, number in both]
 
-    def _numbers(self, info: QueueInfo) -> tuple[float, ...]:
+    def _age(self, since_ms: int) -> float:
+        return max(0, self._now_ms - since_ms) / 1000 if since_ms else 0
+
+    def _numbers(self, info: QueueInfo, age: float) -> tuple[float, ...]:
         """Return the queue's numbers in the order of `QUEUE_FAMILIES`."""
         return (
             info.messages_ready,
@@ -271,7 +290,9 @@ class _Queues:
             info.messages_unacked,
             info.bytes,
             info.consumers,
-            max(0, self._now_ms - info.oldest_ms) / 1000 if info.oldest_ms else 0,
+            self._age(info.oldest_ms),
+            age,
+            int(info.spec.paused),
             info.received,
             info.given,
             info.acked,
@@ -286,6 +307,7 @@ class _Queues:
             "messages_unacked": [((), self._unacked)],
             "dead_letters": [((), self._dead)],
             "oldest_ready_seconds": [((), (self._now_ms - self._oldest_ms) / 1000)],
+            "oldest_message_seconds": [((), self._greatest_age)],
         }
         if self._cluster is not None:
             labels = (self._cluster.cluster_id,)

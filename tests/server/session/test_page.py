@@ -13,7 +13,7 @@ from ciphermq._common import limits
 from ciphermq._common.http.logins import HTTP_LOGIN_LIFETIME
 from ciphermq._common.http.site import HTTP_HISTORY_STEP
 from ciphermq.errors import AccessRefused
-from ciphermq.protocol.cmq2.frames import Consume, Declare, Nack, Page, PublishFrame
+from ciphermq.protocol.cmq2.frames import Consume, Declare, Nack, Page, Pause, PublishFrame
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.engine.interface import Disk
 from ciphermq.server.page import queue_history
@@ -93,6 +93,42 @@ async def test_queues_say_what_holds_them_up(rig: Rig) -> None:
     )
     first = rows(detail, "The oldest batches")
     assert [row["from"] for row in first] == ["alice", "alice"]
+
+
+async def test_an_old_unacked_message_is_reported(rig: Rig) -> None:
+    alice, bob = await rig.client("alice"), await rig.registered("bob")
+    assert await alice.send(batch(to="bob")) == ""
+    await bob.ask(Consume, queue="bob", credit=10)
+    await bob.until(lambda: bob.deliveries)
+    (got,) = bob.deliveries
+    object.__setattr__(rig.broker.server.context, "now_ms", lambda: got.published_ms + 1_000_000)
+    (row,) = rows(await view(rig, "queues"), "Queues")
+    assert row["oldest"] == got.published_ms
+    assert "not acked" in row["held up by"]
+    await bob.ask(Nack, tag=got.tag, tried=False, delay_ms=600_000)
+    warnings = (await view(rig, "overview"))["warnings"]
+    assert any("bob" in each and "another delivery attempt" in each for each in warnings)
+    shown = (await view(rig, "queue", name="bob"))["figures"]
+    figures = {each["label"]: each["value"] for each in shown}
+    assert (figures["waiting for a retry"], figures["messages delayed"]) == (1, 0)
+    async with page(rig) as client:
+        lines = (await client.get("/metrics")).text.splitlines()
+    assert 'ciphermq_queue_oldest_message_seconds{queue="bob"} 1000.0' in lines
+
+
+async def test_an_administrator_pauses_even_requests_without_disk(rig: Rig) -> None:
+    alice, bob = await rig.client("alice"), await rig.registered("bob")
+    await bob.ask(Consume, queue="bob", credit=10)
+    async with page(rig, **await log_in(rig)) as client:
+        assert (await client.post("/do/pause", json={"name": "bob"})).status_code == 200
+        assert 'ciphermq_queue_paused{queue="bob"} 1' in (await client.get("/metrics")).text
+        assert (await view(rig, "queue", name="bob"))["actions"][0]["name"] == "resume"
+        alice.link.send(PublishFrame(1, False, batch(to="bob"), transient=True))
+        with pytest.raises(AccessRefused):
+            await alice.ask(Pause, queue="bob", paused=False)
+        assert rig.broker.server.context.transient.memory > 0
+        assert (await client.post("/do/resume", json={"name": "bob"})).status_code == 200
+    await bob.until(lambda: bob.deliveries)
 
 
 async def test_queues_are_searched_for_and_those_with_most_come_first(

@@ -81,6 +81,27 @@ tests:
           - {labels: '{alertname="CipherMQDeadLetters"}', value: 2}
           - {labels: '{alertname="CipherMQCertificateEnds"}', value: 2}
 
+  - name: a queue whose messages are retried, one that is paused, and one that is slow
+    interval: 1m
+    input_series:
+      - {series: 'ciphermq_queue_oldest_message_seconds{queue="retried"}', values: 0+60x70}
+      - {series: 'ciphermq_queue_oldest_ready_seconds{queue="retried"}', values: 0x62 3780 0x7}
+      - {series: 'ciphermq_queue_consumers{queue="retried"}', values: 1x70}
+      - {series: 'ciphermq_queue_oldest_message_seconds{queue="paused"}', values: 0+60x70}
+      - {series: 'ciphermq_queue_oldest_ready_seconds{queue="paused"}', values: 0+60x70}
+      - {series: 'ciphermq_queue_consumers{queue="paused"}', values: 1x70}
+      - {series: 'ciphermq_queue_paused{queue="paused"}', values: 1x70}
+      - {series: 'ciphermq_queue_oldest_message_seconds{queue="slow"}', values: 0+60x70}
+      - {series: 'ciphermq_queue_oldest_ready_seconds{queue="slow"}', values: 0+60x70}
+      - {series: 'ciphermq_queue_consumers{queue="slow"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 65m
+        exp_samples:
+          - {labels: '{alertname="CipherMQQueueStuck", queue="retried"}', value: 1}
+          - {labels: '{alertname="CipherMQQueuePaused", queue="paused"}', value: 1}
+          - {labels: '{alertname="CipherMQQueueFallsBehind", queue="slow"}', value: 1}
+
   - name: a client that reports a fault for long, and one whose fault passes
     interval: 1m
     input_series:

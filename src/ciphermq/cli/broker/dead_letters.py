@@ -1,26 +1,40 @@
-"""``ciphermq dead``: list a queue's dead letters, and redrive them."""
+"""``ciphermq dead``: list, show, redrive and drop a queue's dead letters."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+import base64
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from ciphermq._common import limits
-from ciphermq.cli.broker.peek import has_no_dead_letters, peek_batches, print_batches
+from ciphermq.cli.broker.peek import has_no_dead_letters, peek_batches
 from ciphermq.cli.broker.queues import QueueArgument
 from ciphermq.cli.common.connecting import administer, list_rows
 from ciphermq.cli.common.connection_options import ConnectionOptions, with_administration
-from ciphermq.cli.common.options import DefaultsToList, JsonOption
-from ciphermq.cli.common.output import counted, print_json, print_table, report
-from ciphermq.errors import NotFound
+from ciphermq.cli.common.options import DefaultsToList, JsonOption, YesOption, confirm
+from ciphermq.cli.common.output import (
+    counted,
+    json_text,
+    moment,
+    print_fields,
+    print_json,
+    print_table,
+    report,
+)
+from ciphermq.errors import NotForThisReceiver, NotFound, UsageError
 
 if TYPE_CHECKING:
     from ciphermq.client.client import Client
 
 dead = typer.Typer(
-    name="dead", cls=DefaultsToList, help="List dead letters, or redrive them to their queue."
+    name="dead", cls=DefaultsToList, help="List, show, redrive and drop dead letters."
 )
+
+_ID_HELP = "One message's broker id, from `dead list` or the worker's log."
+BrokerIdArgument = Annotated[
+    str | None, typer.Argument(metavar="ID", help=_ID_HELP, show_default=False)
+]
 
 
 @dead.command("list")
@@ -48,7 +62,7 @@ def list_dead(
         if as_json:
             print_json(rows)
         else:
-            print_batches(rows)
+            _print_dead_letters(rows)
         return
     rows = list_rows(access, "queues", DEAD_PREFIX)
     if as_json:
@@ -66,9 +80,86 @@ def list_dead(
 
 @dead.command()
 @with_administration
+def show(
+    access: ConnectionOptions,
+    queue: QueueArgument,
+    broker_id: BrokerIdArgument = None,
+    count: Annotated[
+        int, typer.Option("--count", "-n", min=1, max=limits.MAX_PEEK, help="Messages to show.")
+    ] = 10,
+    as_json: JsonOption = False,
+) -> None:
+    """Open the oldest dead letters, or one. They stay in their queue, and no receipt is sent.
+
+    Only their receiver can open them: name it with --identity. The command fails if it can open
+    none of them.
+    """
+    dead = dead_queue(queue)
+
+    async def read(client: Client) -> list[dict[str, Any]]:
+        try:
+            return await client.open_dead_letters(dead, broker_id, messages=count)
+        except NotFound:
+            if broker_id is not None or not await has_no_dead_letters(client, dead):
+                raise
+            return []
+
+    letters = administer(access, read)
+    if as_json:
+        print_json(list(map(_described, letters)))
+    elif not letters:
+        report(f"no dead letter waits in {dead!r}", {}, as_json=False)
+    else:
+        for letter in map(_described, letters):
+            letter["headers"] = json_text(letter["headers"]) if letter.get("headers") else None
+            print_fields({name.replace("_", " "): value for name, value in letter.items() if value})
+            print()
+    if letters and all(letter["error"] for letter in letters):
+        error = letters[0]["error"]
+        if isinstance(error, NotForThisReceiver):
+            raise UsageError(f"{error}. Name the receiver with --identity")
+        raise error
+
+
+def _described(letter: dict[str, Any]) -> dict[str, Any]:
+    """A result of `Client.open_dead_letters` as plain values."""
+    described = {"broker_id": letter["broker_id"]}
+    if (why := letter["dead"]) is not None:
+        described |= {"from_queue": why.queue, "reason": why.reason, "detail": why.detail}
+    if letter["error"] is not None:
+        return {**described, "error": str(letter["error"])}
+    described |= {"id": letter["id"], "sender": letter["sender"], "sent": moment(letter["sent_ms"])}
+    described |= {name: letter[name] for name in ("content_type", "headers", "size")}
+    if (payload := letter["payload"]) is None:
+        return {**described, "note": "a payload over 1 MiB is not shown"}
+    try:
+        return {**described, "payload": payload.decode()}
+    except UnicodeDecodeError:
+        return {**described, "payload_base64": base64.b64encode(payload).decode()}
+
+
+@dead.command()
+@with_administration
+def drop(
+    access: ConnectionOptions,
+    queue: QueueArgument,
+    broker_id: Annotated[str, typer.Argument(metavar="ID", help=_ID_HELP)],
+    yes: YesOption = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Delete one dead letter, for good. `ciphermq purge dead.QUEUE` deletes all."""
+    dead = dead_queue(queue)
+    confirm(f"Delete the dead letter {broker_id!r} from {dead!r}, for good?", yes=yes)
+    administer(access, lambda client: client.drop_dead_letter(dead, broker_id))
+    report(f"1 message removed from {dead!r}", {"queue": queue, "messages": 1}, as_json=as_json)
+
+
+@dead.command()
+@with_administration
 def redrive(
     access: ConnectionOptions,
     queue: QueueArgument,
+    broker_id: BrokerIdArgument = None,
     count: Annotated[
         int | None,
         typer.Option("--count", "-n", min=1, help="Messages, oldest first.  [default: all]"),
@@ -81,11 +172,18 @@ def redrive(
     """
     dead = dead_queue(queue)
 
+    if broker_id is not None and count is not None:
+        raise UsageError("give the ID of one dead letter or --count, not both")
+
     async def move(client: Client) -> tuple[int, int]:
         try:
-            moved = await client.redrive(dead, count)
+            if broker_id is None:
+                moved = await client.redrive(dead, count)
+            else:
+                await client.redrive_dead_letter(dead, broker_id)
+                moved = 1
         except NotFound:
-            if not await has_no_dead_letters(client, dead):
+            if broker_id is not None or not await has_no_dead_letters(client, dead):
                 raise
             return 0, 0
         rows = [row async for row in client.rows("queues", dead) if row["name"] == dead]
@@ -93,9 +191,21 @@ def redrive(
 
     moved, left = administer(access, move)
     said = f"{counted(moved, 'message')} put back from {dead!r}"
-    if left and count is None:
+    if left and count is None and broker_id is None:
         said += f"; {left:,} still there: the queue is full or deleted, or another client's"
     report(said, {"queue": queue, "messages": moved, "left": left}, as_json=as_json)
+
+
+def _print_dead_letters(rows: list[dict[str, Any]]) -> None:
+    """Print a line for each message of the batches that `peek_batches` has returned."""
+    table = []
+    for row in rows:
+        why = row["dead"] or {}
+        cells = [row["sender"], ",".join(row["receivers"]), row["routing_key"] or None]
+        cells += [row["published"], why.get("queue"), why.get("reason"), why.get("detail") or None]
+        table += [[each, *cells] for each in row.get("broker_ids", [row["batch_id"]])]
+    columns = ("broker id", "from", "to", "key", "published", "from queue", "reason", "detail")
+    print_table(columns, table)
 
 
 def dead_queue(queue: str) -> str:

@@ -47,6 +47,7 @@ async def has_no_dead_letters(client: Client, dead: str) -> bool:
 
 def peek_batches(access: ConnectionOptions, queue: str, count: int) -> list[dict[str, Any]]:
     """The first batches of a queue, with ids and times formatted for people."""
+    from ciphermq.client.dead_letters import broker_ids
     from ciphermq.protocol.ids import message_id
 
     async def look(client: Client) -> list[dict[str, Any]]:
@@ -59,6 +60,8 @@ def peek_batches(access: ConnectionOptions, queue: str, count: int) -> list[dict
 
     rows = administer(access, look)
     for row in rows:
+        if row["dead"]:
+            row["broker_ids"] = broker_ids(row["batch_id"], row["bitmap"], row["count"])
         row["batch_id"] = message_id(row["batch_id"], 0)
         for name in ("created", "expires", "published"):
             row[name] = moment(row.pop(f"{name}_ms"))

@@ -1,4 +1,4 @@
-"""``ciphermq queues``: list, show, declare, update, delete; and ``ciphermq purge``."""
+"""``ciphermq queues``: list, show, declare, update, pause, delete; and ``ciphermq purge``."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 group = typer.Typer(
-    name="queues", cls=DefaultsToList, help="List, show, declare, update and delete queues."
+    name="queues", cls=DefaultsToList, help="List, show, declare, update, pause and delete queues."
 )
 
 QueueArgument = Annotated[str, typer.Argument(metavar="QUEUE", help="The queue's name.")]
@@ -56,7 +56,7 @@ def list_queues(
         (
             (
                 row["name"],
-                _kind(row["name"], inbox=row["inbox"]),
+                _kind(row["name"], inbox=row["inbox"]) + (" (paused)" if row.get("paused") else ""),
                 row["owner"] or None,
                 *(row[member] for member in counts),
                 row["batches"],
@@ -241,6 +241,30 @@ def show(
     _print_queue(administer(access, lambda client: client.queue_info(queue)), as_json=as_json)
 
 
+@group.command()
+@with_administration
+def pause(
+    access: ConnectionOptions, queue: QueueOrInboxArgument, as_json: JsonOption = False
+) -> None:
+    """Stop a queue's deliveries until `queues resume`, also across restarts.
+
+    Senders go on, receivers finish what they already have, and messages still expire. In a cluster,
+    all servers must be upgraded.
+    """
+    administer(access, lambda client: client.pause_queue(queue))
+    report(f"queue {queue!r} is paused", {"queue": queue, "paused": True}, as_json=as_json)
+
+
+@group.command()
+@with_administration
+def resume(
+    access: ConnectionOptions, queue: QueueOrInboxArgument, as_json: JsonOption = False
+) -> None:
+    """Let a paused queue deliver again."""
+    administer(access, lambda client: client.resume_queue(queue))
+    report(f"queue {queue!r} delivers", {"queue": queue, "paused": False}, as_json=as_json)
+
+
 def _print_queue(info: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
         print_json(info)
@@ -252,10 +276,12 @@ def _print_queue(info: dict[str, Any], *, as_json: bool) -> None:
             "queue": info["name"],
             "kind": _kind(info["name"], inbox=info["inbox"]),
             "owner": info["owner"] or None,
+            "paused": "yes" if info["paused"] else "no",
             "ready": info["messages_ready"],
             "unacked": info["messages_unacked"],
             "delayed": info["messages_delayed"],
             "oldest ready": moment(info.get("oldest_ms")),
+            "oldest message": moment(info.get("oldest_message_ms")),
             "batches": info["batches"],
             "bytes": info["bytes"],
             "consumers": info["consumers"],

@@ -59,6 +59,7 @@ _RESULTS: Final[dict[type[Request], type | UnionType]] = {
     frames.Purge: int,
     frames.Redrive: int,
     frames.Peek: list,
+    frames.DeadRead: dict,
     frames.List: list,
     frames.Status: dict,
     frames.Trace: dict | None,

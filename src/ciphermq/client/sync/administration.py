@@ -72,6 +72,42 @@ class BlockingAdministration:
         """
         self._loop.run(self._client.update_queue(name, **properties))
 
+    def pause_queue(self, name: str) -> None:
+        """Stop a queue's deliveries at all servers, until `resume_queue`.
+
+        Senders go on, receivers stay connected and settle what they already have, and messages
+        still expire. The pause survives a restart.
+
+        Args:
+            name: The queue; `Client.name` for this client's inbox queue.
+
+        Raises:
+            NotFound: There is no such queue.
+            AccessRefused: This client may not configure it.
+            BadRequest: It is a dead-letter queue.
+            PreconditionFailed: A server of the cluster is too old, or does not answer.
+            Unavailable: The broker is too old for this request.
+            ConnectionLost: The connection ended before the answer. The call may be repeated.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+        """
+        self._loop.run(self._client.pause_queue(name))
+
+    def resume_queue(self, name: str) -> None:
+        """Let a paused queue deliver again. Nothing happens if it is not paused.
+
+        Args:
+            name: The queue; `Client.name` for this client's inbox queue.
+
+        Raises:
+            NotFound: There is no such queue.
+            AccessRefused: This client may not configure it.
+            BadRequest: It is a dead-letter queue.
+            Unavailable: The broker is too old for this request.
+            ConnectionLost: The connection ended before the answer. The call may be repeated.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+        """
+        self._loop.run(self._client.resume_queue(name))
+
     def queue_info(self, name: str) -> dict[str, Any]:
         """Return a queue's properties, counts and bindings.
 
@@ -81,7 +117,9 @@ class BlockingAdministration:
         Returns:
             A dict with `name`, `owner`, `inbox`, every property of `declare_queue`,
             `messages_ready`, `messages_unacked`, `messages_delayed`, `batches`, `bytes`,
-            `consumers`, `oldest_ms`, and `bindings`: dicts of `exchange` and `routing_key`.
+            `consumers`, `paused`, and `bindings`: dicts of `exchange` and `routing_key`.
+            `oldest_ms` is the time since which the first ready message has waited, or 0.
+            `oldest_message_ms` includes unacked and retried ones; older brokers leave it out.
 
         Raises:
             NotFound: There is no such queue, or this client may not see it.
@@ -283,6 +321,70 @@ class BlockingAdministration:
             The broker may still carry out the request.
         """
         return self._loop.run(self._client.redrive(queue, messages))
+
+    def open_dead_letters(
+        self, queue: str, broker_id: str | None = None, *, messages: int = 10
+    ) -> list[dict[str, Any]]:
+        """Verify and decrypt dead letters, expired ones too. They stay, and no receipt is sent.
+
+        Each dict has `broker_id`, `dead` as in `Message`, and `error`: the exception that says why
+        this identity can't open the message, or None. An opened one also has `id`, `sender`,
+        `sent_ms`, `content_type`, `headers`, `size` and `payload`, which is None above 1 MiB.
+
+        Args:
+            queue: The dead-letter queue, usually `dead.NAME`.
+            broker_id: Open only this message. None: the oldest ones.
+            messages: The most messages to open, 1 to 100.
+
+        Returns:
+            A dict for each dead letter that no receiver holds, oldest first.
+
+        Raises:
+            UsageError: `broker_id` is not a UUID, or `messages` is out of bounds.
+            NotFound: There is no such queue, or no dead letter with `broker_id`.
+            AccessRefused: This client may not consume the queue, or not peek into it.
+            Unavailable: The broker is too old for this request.
+            ConnectionLost: The connection ended before the answer. The call may be repeated.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+        """
+        return self._loop.run(self._client.open_dead_letters(queue, broker_id, messages=messages))
+
+    def redrive_dead_letter(self, queue: str, broker_id: str) -> None:
+        """Move one dead letter back to its original queue.
+
+        Args:
+            queue: The dead-letter queue, usually `dead.NAME`.
+            broker_id: The message's `broker_id` from `open_dead_letters` or the worker's log.
+
+        Raises:
+            UsageError: `broker_id` is not a UUID.
+            NotFound: No such dead letter waits, or its original queue is gone.
+            QueueFull: Its original queue is full.
+            AccessRefused: This client may not redrive the queue.
+            Unavailable: The broker is too old for this request.
+            ConnectionLost: The connection ended before the answer. The request may have been
+                carried out.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+        """
+        self._loop.run(self._client.redrive_dead_letter(queue, broker_id))
+
+    def drop_dead_letter(self, queue: str, broker_id: str) -> None:
+        """Delete one dead letter.
+
+        Args:
+            queue: The dead-letter queue, usually `dead.NAME`.
+            broker_id: The message's `broker_id` from `open_dead_letters` or the worker's log.
+
+        Raises:
+            UsageError: `broker_id` is not a UUID.
+            NotFound: No such dead letter waits.
+            AccessRefused: This client may not purge the queue.
+            Unavailable: The broker is too old for this request.
+            ConnectionLost: The connection ended before the answer. The request may have been
+                carried out.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+        """
+        self._loop.run(self._client.drop_dead_letter(queue, broker_id))
 
     def rows(self, what: str, prefix: str = "") -> list[dict[str, Any]]:
         """List the broker's objects of one kind, as far as this client may see them.

@@ -18,6 +18,7 @@ from ciphermq.server.broker.times import Times
 from ciphermq.server.engine.interface import ConsumerState, Peeked, QueueState, Sealed
 
 PAUSED: Final = "paused by an operator"
+DELAYED: Final = "messages were sent with a delay, and are not due yet"
 
 _log = get_logger("engine")
 
@@ -130,7 +131,7 @@ def _why_parked(queue: Queue) -> str:
         return "messages were nacked or requeued, and wait for another delivery attempt"
     if queue.parked_messages > queue.delayed:
         return "messages are damaged"
-    return "messages were sent with a delay, and are not due yet"
+    return DELAYED
 
 
 def peeked(entry: QueueEntry, sealed: Sealed | None) -> Peeked:

@@ -32,7 +32,7 @@ _LENGTHS: Final = {"all": "messages", "unacked": "messages_unacked", "delayed": 
 _LOW_DISK: Final = 0.1
 """The part of its disk that must be free, or the page warns, as the alert rules do."""
 _ABANDONED_AFTER_MS: Final = 15 * 60 * 1000
-"""How long messages may wait without a receiver before the page warns, as the alert rules do."""
+"""How long messages may wait before the page warns, as the alert rules do."""
 _MAX_NAMED: Final = 5
 
 
@@ -70,7 +70,12 @@ class BrokerPage:
             "queue": ("", queues.queue),
             "exchange": ("", partial(exchanges.exchange, context.engine)),
         }
-        self.actions: Mapping[str, Act] = {"redrive": queues.redrive, "purge": queues.purge}
+        self.actions: Mapping[str, Act] = {
+            "redrive": queues.redrive,
+            "purge": queues.purge,
+            "pause": partial(queues.set_paused, paused=True),
+            "resume": partial(queues.set_paused, paused=False),
+        }
 
     async def _sample(self) -> Mapping[str, float]:
         await self._queues.samples.sample()
@@ -119,6 +124,20 @@ class BrokerPage:
         warnings += [f"{each}." for each in faults]
         if disk is not None and not disk.full and disk.free < disk.size * _LOW_DISK:
             warnings.append(f"{disk.free / disk.size:.0%} of the journal's disk is free.")
+        paused = [info.spec.name for info in queues if info.spec.paused]
+        warnings += [f"{name} is paused, and delivers nothing." for name in paused[:_MAX_NAMED]]
+        queues = [info for info in queues if not info.spec.paused]
+        oldest_ms = self._context.engine.oldest_message_ms
+        stuck = [
+            info
+            for info in queues
+            if info.consumers and 0 < oldest_ms(info.spec.name) < now_ms - _ABANDONED_AFTER_MS
+        ]
+        warnings += [
+            f"A message in {info.spec.name} is over 15 minutes old: "
+            f"{self._queues.held_up_by(info)}."
+            for info in stuck[:_MAX_NAMED]
+        ]
         abandoned = [
             info
             for info in queues

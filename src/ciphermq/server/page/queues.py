@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Mapping
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
@@ -12,16 +12,19 @@ from ciphermq._common.http.paging import TableField, paged_table
 from ciphermq._common.http.site import History
 from ciphermq._common.http.views import Chart, Column, Figure, Kind, PageAction, PageView, Table
 from ciphermq.errors import CipherMQError, NotFound
-from ciphermq.protocol.cmq2.frames import Purge, Redrive, Request
+from ciphermq.protocol.cmq2.frames import Pause, Purge, Redrive, Request
 from ciphermq.protocol.ids import DEAD_PREFIX, message_id
 from ciphermq.protocol.topology import QueueInfo, QueueSpec
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import QueueState
+from ciphermq.server.engine.queue_state import DELAYED
 from ciphermq.server.page.exchanges import bindings_of
 from ciphermq.server.page.queue_history import QueueHistory
 from ciphermq.server.page.scanning import find_queues
 from ciphermq.server.recording import record_request
-from ciphermq.server.requests import messages
+from ciphermq.server.requests import messages, topology
+
+T = TypeVar("T")
 
 HTTP_FIRST: Final = 20  # limit
 """How many of a queue's oldest batches the page shows."""
@@ -40,6 +43,12 @@ _PURGE: Final = PageAction(
     "Delete all messages that wait in {}? This can't be undone. Unacked messages stay.",
     destructive=True,
 )
+_PAUSE: Final = PageAction(
+    "pause", "Pause", "Stop the deliveries of {}? Senders go on, and messages still expire."
+)
+_RESUME: Final = PageAction("resume", "Resume", "Let {} deliver again?")
+_SLOW_AFTER_MS: Final = 60_000
+"""From this age of its oldest message on, the page blames a queue's consumers."""
 _NAME: Final = TableField[QueueInfo]("queue", attrgetter("spec.name"), "name", view="queue")
 _OLDEST: Final = TableField[QueueInfo]("oldest", lambda info: info.oldest_ms or None, "since")
 _LENGTHS: Final = {
@@ -70,11 +79,11 @@ class QueueViews:
             TableField("kind", lambda info: _kind(info.spec)),
             *(TableField(title, attrgetter(member), "count") for title, member in _LENGTHS.items()),
             TableField("size", attrgetter("bytes"), "bytes"),
-            _OLDEST,
+            TableField("oldest", self._oldest_ms, "since"),
             TableField("received", lambda info: rate(info.spec.name, "received"), "per_second"),
             TableField("acked", lambda info: rate(info.spec.name, "acked"), "per_second"),
             TableField("consumers", attrgetter("consumers"), "count"),
-            TableField("held up by", self._held_up_by, sortable=False),
+            TableField("held up by", self.held_up_by, sortable=False),
         ]
         found = await find_queues(self._engine, query.get("filter", ""), dead=False)
         empty = "There are no such queues."
@@ -83,9 +92,20 @@ class QueueViews:
         )
         return PageView("Queues", tables=[table], filter=True)
 
-    def _held_up_by(self, info: QueueInfo) -> str:
+    def _oldest_ms(self, info: QueueInfo) -> int | None:
+        return self._engine.oldest_message_ms(info.spec.name) or None
+
+    def held_up_by(self, info: QueueInfo) -> str:
+        """Return why a queue's messages wait; empty if nothing holds them up."""
         state = self._engine.queue_state(info.spec.name)
-        return state.held_up_by if state is not None else ""
+        if state is None:
+            return ""
+        # Delayed messages are no explanation for the age of others.
+        if state.held_up_by in ("", DELAYED) and (info.consumers or info.messages_unacked):
+            since_ms = self._oldest_ms(info)
+            if since_ms is not None and since_ms < self._context.now_ms() - _SLOW_AFTER_MS:
+                return "consumers have not acked the oldest message"
+        return state.held_up_by
 
     # --- one queue ----------------------------------------------------------------------------
 
@@ -99,6 +119,8 @@ class QueueViews:
         dead = name.startswith(DEAD_PREFIX)
         figures = [
             *(Figure(f"messages {title}", getattr(info, each)) for title, each in _LENGTHS.items()),
+            Figure("waiting for a retry", state.retried),
+            Figure("oldest message", self._oldest_ms(info), "since"),
             Figure("size", info.bytes, "bytes"),
             Figure("consumers", info.consumers),
             Figure("owner", info.spec.owner or "administrators", "text"),
@@ -112,11 +134,13 @@ class QueueViews:
         ]
         return PageView(
             name,
-            [f"Held up: {state.held_up_by}."] if state.held_up_by else [],
+            [f"Held up: {reason}."] if (reason := self.held_up_by(info)) else [],
             figures,
             self._charts(name),
             tables,
-            actions=[_REDRIVE, _PURGE] if dead else [_PURGE],
+            actions=[_REDRIVE, _PURGE]
+            if dead
+            else [_RESUME if info.spec.paused else _PAUSE, _PURGE],
             parent="dead" if dead else "queues",
         )
 
@@ -194,23 +218,33 @@ class QueueViews:
         """Put a queue's dead letters back, in the name of the administrator `client`."""
         command = Redrive(request=0, queue=name)
         work = messages.redrive(self._context, client, command)
-        return f"{await self._recorded(client, command, work)} of {name} put back."
+        return f"{_in_words(await self._recorded(client, command, work))} of {name} put back."
 
     async def purge(self, client: str, name: str) -> str:
         """Delete a queue's waiting messages, in the name of the administrator `client`."""
         command = Purge(request=0, queue=name)
         work = messages.purge(self._context, client, command)
-        return f"{await self._recorded(client, command, work)} of {name} deleted."
+        return f"{_in_words(await self._recorded(client, command, work))} of {name} deleted."
 
-    async def _recorded(self, client: str, command: Request, work: Awaitable[int]) -> str:
-        """Do `work`, and record it as if `client` had sent `command`; return its count in words."""
+    async def set_paused(self, client: str, name: str, *, paused: bool) -> str:
+        """Pause or resume a queue, in the name of the administrator `client`."""
+        command = Pause(request=0, queue=name, paused=paused)
+        await self._recorded(client, command, topology.pause(self._context, client, command))
+        return f"{name} is paused." if paused else f"{name} delivers again."
+
+    async def _recorded(self, client: str, command: Request, work: Awaitable[T]) -> T:
+        """Do `work`, and record it as if `client` had sent `command`."""
         try:
-            count = await work
+            result = await work
         except CipherMQError as error:
             record_request(self._context, client, command, error)
             raise
         record_request(self._context, client, command)
-        return f"{count:,} message{'' if count == 1 else 's'}"
+        return result
+
+
+def _in_words(count: int) -> str:
+    return f"{count:,} message{'' if count == 1 else 's'}"
 
 
 def _kind(spec: QueueSpec) -> str:

@@ -1,0 +1,58 @@
+"""``queues pause`` and ``resume``; ``dead show``, and commands on one dead letter."""
+
+from __future__ import annotations
+
+import pytest
+
+from ciphermq import sync
+from ciphermq.cli.main import run
+from cli.live import broker, deployment
+from cli.stored import run_json
+
+Capture = pytest.CaptureFixture[str]
+
+__all__ = ["broker", "deployment"]
+
+pytestmark = pytest.mark.usefixtures("broker")
+
+
+def test_a_queue_is_paused_and_resumed(capsys: Capture) -> None:
+    assert run(["queues", "pause", "bob", "-i", "alice"]) != 0
+    assert run(["queues", "pause", "bob"]) == run(["queues"]) == 0
+    assert "inbox (paused)" in capsys.readouterr().out
+    with sync.connect(identity="bob") as bob:
+        bob.sender("bob").send("waits")
+        assert bob.fetch("bob") == []
+        assert run(["queues", "resume", "bob"]) == 0
+        (message,) = bob.fetch("bob")
+        _, info = run_json(capsys, "queues", "show", "bob")
+        assert (info["paused"], info["oldest_ms"]) == (False, 0)
+        assert info["oldest_message_ms"] == message.origin.published_ms
+
+
+def test_one_dead_letter_is_shown_dropped_and_redriven(capsys: Capture) -> None:
+    assert run_json(capsys, "dead", "show", "bob", "-i", "bob") == (0, [])
+    with sync.connect(identity="bob") as bob:
+        bob.sender("bob").send_many(["good", "\x1b[2Jbad", b"\xff", "stays"])
+        good, *others = bob.fetch("bob", 4)
+        good.ack()
+        for message in others:
+            message.reject()
+    bad, binary, stays = (message.id for message in others)
+    assert run(["dead", "list", "bob"]) == 0
+    lines = capsys.readouterr().out.splitlines()[1:]
+    assert [line.split()[0] for line in lines] == [bad, binary, stays]
+    assert run(["dead", "show", "bob"]) == 2
+    assert "--identity" in capsys.readouterr().err
+    assert run(["dead", "show", "bob", bad, "-i", "bob"]) == 0
+    shown = capsys.readouterr().out
+    assert "[2Jbad" in shown
+    assert "\x1b" not in shown
+    _, letters = run_json(capsys, "dead", "show", "bob", "-n", "2", "-i", "bob")
+    assert [each.get("payload_base64") for each in letters] == [None, "/w=="]
+    assert run(["dead", "redrive", "bob", ""]) == 2, "an unset variable must not mean all"
+    assert run(["dead", "redrive", "bob", good.id]) == 3
+    assert run(["dead", "drop", "bob", binary, "--yes"]) == 0
+    _, done = run_json(capsys, "dead", "redrive", "bob", bad)
+    assert (done["messages"], done["left"]) == (1, 1)
+    assert run_json(capsys, "dead", "list", "bob")[1][0]["broker_ids"] == [stays]
