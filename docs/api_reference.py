@@ -29,6 +29,7 @@ MODULES = {
         "ciphermq.client.v1_peers.V1Peers",
         "ciphermq.client.outbox.outcomes.FailedMessages",
         "ciphermq.client.outbox.outcomes.MessageState",
+        "ciphermq.client.outbox.status.OutboxStatus",
         "ciphermq.client.outbox.proofs.DeliveryProof",
         "ciphermq.client.inbox.pending.Rejected",
     ),

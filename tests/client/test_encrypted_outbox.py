@@ -266,7 +266,7 @@ async def test_a_released_outbox_is_migrated_with_its_messages(
         assert [(each.count, each.message_ids) for each in outbox.failed()] == [(3, ())]
         with pytest.raises(UsageError, match="not encrypted"):
             await alice.drain(outbox)
-    with Outbox(path) as outbox:
+        assert outbox.encrypt_waiting() == 2
         assert await alice.drain(outbox) == 3
     assert [payload for _, payload in await received(bob, 3)] == [b"a", b"b", b"c"]
 

@@ -19,7 +19,7 @@ from ciphermq._common import limits
 from ciphermq.client import Client, Inbox, Outbox
 from ciphermq.client.database.operations import query
 from ciphermq.client.identity.files import IdentitySettings
-from ciphermq.client.outbox.relay import Relay
+from ciphermq.client.outbox.active_relay import ActiveRelay
 from ciphermq.client.outbox.relay_operations import OutboxTables, SealedRow
 from ciphermq.client.sending.publisher import OrderedPublisher
 from ciphermq.errors import (
@@ -296,7 +296,7 @@ async def test_an_outbox_whose_receiver_is_unknown_is_not_drained(
     with Outbox(path) as outbox:
         async with alice.relay(outbox) as relay:
             outbox.add(b"x", to="carol")
-            await until(lambda: relay._paused)
+            await until(lambda: relay._active.paused.errors)
             with pytest.raises(WaitTimeout, match=r"0\.4 s.*'carol'"):
                 await relay.drained(0.4)
         assert outbox.promised == 1
@@ -312,7 +312,7 @@ async def test_a_full_window_does_not_count_as_drained(
         found = waiting(rows, *capacity)
         if not found and outbox_has_more(rows):
             deadline = time.monotonic() + 10
-            while relay._in_flight and time.monotonic() < deadline:
+            while relay._active.in_flight and time.monotonic() < deadline:
                 time.sleep(0.001)
         return found
 
@@ -340,7 +340,7 @@ async def test_a_relay_whose_client_is_closed_says_so(
                     proxy.answers = False
                     outbox.add(b"x", to="bob")
                     drained = asyncio.create_task(relay.drained())
-                    while not relay._in_flight:
+                    while not relay._active.in_flight:
                         await asyncio.sleep(0.01)
                     await alice.close()
                     await drained
@@ -372,7 +372,7 @@ async def test_a_batch_returned_while_the_next_is_loaded_goes_first(
     payloads = [b"first" * 80_000, b"second" * 80_000]
     mended = threading.Event()
     declaring: list[asyncio.Task[None]] = []
-    load, done = OutboxTables.load, Relay._done
+    load, done = OutboxTables.load, ActiveRelay._done
     loads: list[int] = []
 
     def slow_load(rows: OutboxTables, seq: int) -> bytes:
@@ -381,7 +381,7 @@ async def test_a_batch_returned_while_the_next_is_loaded_goes_first(
             assert mended.wait(10)
         return load(rows, seq)
 
-    def done_and_mended(relay: Relay, row: SealedRow, error: BaseException | None) -> None:
+    def done_and_mended(relay: ActiveRelay, row: SealedRow, error: BaseException | None) -> None:
         done(relay, row, error)
         if not declaring:
             assert isinstance(error, Unroutable)
@@ -395,7 +395,7 @@ async def test_a_batch_returned_while_the_next_is_loaded_goes_first(
             with pytest.raises(Killed):
                 await alice.drain(outbox)
         monkeypatch.setattr(OutboxTables, "load", slow_load)
-        monkeypatch.setattr(Relay, "_done", done_and_mended)
+        monkeypatch.setattr(ActiveRelay, "_done", done_and_mended)
         async with alice.relay(outbox) as relay:
             await relay.drained(10)
     async with bob.receiver("later", limit=2, timeout=10) as messages:

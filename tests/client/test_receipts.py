@@ -535,5 +535,7 @@ def test_mistakes_are_refused(deployment: Deployment, tmp_path: Path) -> None:
     wrong: Any
     for name in ("resend_after", "max_attempts", "max_messages", "keep"):
         for wrong in (0, -1, float("nan"), float("inf"), None, True):
+            if (name, wrong) == ("max_attempts", None):
+                continue
             with pytest.raises(UsageError):
                 Receipts(**{name: wrong})

@@ -21,13 +21,13 @@ import msgspec
 
 from ciphermq._common import chance
 from ciphermq._common.decoding import UNDECODABLE
-from ciphermq.client.outbox import outcomes
+from ciphermq.client.outbox import outcomes, overdue
+from ciphermq.client.outbox.active_relay import seal_rows
 from ciphermq.client.outbox.relay_operations import FailedBatch, FailedRows, OutboxTables, SealedRow
-from ciphermq.client.outbox.relay_sealing import seal_rows
 from ciphermq.client.outbox.resending import Evidence, Receipts
 from ciphermq.client.outbox.row_reader import WaitingMessages
 from ciphermq.client.outbox.sqlite_outbox import Outbox
-from ciphermq.client.outbox.sqlite_tables import SqliteRelayDatabase
+from ciphermq.client.outbox.sqlite_tables import RETAINED, SqliteRelayDatabase
 from ciphermq.client.sending.sealing import Sealer
 from ciphermq.crypto.receipts import VerifiedReceipt
 from ciphermq.crypto.sealing import rows as row_format
@@ -48,8 +48,11 @@ COVERS = (
     "ciphermq.client.outbox.data_keys",
     "ciphermq.client.outbox.row_reader",
     "ciphermq.client.outbox.outcomes",
+    "ciphermq.client.outbox.overdue",
+    "ciphermq.client.outbox.retained",
+    "ciphermq.client.outbox.status",
     "ciphermq.client.outbox.relay_operations",
-    "ciphermq.client.outbox.relay_sealing",
+    "ciphermq.client.outbox.active_relay",
 )
 MAX_LENGTH = 1000
 MUTATIONS = 60
@@ -85,6 +88,7 @@ def _original() -> tuple[sqlite3.Connection, _Added]:
             outbox.add_many(payloads, to="bob", queue=queue or None, ttl=ttl, message_ids=made)
             expires_ms = NOW_MS + ttl * 1000 if ttl else 0
             added |= {i: (it, queue, expires_ms) for i, it in zip(made, payloads, strict=True)}
+    database.execute(RETAINED)
     return database, added
 
 
@@ -217,7 +221,7 @@ class _Steps:
         """The relay looks for overdue messages, a day later."""
         evidence, later_ms = Evidence(NOW_MS + 1 if data else 0, True), NOW_MS + DAY_MS
         for route in self._relays.read(outcomes.routes_where("again_ms > 0")):
-            self._relays.write(outcomes.review(route, evidence, _POLICY, later_ms))
+            self._relays.write(overdue.review(route, evidence, _POLICY, later_ms))
 
     async def cancel(self, data: bytes) -> None:
         known = list(self._added)
@@ -228,6 +232,8 @@ class _Steps:
 
     async def look(self, _: bytes) -> None:
         self._outbox.failed()
+        self._outbox.retry(*self._added)
+        self._outbox.status()
         assert isinstance(self._outbox.promised, int)
         for message_id in self._added:
             self._outbox.state(message_id)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -96,6 +96,14 @@ def send(
             "same command resumes exactly where it stopped.",
         ),
     ] = None,
+    encrypt_outbox: Annotated[
+        bool,
+        typer.Option(
+            "--encrypt-outbox",
+            help="Encrypt the rows of --outbox under the identity, and send no other rows: whoever "
+            "can write to that file can then neither read nor forge a message.",
+        ),
+    ] = False,
     confirm_timeout: Annotated[
         float,
         typer.Option(
@@ -118,6 +126,8 @@ def send(
     from ciphermq.cli.common.options import check_apart
     from ciphermq.cli.messages.send_run import SendPlan
 
+    if encrypt_outbox and outbox is None:
+        raise UsageError("--encrypt-outbox needs --outbox")
     check_apart("--outbox", outbox, Path(file))
     plan = SendPlan(
         to=tuple(name.strip() for name in to.split(",") if name.strip()),
@@ -135,23 +145,28 @@ def send(
         confirm_timeout=confirm_timeout,
         broker_wait=confirm_timeout if wait_for_broker is None else wait_for_broker,
     )
-    run(_send(access, load_identity(access), plan, as_json=as_json))
+    run(_send(access, load_identity(access), plan, encrypts=encrypt_outbox, as_json=as_json))
 
 
 async def _send(
-    access: ConnectionOptions, identity: Identity, plan: SendPlan, *, as_json: bool
+    access: ConnectionOptions, identity: Identity, plan: SendPlan, *, encrypts: bool, as_json: bool
 ) -> None:
     from ciphermq.cli.common.connecting import connected
     from ciphermq.cli.common.output import bar, counted
     from ciphermq.cli.messages.input import Input
     from ciphermq.cli.messages.send_run import SendRun, v1_run_type
     from ciphermq.client import Outbox
+    from ciphermq.client.identity.outbox_holds import hold_file
 
     run_type = v1_run_type(identity, plan) or SendRun
     with ExitStack() as stack:
         source = Input(plan.file)
         stack.callback(source.close)
-        outbox = stack.enter_context(Outbox(plan.outbox)) if plan.outbox is not None else None
+        outbox = None
+        if plan.outbox is not None:
+            outbox = stack.enter_context(
+                Outbox(plan.outbox, identity=identity if encrypts else None)
+            )
         shown = not as_json and source.regular
         run = run_type(plan, source, stack.enter_context(bar("sending", shown=shown)))
         begun = time.monotonic()
@@ -159,6 +174,9 @@ async def _send(
             async with connected(access, identity, wait=plan.broker_wait) as client:
                 if outbox is not None and isinstance(run, SendRun):
                     await run.send_through(outbox, client)
+                    if encrypts and not outbox.failed():  # the empty file needs no key any more
+                        with suppress(OSError):
+                            hold_file(identity.keys, str(outbox.path)).unlink()
                 else:
                     await run.send_directly(client)
         except BaseException:

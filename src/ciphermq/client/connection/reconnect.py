@@ -23,6 +23,7 @@ from ciphermq.errors import (
     ConnectFailed,
     ConnectionLost,
     HostUnknown,
+    Refused,
     TlsFailed,
     Unavailable,
     UsageError,
@@ -102,6 +103,14 @@ class ReconnectingConnection:
         """The connection to use now; None while there is none."""
         connection = self._current
         return connection if connection is not None and connection.alive else None
+
+    @property
+    def refusal(self) -> Exception | None:
+        """Why there is no connection, if TLS or the broker has refused the last attempt."""
+        error = self._last_error
+        if self.current is None and isinstance(error, TlsFailed | Refused):
+            return None if is_unreachable(error) else error
+        return None
 
     def check_open(self) -> None:
         """Raise `UsageError` after `close`, and in another process or event loop."""

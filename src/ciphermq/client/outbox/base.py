@@ -7,15 +7,17 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 from ciphermq._common import clock, limits
 from ciphermq._common.quantities import Seconds, to_seconds
-from ciphermq.client.database.operations import Operation, Sql, query
+from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import outcomes
 from ciphermq.client.outbox.capacity import IF_SENT, IF_WAITING, OutboxCapacity
+from ciphermq.client.outbox.data_keys import AddingKey, hold_sealing_keys
 from ciphermq.client.outbox.outcomes import FailedMessages, MessageState
 from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.outbox.status import OutboxStatus, read_status
 from ciphermq.client.sending.outgoing import due_ms, expiry_ms
 from ciphermq.client.sending.sealing import Route
 from ciphermq.client.sending.splitting import bodies
@@ -24,15 +26,14 @@ from ciphermq.errors import UsageError, WaitTimeout
 from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.message import OutgoingMessage, Payload
 
-if TYPE_CHECKING:
-    from ciphermq.client.outbox.data_keys import AddingKey
-
 T = TypeVar("T")
 
 STATE_POLL: Final = 0.5  # limit
 """The longest time between two looks of `Outbox.wait`. It looks more often at first."""
 
 _PENDING: Final = ("waiting", "sent")
+_RETRIED_TOGETHER: Final = 100
+"""Rows in one transaction of `retry`, which the relay has to wait for."""
 
 
 class RelayDatabase(Protocol):
@@ -97,6 +98,12 @@ class OutboxBase(ABC):
         self._receipts = Receipts() if receipts is True else receipts or None
         self._clock = now
         self._capacity = OutboxCapacity()
+        self._held_key = b""
+        """The sealing key that was the current one at the last `hold_sealing_keys`."""
+
+    @abstractmethod
+    def _place(self) -> str:
+        """The `RelayDatabase.place` of this Outbox."""
 
     @abstractmethod
     def _read(self, operation: Operation[T]) -> T: ...
@@ -171,6 +178,7 @@ class OutboxBase(ABC):
             if self._receipts is not None:
                 most, now = self._receipts.max_messages, int(self._clock() * 1000)
                 yield from self._capacity.check(numbers[-1], route, most, now)
+        yield from self._hold_keys()
         added = []
         # Any broker takes it: a message that is refused later would hold up those behind it.
         for body in bodies(messages, most=limits.COMMON_PLAINTEXT):
@@ -192,6 +200,14 @@ class OutboxBase(ABC):
         if source is not None:
             yield from note_position(source, position)
         return added
+
+    def _hold_keys(self) -> Operation[None]:
+        """Protect the rows from key rotation. It takes statements only once for each period."""
+        if self._keys is not None:
+            identity = self._keys.identity
+            if (key_id := identity.current_key.key_id) != self._held_key:
+                yield from hold_sealing_keys(identity, self._place)
+                self._held_key = key_id
 
     @staticmethod
     def _counted(added: list[tuple[bytes, int]], message_ids: list[str] | None) -> int:
@@ -233,22 +249,55 @@ class OutboxBase(ABC):
             )
         )
 
+    def status(self) -> OutboxStatus:
+        """Count the messages in each state. This reads every row, without its payload.
+
+        Returns:
+            The counts, and the age of the oldest message.
+
+        Raises:
+            StoreError: The Outbox can't be read.
+        """
+        return self._read(read_status(int(self._clock() * 1000)))
+
     def failed(self) -> list[FailedMessages]:
-        """List the messages that will not be sent any more, for example because they have expired.
+        """List the messages that the relay has stopped sending, for example for lack of a receipt.
 
         An earlier attempt may have delivered them all the same. If their receipt comes later, they
         leave this list.
 
         Returns:
-            A `FailedMessages` for each batch or row, oldest first. The payloads are not kept.
+            A `FailedMessages` for each batch or row, oldest first.
 
         Raises:
             StoreError: The Outbox can't be read.
         """
-        return self._read(outcomes.failed())
+        return self._read(outcomes.failed(int(self._clock() * 1000)))
+
+    def retry(self, *message_ids: str) -> int:
+        """Have failed messages sent again under their ids, behind those that wait now.
+
+        An Outbox with an `identity` keeps a failed message's encrypted payload until its time to
+        live is over, or until `cancel` or `forget_failed`. A forged or revoked row is never sent.
+
+        Args:
+            *message_ids: What `add` has returned, or `FailedMessages.message_ids`.
+
+        Returns:
+            How many of them wait again. The others have not failed, or are not `retryable`.
+
+        Raises:
+            UsageError: One of them is no message id.
+            StoreError: The Outbox can't be written. Some messages may wait again already.
+        """
+        rows, now = list(outcomes.by_row(message_ids).items()), int(self._clock() * 1000)
+        return sum(
+            self._write(outcomes.retry(rows[at : at + _RETRIED_TOGETHER], now))
+            for at in range(0, len(rows), _RETRIED_TOGETHER)
+        )
 
     def forget_failed(self, until_ms: int) -> None:
-        """Remove entries from `failed`, once the application has dealt with them.
+        """Remove entries from `failed`, and delete their payloads.
 
         Args:
             until_ms: The `at_ms` of the last one to remove. All that failed until then go.
@@ -256,9 +305,7 @@ class OutboxBase(ABC):
         Raises:
             StoreError: The Outbox can't be written.
         """
-        self._write(
-            query("DELETE FROM ciphermq_outbox_failed WHERE at_ms <= $1::bigint", int(until_ms))
-        )
+        self._write(outcomes.forget_failed(int(until_ms)))
 
     def state(self, message_id: str) -> MessageState:
         """Look up what has become of a message.
@@ -321,7 +368,7 @@ class OutboxBase(ABC):
         return found
 
     def cancel(self, *message_ids: str) -> int:
-        """Stop sending messages, and move them to `failed`.
+        """Give messages up, waiting or failed. They are then in `failed`, and can't be retried.
 
         This recalls nothing: an attempt that was made or has begun may still be delivered.
 

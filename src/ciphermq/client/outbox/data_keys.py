@@ -4,13 +4,20 @@ has opened. `ciphermq.crypto.sealing.rows` has the format."""
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.identity import outbox_holds
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.identity.scheduled_keys import ScheduledKeys
+from ciphermq.client.offline_renewal import check_or_renew
+from ciphermq.client.outbox import retained
 from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.crypto.sealing.rows import RowKey
 from ciphermq.errors import (
     BadSignature,
@@ -66,13 +73,14 @@ class AddingKey:
         """The key. Raises `CertificateError` if a relay would refuse what this identity signs."""
         if (key := self.ready()) is not None:
             return key
-        identity, key, now = self.identity, self._key, now_ms()
+        identity, key = self.identity, self._key
         try:
             identity.refresh()
             identity.keys.reload()
         except (CipherMQError, OSError) as error:
             _log.warning("the identity's files can't be read again", reason=str(error))
-        identity.check(now)
+        check_or_renew(identity)
+        now = now_ms()
         if (
             key is None
             or not key.is_of(identity.signer, identity.current_key)
@@ -88,6 +96,32 @@ class AddingKey:
         if (key := self.ready()) is not None:
             return key
         return await in_thread(self.get)
+
+
+def hold_sealing_keys(identity: Identity, place: Callable[[], str]) -> Operation[None]:
+    """Keep the identity's schedule from deleting a key that the Outbox's rows need."""
+    keys = identity.keys
+    if not isinstance(keys, ScheduledKeys):
+        return
+    needed = "SELECT DISTINCT data_key FROM ciphermq_outbox_waiting"
+    if (yield from retained.has_table()):
+        # A row that doesn't verify is never encrypted anew, and must not prolong the retention.
+        needed += (
+            " UNION SELECT data_key FROM ciphermq_outbox_retained WHERE id IN (SELECT id"  # noqa: S608
+            f" FROM ciphermq_outbox_failed f WHERE {retained.MAY_BE_SENT})"
+        )
+    rows = yield Sql(f"SELECT sealed FROM ciphermq_outbox_key WHERE id IN ({needed})")  # noqa: S608
+    used = set()
+    for (sealed,) in rows:
+        with suppress(BatchError):
+            used.add(read_header(sealed).receivers[0].key_id)
+    # An open transaction may have rows under yesterday's key.
+    day = keys.schedule.period_of(now_ms() // DAY_MS - 1)
+    try:
+        first = keys.first_day_of(used)
+        outbox_holds.write_hold(keys, place(), day if first is None else min(day, first))
+    except (CipherMQError, OSError) as error:
+        _log.warning("key rotation can't be told which keys the outbox needs", reason=str(error))
 
 
 class OpenedKeys:
@@ -122,7 +156,9 @@ class OpenedKeys:
             try:
                 key = self._open(sealed)
             except KeyMissing:
-                identity.keys.reload()  # another process of this identity may have made a new one
+                # Another process may have made a new key, or its clock may have been ahead.
+                header = read_header(sealed)
+                identity.keys.look_ahead(header.receivers[0].key_id, header.created_ms)
                 key = self._open(sealed)
         except SenderRevoked:
             raise

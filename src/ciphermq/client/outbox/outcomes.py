@@ -14,12 +14,17 @@ from typing import Any, Final, Literal
 import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox.resending import Evidence, Receipts, all_attempts_ms, destinations
+from ciphermq.client.outbox import retained
+from ciphermq.client.outbox.resending import (
+    Destination,
+    destinations,
+)
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.receipts import VerifiedReceipt
-from ciphermq.errors import BatchExpired, CipherMQError, NoReceipt
+from ciphermq.errors import CipherMQError, ReceiptInvalid
 from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.receipt import parse as parse_receipt
 
 # ruff: noqa: S608 - only numbers and placeholders are put into statements
 
@@ -29,7 +34,7 @@ _LOCK: Final = "UPDATE ciphermq_outbox_relay SET token = token"
 
 
 class FailedMessages(msgspec.Struct, frozen=True):
-    """Messages of an Outbox that will not be sent any more.
+    """Messages of an Outbox that the relay has stopped sending.
 
     Attributes:
         receivers: The clients and groups that they were for.
@@ -41,6 +46,7 @@ class FailedMessages(msgspec.Struct, frozen=True):
         at_ms: When they failed, in milliseconds since 1970.
         message_ids: Their ids. An Outbox with receipts always knows them; otherwise they may be
             missing.
+        retryable: Whether `Outbox.retry` can send them again.
     """
 
     receivers: tuple[str, ...]
@@ -51,6 +57,7 @@ class FailedMessages(msgspec.Struct, frozen=True):
     detail: str
     at_ms: int
     message_ids: tuple[str, ...] = ()
+    retryable: bool = False
 
 
 class MessageState(msgspec.Struct, frozen=True):
@@ -120,7 +127,7 @@ def routes_where(condition: str) -> Operation[list[int]]:
 
 
 def fail_where(condition: str, error: CipherMQError, now_ms: int) -> Operation[int]:
-    """Move such rows to the failed ones, without their payloads. Returns how many messages."""
+    """Move such rows to the failed ones, and retain their payloads. Returns how many messages."""
     ((count,),) = yield Sql(
         f"SELECT sum(count - settled)::bigint FROM ciphermq_outbox_waiting WHERE {condition}"
     )
@@ -135,15 +142,17 @@ def fail_where(condition: str, error: CipherMQError, now_ms: int) -> Operation[i
         str(error).replace("\0", " "),  # it may quote the broker, and PostgreSQL takes no NUL
         now_ms,
     )
+    yield from retained.retain(condition, now_ms)
     yield Sql(f"DELETE FROM ciphermq_outbox_waiting WHERE {condition}")
     return int(count)
 
 
-def failed() -> Operation[list[FailedMessages]]:
+def failed(now_ms: int) -> Operation[list[FailedMessages]]:
     """See `Outbox.failed`."""
+    retryable = yield from retained.retryable(now_ms)
     rows = yield Sql(
         "SELECT DISTINCT f.seq, receivers, exchange, routing_key, count, code, detail, at_ms,"
-        " f.id, bits FROM ciphermq_outbox_failed f"
+        f" f.id, bits, {retryable} FROM ciphermq_outbox_failed f"
         " LEFT JOIN ciphermq_outbox_route r ON r.id = f.route ORDER BY f.seq"
     )
     return [
@@ -156,29 +165,67 @@ def failed() -> Operation[list[FailedMessages]]:
             detail,
             at_ms,
             tuple(ids.message_id(base, each) for each in bitmap.indices(_bits(bits)) if base),
+            bool(kept),
         )
-        for _, to, exchange, key, count, code, detail, at_ms, base, bits in rows
+        for _, to, exchange, key, count, code, detail, at_ms, base, bits, kept in rows
     ]
+
+
+def forget_failed(until_ms: int) -> Operation[None]:
+    """See `Outbox.forget_failed`."""
+    yield Sql(_LOCK)
+    yield Sql("DELETE FROM ciphermq_outbox_failed WHERE at_ms <= $1::bigint", until_ms)
+    yield from retained.release()
+
+
+def by_row(message_ids: Iterable[str]) -> dict[bytes, Bitmap]:
+    """These messages, by the ids of their rows."""
+    asked: defaultdict[bytes, Bitmap] = defaultdict(int)
+    for base, index in map(ids.parse_message_id, message_ids):
+        asked[base] |= 1 << index
+    return asked
+
+
+def retry(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
+    """See `Outbox.retry`."""
+    yield Sql(_LOCK)
+    retryable, retried = (yield from retained.retryable(now_ms)), 0
+    for base, wanted in asked:
+        rows = yield Sql(
+            "SELECT seq, route, bits FROM ciphermq_outbox_failed f"
+            f" WHERE id = $1::bytea AND {retryable} ORDER BY seq",
+            base,
+        )
+        found = 0
+        for seq, route, failed_bits in rows:
+            if bits := wanted & _bits(failed_bits):
+                found |= bits
+                yield from retained.restore(base, route, bits)
+                yield from _leave_failed(seq, base, _bits(failed_bits) & ~bits)
+        retried += found.bit_count()
+    return retried
 
 
 def cancel(message_ids: Iterable[str], now_ms: int) -> Operation[int]:
     """See `Outbox.cancel`."""
-    asked: defaultdict[bytes, Bitmap] = defaultdict(int)
-    for base, index in map(ids.parse_message_id, message_ids):
-        asked[base] |= 1 << index
+    asked = by_row(message_ids)
     yield Sql(_LOCK)
-    cancelled = 0
+    retryable, cancelled = (yield from retained.retryable(now_ms)), 0
     for base, wanted in asked.items():
         rows = yield Sql(
-            "SELECT seq, route, count, unsettled FROM ciphermq_outbox_waiting"
-            " WHERE id = $1::bytea ORDER BY seq",
+            "SELECT 0, seq, route, count, unsettled FROM ciphermq_outbox_waiting"
+            " WHERE id = $1::bytea UNION ALL SELECT 1, seq, route, count, bits"
+            f" FROM ciphermq_outbox_failed f WHERE id = $1::bytea AND {retryable} ORDER BY 1, 2",
             base,
         )
         found = 0
-        for seq, route, count, unsettled in rows:
+        for has_failed, seq, route, count, unsettled in rows:
             if bits := wanted & _bits(unsettled):
                 found |= bits
-                yield from _leave(seq, count, _bits(unsettled) & ~bits, len(unsettled))
+                if has_failed:
+                    yield from _leave_failed(seq, base, _bits(unsettled) & ~bits)
+                else:
+                    yield from _leave(seq, count, _bits(unsettled) & ~bits, len(unsettled))
                 yield Sql(
                     "INSERT INTO ciphermq_outbox_failed"
                     " (route, count, code, detail, at_ms, id, bits) VALUES ($1::bigint, $2::bigint,"
@@ -214,23 +261,36 @@ def _leave(seq: int, count: int, bits: Bitmap, size: int) -> Operation[None]:
 
 def settle(receipt: VerifiedReceipt, routes: Mapping[int, Route], now_ms: int) -> Operation[int]:
     """Settle the messages that a receipt names and whose receipt its receiver owes, also those
-    that have failed meanwhile. Returns how many."""
+    that have failed or were rejected meanwhile. Returns how many."""
     said = receipt.said
     named: dict[bytes, list[Bitmap]] = {}
     for each in said.ranges:
         named.setdefault(each.base_id, [0, 0])[each.done] |= each.bits
     among = _places(1, len(named), "bytea")
     rows = yield Sql(
-        f"SELECT 0, seq, route, id, count, unsettled FROM ciphermq_outbox_waiting"
-        f" WHERE id IN ({among}) UNION ALL"
-        f" SELECT 1, seq, route, id, count, bits FROM ciphermq_outbox_failed WHERE id IN ({among})",
+        "SELECT 'owed', seq, route, id, count, unsettled, NULL::bytea FROM ciphermq_outbox_waiting"
+        f" WHERE id IN ({among}) UNION ALL SELECT 'failed', seq, route, id, count, bits,"
+        f" NULL::bytea FROM ciphermq_outbox_failed WHERE id IN ({among})"
+        " UNION ALL SELECT 'rejected', 0, 0, id, 0, bits, receipt FROM ciphermq_outbox_outcome"
+        f" WHERE id IN ({among}) AND done = 0",
         *named,
     )
     receipt_id = hashlib.sha256(receipt.data).digest()[:16]
     outcomes: list[tuple[bytes, bytes, int, bytes, int]] = []
     finished, settled = [], 0
-    for has_failed, seq, number, base, count, unsettled in rows:
+    for kind, seq, number, base, count, unsettled, earlier in rows:
         rejected, done = named[base]
+        if kind == "rejected":
+            bits = _bits(unsettled) & done
+            if bits and (yield from _may_replace(earlier, (said.queue, said.receiver), routes)):
+                yield Sql(
+                    "UPDATE ciphermq_outbox_outcome SET bits = $1::bytea WHERE id = $2::bytea"
+                    " AND receipt = $3::bytea AND bits = $4::bytea AND done = 0",
+                    *(_explicit(_bits(unsettled) & ~bits), base, earlier, unsettled),
+                )
+                outcomes.append((base, _explicit(bits), 1, receipt_id, now_ms))
+                settled += bits.bit_count()
+            continue
         bits, route = _bits(unsettled) & (rejected | done), routes.get(number)
         # A receipt for another queue shows only that the broker has misrouted the message.
         if not bits or route is None or (said.queue, said.receiver) not in destinations(route):
@@ -240,8 +300,8 @@ def settle(receipt: VerifiedReceipt, routes: Mapping[int, Route], now_ms: int) -
             if those:
                 outcomes.append((base, _explicit(those), is_done, receipt_id, now_ms))
         left = _bits(unsettled) & ~bits
-        if has_failed:
-            yield from _leave_failed(seq, left)
+        if kind == "failed":
+            yield from _leave_failed(seq, base, left)
         elif left:
             yield from _leave(seq, count, left, len(unsettled))
         else:
@@ -265,7 +325,31 @@ def settle(receipt: VerifiedReceipt, routes: Mapping[int, Route], now_ms: int) -
     return settled
 
 
-def _leave_failed(seq: int, bits: Bitmap) -> Operation[None]:
+def _may_replace(
+    receipt_id: bytes, where: Destination, routes: Mapping[int, Route]
+) -> Operation[bool]:
+    """Whether a receipt from `where` is for the same copy of a message as a stored receipt.
+
+    One receiver's "done" must not hide another's rejection. The message's route is no longer known,
+    so another receiver counts only if it shares every route with the one that has rejected.
+    """
+    rows = yield Sql("SELECT data FROM ciphermq_outbox_receipt WHERE id = $1::bytea", receipt_id)
+    try:
+        said = parse_receipt(rows[0][0] if rows else b"").record
+    except ReceiptInvalid:
+        return False
+    if (first := (said.queue, said.receiver)) == where:
+        return True
+    shared = [where in each for each in map(destinations, routes.values()) if first in each]
+    return said.queue == where[0] and bool(shared) and all(shared)
+
+
+def _leave_failed(seq: int, base: bytes, bits: Bitmap) -> Operation[None]:
+    """Only these messages of a failed entry are left."""
+    if not bits:
+        yield Sql("DELETE FROM ciphermq_outbox_failed WHERE seq = $1::bigint", seq)
+        yield from retained.release(base)
+        return
     yield Sql(
         "UPDATE ciphermq_outbox_failed SET bits = $1::bytea, count = $2::bigint"
         " WHERE seq = $3::bigint",
@@ -273,7 +357,6 @@ def _leave_failed(seq: int, bits: Bitmap) -> Operation[None]:
         bits.bit_count(),
         seq,
     )
-    yield Sql("DELETE FROM ciphermq_outbox_failed WHERE seq = $1::bigint AND count = 0", seq)
 
 
 def state(message_id: str) -> Operation[MessageState]:
@@ -321,51 +404,3 @@ def prune(before_ms: int) -> Operation[bool]:
             f"DELETE FROM {table} WHERE at_ms < $1::bigint", rows[0][0] + 1 if rows else before_ms
         )
     return not rows
-
-
-# --- sending again ------------------------------------------------------------------------------
-
-
-def review(
-    route: int, evidence: Evidence, policy: Receipts, now_ms: int
-) -> Operation[list[tuple[int, CipherMQError]]]:
-    """Mark a route's overdue rows to be sent again, as `resending` explains, and fail those that
-    are at their end. Returns how many messages have failed, and why."""
-    sent = f"route = {route:d} AND again_ms > 0"
-    reached_ms = max(1, evidence.reached_ms)  # rows of a lost store count as sent at 0
-    lost = f"{sent} AND sent_ms < {reached_ms:d} AND again_ms <= {now_ms:d}"
-    expired: CipherMQError = BatchExpired("the time to live ended before a receipt came")
-    exhausted = NoReceipt(f"no receipt came after {policy.max_attempts} attempts")
-    endings = [
-        (f"{sent} AND expires_ms > 0 AND expires_ms <= {now_ms:d}", expired),
-        (f"{lost} AND attempts >= {policy.max_attempts:d}", exhausted),
-    ]
-    if evidence.silent:
-        waiting = f"sent_ms >= {reached_ms:d} AND sent_ms <="
-        rows = yield Sql(
-            "SELECT seq, attempts, again_ms FROM ciphermq_outbox_waiting"
-            f" WHERE route = {route:d} AND receipts = 1 AND {waiting} {now_ms:d}"
-            " ORDER BY seq LIMIT 1"
-        )
-        for seq, attempts, again_ms in rows:
-            if 0 < again_ms <= now_ms and attempts < policy.max_attempts:
-                yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE seq = {seq:d}")
-            elif 0 < again_ms <= now_ms:
-                silence = NoReceipt(
-                    f"no receipt came while the oldest message was sent {attempts} times"
-                )
-                as_long = f"{sent} AND {waiting} {now_ms - all_attempts_ms(policy):d}"
-                endings += (f"seq = {seq:d}", exhausted), (as_long, silence)
-    failures = []
-    for condition, error in endings:
-        if count := (yield from fail_where(condition, error, now_ms)):
-            failures.append((count, error))
-    yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE {lost}")
-    return failures
-
-
-def use_store(store_id: str, *, lost: bool) -> Operation[None]:
-    """Note the broker's store. `lost`: what was sent to the former one goes again at once."""
-    yield Sql("UPDATE ciphermq_outbox_relay SET store = $1::text", store_id)
-    if lost:
-        yield Sql("UPDATE ciphermq_outbox_waiting SET sent_ms = 0, again_ms = 1 WHERE again_ms > 0")

@@ -8,7 +8,8 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
+from weakref import WeakSet
 
 from ciphermq._common import limits
 from ciphermq._common.clock import from_source, now_ms
@@ -30,6 +31,9 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.message import OutgoingMessage, Payload
 
 T = TypeVar("T")
+
+OUTBOXES: Final[WeakSet[PostgresOutbox]] = WeakSet()
+"""The Outboxes of this process, among which ``manage.py ciphermq_relay`` finds the project's."""
 
 
 class PostgresOutbox(OutboxBase):
@@ -71,6 +75,7 @@ class PostgresOutbox(OutboxBase):
         self._timeout = to_seconds(timeout)
         self._application = ApplicationSide(TABLES)
         self._own = self._connection()
+        OUTBOXES.add(self)
 
     @property
     def sender(self) -> str:
@@ -119,6 +124,7 @@ class PostgresOutbox(OutboxBase):
         self._own.close()
         self._keys = self._adding = adding_key(self._identity)
         self._capacity = OutboxCapacity()
+        self._held_key = b""
 
     def __enter__(self) -> Self:
         return self
@@ -365,6 +371,9 @@ class PostgresOutbox(OutboxBase):
 
     def _connection(self) -> OwnConnection:
         return OwnConnection(self._database, TABLES, timeout=self._timeout)
+
+    def _place(self) -> str:
+        return self._own.place
 
     def _read(self, operation: Operation[T]) -> T:
         return self._own.run(operation)

@@ -13,12 +13,14 @@ read can give that row's `seq` to another message.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final, TypeVar
 
 from ciphermq._common import chance, clock
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import Operation, Sql, query
 from ciphermq.client.database.schema import TableSet
+from ciphermq.client.outbox import retained
 from ciphermq.errors import StoreError
 
 # ruff: noqa: S608 - only constants are put into statements
@@ -130,7 +132,35 @@ _FIRST: Final = """
     );
     INSERT INTO ciphermq_outbox_relay DEFAULT VALUES;
 """
-TABLES: Final = TableSet("outbox", (_FIRST,), failure=StoreError)
+_RETAINED: Final = f"""DO $retained$ BEGIN IF NOT EXISTS ({retained.FIND_TABLE}) THEN
+EXECUTE 'CREATE TABLE ' || (SELECT relnamespace::regnamespace::text FROM pg_catalog.pg_class
+    WHERE oid = 'ciphermq_outbox_waiting'::regclass) || '.ciphermq_outbox_retained (
+    seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    route bigint NOT NULL,
+    expires_ms bigint NOT NULL,
+    due_ms bigint NOT NULL,
+    first_number bigint NOT NULL,
+    count integer NOT NULL,
+    attempts integer NOT NULL,
+    receipts integer NOT NULL,
+    id bytea NOT NULL,
+    data_key bytea NOT NULL,
+    body bytea NOT NULL,
+    UNIQUE (id, route)
+)'; END IF; END $retained$"""
+"""``CREATE TABLE IF NOT EXISTS`` would need the right to create even when it does nothing, and
+would use the first schema of the search path, where the other tables may not be."""
+
+
+class _OutboxTableSet(TableSet):
+    """Adds the table of `retained`, which has no version: 2.0.0b2 would refuse a higher one."""
+
+    def _statements(self, since: int) -> Iterator[str]:
+        yield from super()._statements(since)
+        yield _RETAINED
+
+
+TABLES: Final = _OutboxTableSet("outbox", (_FIRST,), failure=StoreError)
 """`relay_operations` explains the columns. Each table has a primary key, which logical
 replication needs. Ciphertext doesn't compress, so PostgreSQL need not try."""
 

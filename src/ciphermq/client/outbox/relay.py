@@ -9,8 +9,8 @@ before that they are sent again, and the broker deduplicates them.
 
 Of several relays one is active. Each of its commits fails if another has taken over, and it sends
 only what is committed. So a relay that has frozen can at worst repeat the bytes that its successor
-sends, too. A relay that loses its place, or the outcome of a commit, forgets all and begins again
-from the tables.
+sends, too. A relay that loses its place, or the outcome of a commit, drops its `ActiveRelay` and
+begins again from the tables.
 
 The database work has its own thread and its own connection, since it waits for locks and disks: an
 application that holds a transaction open in the event loop must be able to end it.
@@ -19,45 +19,31 @@ application that holds a transaction open in the event loop must be able to end 
 from __future__ import annotations
 
 import asyncio
-from bisect import insort
-from collections import defaultdict
-from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple, ParamSpec, Self, TypeVar
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from typing import Final, ParamSpec, Self, TypeVar
 
 from ciphermq._common import threads
+from ciphermq._common.clock import now_ms
 from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.signals import stopping_on_signals
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client.outbox.active_relay import ActiveRelay, RelayParts
 from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.outbox.relay_operations import (
-    BatchToStore,
-    FailedBatch,
-    FailedRows,
     OutboxTables,
-    RouteStream,
-    SealedRow,
 )
-from ciphermq.client.outbox.relay_receipts import ReceiptTracker, RelayClient
-from ciphermq.client.outbox.relay_sealing import seal_rows, takes_numbers
+from ciphermq.client.outbox.relay_receipts import RelayClient
 from ciphermq.client.outbox.resending import Receipts
-from ciphermq.client.outbox.row_reader import WaitingMessages
-from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
+from ciphermq.client.sending.publisher import OrderedPublisher
 from ciphermq.client.sending.sealing import Sealer
-from ciphermq.client.sending.window import InFlightBatch
 from ciphermq.errors import (
-    AfterRefusal,
-    BadRequest,
-    BatchError,
     CipherMQError,
-    ConflictingDuplicate,
-    ConnectionLost,
     Refused,
-    ResourceLimit,
-    RowForged,
     StoreError,
     UsageError,
     WaitTimeout,
 )
-from ciphermq.protocol.v1_format import is_v1
 
 OUTBOX_POLL: Final = 0.05  # limit
 """How often an idle relay looks into its Outbox, which any process can write to."""
@@ -75,32 +61,13 @@ OUTBOX_WIPE: Final = 1.0  # limit
 OUTBOX_STANDBY: Final = 1.0  # limit
 """How often a relay tries to become the active one, or to reach PostgreSQL again."""
 
-OUTBOX_UPKEEP: Final = 3600.0  # limit
-"""How often a relay looks for rows under a former key, and for batches to seal again."""
-
+OUTBOX_GIVE_UP: Final = 60.0  # limit
+"""How long `Relay.run` retries after an error that needs a person, before it raises the error."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 _log = get_logger("client")
-
-_UNSEALABLE: Final = (BatchError, RowForged)
-"""Errors of rows that can never be sealed. No refusal is among them: until then the broker was only
-asked for keys and the receipts' queue, and its answer must not cost a message."""
-
-_HOPELESS: Final = (BadRequest, ConflictingDuplicate, ResourceLimit, *_UNSEALABLE)
-"""Errors that no retry can fix: the batch is too old, expired, or has the id of another."""
-
-_BATCHES_PER_COMMIT: Final = 8
-"""Every commit costs one disk sync, whatever its size."""
-
-
-class _PausedRoute(NamedTuple):
-    """A route that sends nothing for a while, because one of its batches could not be sent."""
-
-    until: float
-    """By the loop's clock."""
-    error: CipherMQError
 
 
 class Relay:
@@ -136,58 +103,54 @@ class Relay:
     ) -> None:
         self.confirmed = 0
         """How many messages the broker has confirmed since this relay began."""
-        self._publisher = publisher
-        self._sealer = sealer
-        self._uses = client
+        self._outbox = outbox
+        self._context = client.context
         self._database, policy, encrypted = outbox.for_relay(standby=standby)
-        self._asks_for_receipts = policy is not None
-        self._policy = policy or Receipts()
-        """Another process may add rows that ask for receipts, whatever this Outbox object says."""
+        # Another process may add rows that ask for receipts, whatever this Outbox object says.
         self._rows = OutboxTables(
-            self._database, client.context.identity, self._policy, encrypted=encrypted
+            self._database, client.context.identity, policy or Receipts(), encrypted=encrypted
         )
-        self._tracker: ReceiptTracker | None = None
-        """None while this relay is not the active one."""
+        self._active: ActiveRelay | None = None
         self._ignored = 0
-        self._upkeep: tuple[float, object] = 0.0, None
-        """When the next one is due, and the identity's keys at the last."""
-        self._retries_forever = patient
-        self._window = window
         self._close_timeout = to_seconds(close_timeout)
         self._progress = progress
         self._loop = asyncio.get_running_loop()
         self._thread = threads.Threads(1, "ciphermq outbox")
-        self._streams: dict[int, PublishStream] = {}
-        self._unsent: defaultdict[int, list[SealedRow]] = defaultdict(list)
-        """Sealed batches that are not in flight, by route."""
-        self._in_flight: dict[SealedRow, InFlightBatch] = {}
-        self._paused: dict[int, _PausedRoute] = {}
-        """Routes that failed, until one of their batches is sent again."""
-        self._confirmed: list[SealedRow] = []
-        self._failed: list[FailedBatch] = []
-        self._wipe_at: float | None = None
-        """When to wipe sent messages from the database's log, by the loop's clock."""
         self._changed = asyncio.Event()
         self._round = 0
         self._waiters: list[tuple[int, asyncio.Future[CipherMQError | None]]] = []
         """Calls of `drained`: each waits for a round, from that number on, that ends with empty
         tables, and gets the error of a skipped row."""
         self._task: asyncio.Task[None] | None = None
-        self._error: CipherMQError | None = None
-        """The error that ends the relay."""
+        self._store_error: StoreError | None = None
+        """The database's failure, until a round succeeds."""
+        self._stopped = asyncio.Event()
         self._closing = False
+        self._parts = RelayParts(
+            publisher=publisher,
+            sealer=sealer,
+            client=client,
+            tables=self._rows,
+            policy=policy,
+            window=window,
+            hold=OUTBOX_HOLD,
+            retries_forever=patient,
+            in_thread=self._in_thread,
+            wake=self._changed.set,
+            confirmed=self._count_confirmed,
+        )
 
     # --- for its users ------------------------------------------------------------------------
 
     @property
     def active(self) -> bool:
         """Whether this is the relay that sends. Otherwise it waits for the active one to end."""
-        return self._tracker is not None
+        return self._active is not None
 
     @property
     def ignored_receipts(self) -> int:
         """The number of receipts that were forged, or not their signer's to give."""
-        return self._ignored + (self._tracker.ignored if self._tracker else 0)
+        return self._ignored + (self._active.tracker.ignored if self._active else 0)
 
     @property
     def refusal(self) -> Refused | None:
@@ -195,8 +158,45 @@ class Relay:
 
         It is None if there is no such refusal, or no connection.
         """
-        refusals = map(self._publisher.refusal, self._streams.values())
-        return next((refusal for refusal in refusals if refusal is not None), None)
+        return self._active.refusal if self._active else None
+
+    async def run(self, *, http: str | None = None) -> None:
+        """Relay until SIGTERM, Ctrl-C or `stop`, and then hand over to another relay.
+
+        Call it instead of entering the relay's block. It waits while the database or the broker is
+        unavailable. It handles the signals only in the main thread.
+
+        Args:
+            http: `HOST:PORT` at which to serve `/health/live`, `/health/ready` and `/metrics`.
+
+        Raises:
+            StoreError: The Outbox can't be used, and waiting doesn't help: a table or a right is
+                missing, for example.
+            CertificateError: This client's certificate has expired or is revoked.
+            CipherMQError: The broker keeps refusing this client, or another error has ended the
+                relay.
+            UsageError: `http` is malformed or in use, or the relay has been started before.
+
+        Cancellation:
+            Ends the relay as `stop` does.
+        """
+        if self._task is not None:
+            raise UsageError("this relay has been started before: make another for `run`")
+        async with AsyncExitStack() as stack:
+            stack.enter_context(stopping_on_signals(self.stop))
+            if http is not None:
+                from ciphermq.client.outbox.monitoring import monitoring
+
+                monitor = await stack.enter_async_context(monitoring(self._outbox, http))
+                monitor.relay = self
+            task = await self._start(waits=True)
+            stack.push_async_exit(self)
+            await self._supervise(task)
+
+    def stop(self) -> None:
+        """Make `run` return. Any thread and any signal handler may call this."""
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._stopped.set)
 
     async def drained(self, limit: Seconds | None = None) -> None:
         """Wait until every stored message is confirmed, or is in `Outbox.failed`.
@@ -231,43 +231,47 @@ class Relay:
             reason = (
                 f"not all of the outbox {self._database.place} was confirmed within {limit:g} s"
             )
-            if self._paused:
-                raise WaitTimeout(f"{reason}: {next(iter(self._paused.values())).error}")
-            if self._tracker is None:
+            if self._active is None:
                 raise WaitTimeout(f"{reason}: another relay is active, or the database is down")
-            if self._tracker.started and not self._in_flight and self._is_connected:
-                raise WaitTimeout(f"{reason}: receipts are missing")
-            refused = filter(self._publisher.refusal, self._streams.values())
-            raise self._publisher.timeout_error(reason, next(refused, None))
+            raise self._active.timeout_error(reason)
         elif (skipped := empty.result()) is not None:
             raise skipped
 
     async def __aenter__(self) -> Self:
+        await self._start(waits=False)
+        return self
+
+    async def _start(self, *, waits: bool) -> asyncio.Task[None]:
+        """`waits`: whether a database that is unavailable is left to the task, which retries."""
         try:
             await self._in_thread(self._database.open)
-            await self._begin()
+            try:
+                await self._begin()
+            except StoreError as error:
+                if not (waits and (error.temporary or self._database.deposed)):
+                    raise
         except BaseException:
             await self._close_store()
             raise
         self._task = self._loop.create_task(self._run(), name="ciphermq relay")
         self._task.add_done_callback(self._ended)
-        return self
+        return self._task
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         """Seal no more messages, wait a while for confirmations, and save them. The rest stays in
         the Outbox, and so does what the broker refuses for now."""
         failure = None
         self._closing = True
+        if self._active is not None:
+            self._active.closing = True
         self._changed.set()
         if self._task is not None:
             await asyncio.wait((self._task,), timeout=self._close_timeout)
             self._task.cancel()
             (failure,) = await asyncio.gather(self._task, return_exceptions=True)
-        self._abandon(list(self._in_flight.values()))
         try:
-            if self._tracker is not None and self._database.active:
-                await self._save_results()
-                await self._tracker.save()
+            if self._active is not None and self._database.active:
+                await self._active.finish()
                 await self._in_thread(self._database.wipe_log)
         except StoreError:
             if not self._database.deposed:
@@ -284,38 +288,62 @@ class Relay:
             await self._in_thread(self._rows.close)
             self._thread.shutdown(wait=False)
 
-    @property
-    def _is_connected(self) -> bool:
-        return self._uses.context.connection.current is not None
+    def _count_confirmed(self, count: int) -> None:
+        self.confirmed += count
+        if self._progress is not None:
+            self._progress(self.confirmed)
 
     async def _in_thread(self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         return await self._loop.run_in_executor(self._thread, lambda: call(*args, **kwargs))
+
+    # --- as a program ---------------------------------------------------------------------------
+
+    async def _supervise(self, task: asyncio.Task[None]) -> None:
+        """Wait for `stop` or the task's end. Raise an error that has lasted, and needs a person."""
+        task.add_done_callback(lambda _: self._stopped.set())
+        healthy_at = self._loop.time()
+        while not self._stopped.is_set():
+            self._context.connection.check_open()
+            if (error := self._lasting_error()) is None:
+                healthy_at = self._loop.time()
+            elif self._loop.time() - healthy_at >= OUTBOX_GIVE_UP:
+                raise error
+            await _wait_for(self._stopped, OUTBOX_STANDBY)
+
+    def _lasting_error(self) -> Exception | None:
+        if self._store_error is not None and not self._store_error.temporary:
+            return self._store_error
+        try:
+            self._context.identity.check(now_ms())
+        except CipherMQError as error:
+            return error
+        return self._context.connection.refusal
+
+    def _why_not_ready(self) -> str | None:
+        """Why this relay couldn't send now if it were the active one."""
+        if self._task is None or self._task.done() or self._closing:
+            return "the relay is not running"
+        if self._store_error is not None:
+            return "the database can't be used"
+        if self._context.connection.current is None:
+            return "the broker is not connected"
+        return None
 
     # --- being the active relay -----------------------------------------------------------------
 
     async def _begin(self) -> None:
         """Become the active relay, unless another is, and go on where the last one has stopped."""
-        if (state := await self._in_thread(self._rows.begin)) is None:
-            return
-        for row in state.sealed:
-            self._unsent[row.route].append(row)
-        self._upkeep = 0.0, None
-        self._tracker = ReceiptTracker(
-            self._uses, self._rows, self._in_thread, self._policy, state, self._changed.set
-        )
-        if self._asks_for_receipts or state.awaits_receipts:
-            self._tracker.start()
+        if (state := await self._in_thread(self._rows.begin)) is not None:
+            self._active = ActiveRelay(self._parts, state)
+            self._active.closing = self._closing
+            _log.info("this relay is the active one", outbox=self._database.place)
 
     async def _end(self) -> None:
         """Forget all that was read from the tables."""
-        tracker, self._tracker = self._tracker, None
-        in_flight, self._in_flight = self._in_flight, {}
-        self._abandon(list(in_flight.values()))
-        for each in (self._unsent, self._paused, self._confirmed, self._failed):
-            each.clear()
-        if tracker is not None:
-            self._ignored += tracker.ignored
-            await tracker.close()
+        active, self._active = self._active, None
+        if active is not None:
+            self._ignored += active.tracker.ignored
+            await active.close()
 
     # --- the work -----------------------------------------------------------------------------
 
@@ -323,24 +351,36 @@ class Relay:
         while True:
             self._changed.clear()
             self._round += 1
-            if self._error is not None:
-                await self._save_results()
-                raise self._error
+            if (active := self._active) is not None and active.error is not None:
+                await active.save_results()
+                raise active.error
             try:
-                if self._tracker is None and not self._closing:
-                    await self._begin()
-                if self._tracker is not None and await self._work(self._tracker):
-                    continue
-                if not self._closing:
-                    await self._check_drained()
+                worked = await self._work()
             except StoreError as error:
                 await self._recover(error)
                 continue
-            if self._closing:
-                self._abandon(self._refused())
-                if not self._in_flight:
-                    return
-            await self._pause(OUTBOX_POLL if self.active else OUTBOX_STANDBY)
+            self._store_error = None
+            if worked:
+                continue
+            if self._closing and not (self._active and self._active.awaits_confirms()):
+                return
+            await _wait_for(self._changed, OUTBOX_POLL if self.active else OUTBOX_STANDBY)
+
+    async def _work(self) -> bool:
+        """Do one round. Returns whether the next should follow at once."""
+        if self._active is None and not self._closing:
+            await self._begin()
+        if (active := self._active) is not None:
+            if not self._closing and await active.keep_up():
+                await active.save_results()
+                if active.error is None:
+                    await self._end()
+                return True
+            if await active.work():
+                return True
+        if not self._closing:
+            await self._check_drained()
+        return False
 
     async def _recover(self, error: StoreError) -> None:
         """Go on after a failure of the database, or raise it."""
@@ -348,57 +388,17 @@ class Relay:
             await self._end()
         if self._database.deposed:
             _log.warning("this relay stops sending for now", reason=str(error))
-        elif not self._retries_forever or self._closing:
+        elif not self._parts.retries_forever or self._closing:
             raise error
         else:
+            self._store_error = error
             _log.error("the outbox can't be used for now", reason=str(error))
-            await self._pause(OUTBOX_STANDBY if error.temporary else OUTBOX_HOLD)
-
-    async def _work(self, tracker: ReceiptTracker) -> bool:
-        """Do what can be done now. Returns whether there was anything to send or to save."""
-        await tracker.save()
-        if not self._closing:
-            if await self._keep_up():
-                return True
-            if await tracker.notice_loss():
-                self._paused.clear()
-            for route, count, error in await tracker.review(self._is_held):
-                self._fail(route, error, pause=False, messages=count)
-        worked = await self._send_sealed()
-        if not self._closing:
-            worked = await self._seal_waiting(tracker) or worked
-        return worked or await self._save_results()
-
-    async def _keep_up(self) -> bool:
-        """Make sure that no waiting message depends on a key that may be deleted: the sender's or
-        the receiver's. Returns whether the relay must begin again for that."""
-        identity = self._uses.context.identity
-        due, keys = self._upkeep[0], (identity.signer, identity.current_key)
-        if self._loop.time() < due and keys == self._upkeep[1]:
-            return False
-        reader = self._rows.reader
-        reader.skipped = {}  # they are logged again, unless they were cancelled
-        try:
-            for key_id in await self._in_thread(reader.outdated_keys):
-                seq: int | None = 0
-                while seq is not None:
-                    seq = await self._in_thread(reader.rewrite, key_id, seq)
-        except StoreError:
-            raise
-        except CipherMQError as error:
-            _log.warning("the outbox's rows stay under a former key", reason=str(error))
-        self._upkeep = self._loop.time() + OUTBOX_UPKEEP, keys
-        unsent = (row for rows in self._unsent.values() for row in rows)
-        if not any(row.is_stale for row in (*self._in_flight, *unsent)):
-            return False
-        await self._save_results()
-        await self._end()
-        return True
+            await _wait_for(self._changed, OUTBOX_STANDBY if error.temporary else OUTBOX_HOLD)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         """Log the reason: a relay that runs forever may have no caller that waits for it."""
         if (
-            self._retries_forever
+            self._parts.retries_forever
             and not task.cancelled()
             and (error := task.exception()) is not None
         ):
@@ -411,234 +411,23 @@ class Relay:
         The window may also have been full, or a key missing. Only the tables show what is
         unconfirmed.
         """
-        await self._wipe_log_when_due()
-        if self._waiters and not self._in_flight and await self._in_thread(self._rows.empty):
+        if self._active is not None:
+            await self._active.wipe_log_after(OUTBOX_WIPE)
+            if self._active.in_flight:
+                return
+        if self._waiters and await self._in_thread(self._rows.empty):
             self._wake_waiters(await self._in_thread(self._rows.reader.first_skipped))
 
     def _wake_waiters(self, skipped: CipherMQError | None) -> None:
-        if self._error is not None:
+        if self._active is not None and self._active.error is not None:
             return  # a batch failed in this round, which `drained` raises
         for number, waiter in self._waiters:
             if number <= self._round and not waiter.done():
                 waiter.set_result(skipped)
         self._waiters = [each for each in self._waiters if not each[1].done()]
 
-    async def _pause(self, seconds: float) -> None:
-        """Wait until a batch is done, at most `seconds`."""
-        try:
-            async with asyncio.timeout(seconds):
-                await self._changed.wait()
-        except TimeoutError:
-            pass
 
-    async def _save_results(self) -> bool:
-        """Commit what the broker has confirmed or refused. Returns whether there was any."""
-        if not (self._confirmed or self._failed):
-            return False
-        await self._commit()
-        return True
-
-    async def _commit(
-        self, sealed: Sequence[BatchToStore] = (), lost: Sequence[FailedRows] = ()
-    ) -> list[SealedRow]:
-        """Commit these batches, with what the broker has confirmed or refused.
-
-        Returns the new rows.
-        """
-        confirmed, failed = self._confirmed.copy(), self._failed.copy()
-        rows = await self._in_thread(
-            self._rows.move, sealed=sealed, confirmed=confirmed, failed=failed, lost=lost
-        )
-        del self._confirmed[: len(confirmed)], self._failed[: len(failed)]
-        self._wipe_at = self._loop.time() + OUTBOX_WIPE
-        return rows
-
-    async def _wipe_log_when_due(self) -> None:
-        """Wipe the log once nothing has been written for a while: it takes two syncs."""
-        if self._wipe_at is not None and self._wipe_at <= self._loop.time():
-            wiped = await self._in_thread(self._database.wipe_log)
-            self._wipe_at = None if wiped else self._loop.time() + OUTBOX_WIPE
-
-    async def _send_sealed(self) -> bool:
-        """Send the sealed batches that the window has capacity for. Returns whether there were
-        any."""
-        sent = False
-        for route, rows in list(self._unsent.items()):
-            while rows and self._capacity(route) > 0 and not self._closing:
-                first = rows[0]
-                data = await self._in_thread(self._rows.load, first.seq)
-                # An earlier batch may have been refused meanwhile, and goes first.
-                if rows[0] is not first or self._is_paused(route):
-                    continue
-                if is_v1(data):  # the broker would take it in this client's name, unsigned
-                    error = RowForged("a sealed batch was replaced in the database")
-                    self._failed.append(FailedBatch(rows.pop(0), error))
-                    self._fail(route, error, pause=False)
-                else:
-                    self._send(rows.pop(0), data)
-                    sent = True
-            if not rows:
-                del self._unsent[route]
-        return sent
-
-    async def _seal_waiting(self, tracker: ReceiptTracker) -> bool:
-        """Seal the next messages, commit and send them. Returns whether there were any."""
-        busy = (*(row.route for row in self._in_flight), *self._paused)
-        capacity = {route: self._capacity(route) for route in busy}
-        # A batch that must be sent again goes before later ones.
-        capacity |= {route: 0 for route, rows in self._unsent.items() if rows}
-        waiting = await self._in_thread(
-            self._rows.waiting, capacity, self._window, _BATCHES_PER_COMMIT
-        )
-        sealed: list[BatchToStore] = []
-        lost: list[FailedRows] = []
-        streams: dict[int, tuple[RouteStream, bool]] = {}
-        stopped: set[int] = set()
-        for each in waiting:
-            if self._is_paused(each.route) or each.route in stopped:
-                continue
-            try:
-                if (batch := await self._seal(each, streams, tracker)) is not None:
-                    sealed.append(batch)
-                if batch is None or len(batch.waiting.rows) < len(each.rows):
-                    stopped.add(each.route)
-            except _UNSEALABLE as error:
-                lost.append(FailedRows([row.seq for row in each.rows], error))
-                self._fail(each.route, error, pause=False)
-            except CipherMQError as error:
-                if isinstance(error, StoreError) and not self._database.active:
-                    raise
-                self._fail(each.route, error)
-        if not sealed and not lost:
-            return False
-        rows = await self._commit(sealed, lost)
-        for row, sealing in zip(rows, sealed, strict=True):
-            if self._is_paused(row.route) or self._unsent.get(row.route):
-                self._unsent[row.route].append(row)  # an earlier one was refused meanwhile
-            else:
-                self._send(row, sealing.data)
-        return True
-
-    async def _seal(
-        self,
-        waiting: WaitingMessages,
-        streams: dict[int, tuple[RouteStream, bool]],
-        tracker: ReceiptTracker,
-    ) -> BatchToStore | None:
-        """Seal a batch; None if it must wait. `streams` has the routes' streams as the batches of
-        this commit leave them, and whether some of their numbers await a confirm."""
-        if waiting.error is not None:
-            raise waiting.error
-        if waiting.rows[0].receipts:
-            await tracker.prepare()
-        number, stream = waiting.route, None
-        numbered = takes_numbers(self._sealer, waiting)
-        if numbered or waiting.encrypted:
-            if number not in streams:
-                streams[number] = await self._in_thread(self._rows.stream, number)
-            stream, unconfirmed = streams[number]
-            # Only a batch that names the earlier ones as confirmed lets a receiver notice their
-            # loss, and no later one may come for long.
-            if numbered and unconfirmed and waiting.is_last:
-                return None
-        route = self._rows.routes[number]
-        batch = await seal_rows(self._sealer, waiting, route, stream, tracker.token)
-        if batch.stream is not None:
-            streams[number] = batch.stream, numbered or streams[number][1]
-        return batch
-
-    # --- sent -----------------------------------------------------------------------------------
-
-    def _capacity(self, route: int) -> int:
-        """How many batches of a route may be sent now."""
-        if self._is_paused(route):
-            return 0
-        return self._window - self._stream(route).unconfirmed
-
-    def _stream(self, route: int) -> PublishStream:
-        stream = self._streams.get(route)
-        if stream is None:
-            stream = self._streams[route] = PublishStream(self._window)
-        return stream
-
-    def _send(self, row: SealedRow, data: bytes) -> None:
-        self._paused.pop(row.route, None)
-        self._in_flight[row] = self._publisher.send(
-            self._stream(row.route),
-            data,
-            lambda error: self._done(row, error),
-            due_ms=row.due_ms,
-        )
-
-    def _done(self, row: SealedRow, error: BaseException | None) -> None:
-        """A batch is confirmed, refused or abandoned."""
-        if self._in_flight.pop(row, None) is None:
-            return  # this relay has stopped being the active one
-        self._changed.set()
-        if error is None:
-            self._confirmed.append(row)
-            self.confirmed += row.count
-            if self._progress is not None:
-                self._progress(self.confirmed)
-        elif isinstance(error, _HOPELESS):
-            self._failed.append(FailedBatch(row, error))
-            self._fail(row.route, error, pause=False)
-        elif isinstance(error, ConnectionLost):
-            if not self._closing:  # its client was closed, and the relay needs one
-                self._error = self._error or error
-        elif isinstance(error, CipherMQError):
-            # It is sent again later, before the unsent ones of its route.
-            insort(self._unsent[row.route], row)
-            if not isinstance(error, AfterRefusal):
-                self._fail(row.route, error)
-                self._take_back_after(row)
-
-    def _take_back_after(self, row: SealedRow) -> None:
-        """A batch was refused, and waits: the later ones of its route must not overtake it."""
-        stream = self._stream(row.route)
-        for later, batch in list(self._in_flight.items()):
-            if later.seq > row.seq and batch.stream is stream:
-                self._publisher.abandon(batch, AfterRefusal("an earlier batch was refused"))
-
-    def _refused(self) -> list[InFlightBatch]:
-        """Batches that the broker refuses for now, and that are not in flight again."""
-        refused = set(filter(self._publisher.refusal, self._streams.values()))
-        return [
-            batch
-            for batch in self._in_flight.values()
-            if not batch.sent and batch.stream in refused
-        ]
-
-    def _abandon(self, batches: list[InFlightBatch]) -> None:
-        for batch in batches:
-            self._publisher.abandon(batch, ConnectionLost("the relay was closed"))
-
-    # --- failing --------------------------------------------------------------------------------
-
-    def _is_paused(self, route: int) -> bool:
-        paused = self._paused.get(route)
-        return paused is not None and paused.until > self._loop.time()
-
-    def _is_held(self, route: int) -> bool:
-        """Whether a route's batches don't reach their queue now."""
-        return bool(self._unsent.get(route) or self._publisher.refusal(self._stream(route)))
-
-    def _fail(self, route: int, error: CipherMQError, *, pause: bool = True, **more: int) -> None:
-        """A batch of a route can't be sent: end with `error`, or continue if the relay retries
-        forever."""
-        if not self._retries_forever:
-            self._error = self._error or error
-        if pause:
-            self._paused[route] = _PausedRoute(self._loop.time() + OUTBOX_HOLD, error)
-        else:
-            self._paused.pop(route, None)
-        known = self._rows.routes.get(route)
-        _log.warning(
-            "the outbox holds messages and retries them"
-            if pause
-            else "the outbox moved messages to `failed`",
-            receivers=list(known.to) if known else [],
-            code=error.code,
-            reason=str(error),
-            **more,
-        )
+async def _wait_for(event: asyncio.Event, seconds: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()

@@ -9,6 +9,7 @@
                             receipt, and may be sent again from this time on
              sent_ms        when it last entered its queue, if it awaits a receipt
     sealed   batches that are not confirmed; `kept` lists their encrypted rows
+    retained the rows of failed messages: see `retained`
     stream   a route's numbers. Those from `since` on are confirmed, up to the first in `sealed`
              dropped        the ranges among them whose batches were deleted without a confirm
 
@@ -67,8 +68,9 @@ class SealedRow(msgspec.Struct, frozen=True, order=True):
 
     @property
     def is_stale(self) -> bool:
-        """Whether its rows should be sealed again."""
-        return bool(self.kept) and self.sealed_ms < now_ms() - RESEAL_AFTER * 1000
+        """Whether its rows should be sealed again: it is old, or from a clock that was ahead."""
+        age = (now_ms() - self.sealed_ms) / 1000
+        return bool(self.kept) and not -limits.CLOCK_SKEW <= age <= RESEAL_AFTER
 
 
 class RouteStream(NamedTuple):
@@ -186,7 +188,7 @@ class OutboxTables:
             kept = numbers(row.kept)
             yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE seq IN ({kept})")
         awaiting = yield Sql("SELECT 1 FROM ciphermq_outbox_waiting WHERE again_ms > 0 LIMIT 1")
-        return RelayState([row for row in sealed if row not in again], token, store, bool(awaiting))
+        return RelayState(sorted({*sealed} - {*again}), token, store, bool(awaiting))
 
     def empty(self) -> bool:
         """Whether no message is unconfirmed or awaits a receipt, except in skipped rows."""
@@ -215,13 +217,23 @@ class OutboxTables:
         self.database.renew()
         found: list[WaitingMessages] = []
         if len(self._next_routes) <= _FEW_ROUTES:
-            self._next_routes = deque(self.database.read(routes_where("again_ms = 0")))
+            routes = self.database.read(routes_where("again_ms = 0"))
+            self._next_routes = deque(each for each in routes if capacity.get(each, window) > 0)
         while self._next_routes and len(found) < most:
             route = self._next_routes.popleft()
             batches = min(capacity.get(route, window), most - len(found))
             if batches > 0:
                 found += self.reader.next_batches(route, batches)
         return found
+
+    def expire(self, routes: Iterable[int], error: CipherMQError) -> int:
+        """Fail the rows of these routes whose time to live is over. Returns how many messages."""
+        now = now_ms()
+        expired = f"route IN ({numbers(routes)}) AND expires_ms > 0 AND expires_ms <= {now:d}"
+        found = query(f"SELECT 1 FROM ciphermq_outbox_waiting WHERE {expired} LIMIT 1")
+        if not self.database.read(found):
+            return 0
+        return self.database.write(fail_where(expired, error, now))
 
     def stream(self, route: int) -> tuple[RouteStream, bool]:
         """A route's stream, and whether some of its numbers await a confirm."""
@@ -357,8 +369,8 @@ def _drop_sealed(row: SealedRow) -> Operation[None]:
 
 
 def _fail_sealed(row: SealedRow, error: CipherMQError, now: int) -> Operation[None]:
-    """Record what was never sent, without the messages themselves. Rows that ask for a receipt
-    stay, and are sent again or fail as if the broker had lost them."""
+    """Record what was never sent. Rows that ask for a receipt stay, and are sent again or
+    fail as if the broker had lost them."""
     yield from _drop_sealed(row)
     if row.kept:
         yield from fail_where(_without_receipts(row.kept), error, now)

@@ -8,6 +8,7 @@ acked.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -17,7 +18,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.context import ClientContext
 from ciphermq.client.database.operations import Operation
-from ciphermq.client.outbox import outcomes
+from ciphermq.client.outbox import outcomes, overdue
 from ciphermq.client.outbox.relay_operations import OutboxTables, RelayState
 from ciphermq.client.outbox.resending import Evidence, Receipts, ResendSchedule
 from ciphermq.crypto import receipts
@@ -33,6 +34,8 @@ if TYPE_CHECKING:
 
 _PREFETCH: Final = 64
 _PRUNE_INTERVAL: Final = 60.0
+_REVIEWED_TOGETHER: Final = 4
+"""Routes in one round. Their messages leave half of the round's batches to other routes."""
 
 _log = get_logger("client")
 
@@ -77,6 +80,8 @@ class ReceiptTracker:
         self._task: asyncio.Task[None] | None = None
         self._declared = False
         self._review_at = self._prune_at = 0.0
+        self._overdue: deque[int] = deque()
+        """The routes that are still to be reviewed."""
 
     @property
     def started(self) -> bool:
@@ -116,7 +121,7 @@ class ReceiptTracker:
         lost = bool(self._store)
         if lost and not self._schedule.accepts_loss(self._loop.time()):
             return False
-        await self._write(outcomes.use_store(store, lost=lost))
+        await self._write(overdue.use_store(store, lost=lost))
         self._store, self._review_at = store, 0.0
         if lost:
             self._declared = False
@@ -144,6 +149,17 @@ class ReceiptTracker:
         """Have overdue messages sent again, if it is time to look. `is_held`: whether the broker
         refuses a route's batches. Returns the routes with messages that have failed, how many, and
         why."""
+        if not self._overdue:
+            self._overdue.extend(await self._find_overdue(is_held))
+        if not (count := min(len(self._overdue), _REVIEWED_TOGETHER)):
+            return []
+        evidence = self._evidence([self._overdue.popleft() for _ in range(count)], is_held)
+        failures: list[tuple[int, int, CipherMQError]] = await self._write(self._review(evidence))
+        if self._overdue:
+            self._wake()
+        return failures
+
+    async def _find_overdue(self, is_held: Callable[[int], bool]) -> list[int]:
         now = self._loop.time()
         if self._task is None or now < self._review_at:
             return []
@@ -156,16 +172,19 @@ class ReceiptTracker:
             before_ms = now_ms() - round(to_seconds(self._policy.keep) * 1000)
             if await self._write(outcomes.prune(before_ms)):
                 self._prune_at = now + _PRUNE_INTERVAL
-        evidence = {}
+        read = self._tables.database.read
         awaiting = outcomes.routes_where("again_ms > 0 AND receipts = 1")
-        for number in await self._in_thread(self._tables.database.read, awaiting):
+        if not (evidence := self._evidence(await self._in_thread(read, awaiting), is_held)):
+            return []
+        return list(await self._in_thread(read, overdue.routes_to_review(evidence, now_ms())))
+
+    def _evidence(self, routes: list[int], is_held: Callable[[int], bool]) -> dict[int, Evidence]:
+        evidence, now = {}, self._loop.time()
+        for number in routes:
             route = self._tables.routes.get(number)
             found = Evidence(0, True) if route is None else self._schedule.evidence(route, now)
             evidence[number] = found._replace(silent=False) if is_held(number) else found
-        failures: list[tuple[int, int, CipherMQError]] = (
-            await self._write(self._review(evidence)) if evidence else []
-        )
-        return failures
+        return evidence
 
     def _write(self, operation: Operation[Any]) -> Awaitable[Any]:
         return self._in_thread(self._tables.database.write, operation)
@@ -182,7 +201,7 @@ class ReceiptTracker:
     ) -> Operation[list[tuple[int, int, CipherMQError]]]:
         failures = []
         for route, found in evidence.items():
-            ended = yield from outcomes.review(route, found, self._policy, now_ms())
+            ended = yield from overdue.review(route, found, self._policy, now_ms())
             failures += [(route, count, error) for count, error in ended]
         return failures
 

@@ -53,7 +53,8 @@ class Receipts:
     Args:
         resend_after: How long to wait for a receipt at least. The wait doubles with each attempt,
             up to 64 times this.
-        max_attempts: How often a message is sent at most. Then it is in `Outbox.failed`.
+        max_attempts: How often a message is sent at most. Then it is in `Outbox.failed`, until
+            `Outbox.retry` sends it again. None: never stop trying.
         max_messages: How many messages for one destination may lack a receipt. Then `add` raises
             `OutboxFull`.
         keep: How long receipts are kept for `Outbox.state`.
@@ -63,7 +64,7 @@ class Receipts:
     """
 
     resend_after: Seconds = RESEND_AFTER
-    max_attempts: int = RESEND_ATTEMPTS
+    max_attempts: int | None = RESEND_ATTEMPTS
     max_messages: int = OUTBOX_MESSAGES
     keep: Seconds = RECEIPTS_KEPT
 
@@ -76,6 +77,8 @@ class Receipts:
                     f"{getattr(self, name)!r}"
                 )
         for name in ("max_attempts", "max_messages"):
+            if name == "max_attempts" and self.max_attempts is None:
+                continue
             if type(count := getattr(self, name)) is not int or not 0 < count < 1 << 31:
                 raise UsageError(f"{name} is a whole number above 0, not {count!r}")
 
@@ -86,7 +89,8 @@ def backoff_ms(policy: Receipts, attempt: int) -> int:
 
 
 def all_attempts_ms(policy: Receipts) -> int:
-    """How long all attempts take together."""
+    """How long all attempts take together, if their number is limited."""
+    assert policy.max_attempts is not None  # noqa: S101
     growing = min(policy.max_attempts, _DOUBLINGS)
     rest = (policy.max_attempts - growing) * backoff_ms(policy, _DOUBLINGS + 1)
     return sum(backoff_ms(policy, attempt + 1) for attempt in range(growing)) + rest

@@ -14,6 +14,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Sql, query
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.outbox import retained
 from ciphermq.client.outbox.base import RelayDatabase
 from ciphermq.client.outbox.data_keys import OpenedKeys
 from ciphermq.client.outbox.outcomes import numbers
@@ -48,6 +49,8 @@ _COLUMNS: Final = (
     "seq, route, count, expires_ms, due_ms, id, data_key, receipts, unsettled, first_number,"
     " attempts, length(body)"
 )
+_WAITING: Final = "ciphermq_outbox_waiting"
+_RETAINED: Final = "ciphermq_outbox_retained"
 _FIRST_PAGE: Final = 64
 _REWRITTEN_TOGETHER: Final = 32
 
@@ -76,7 +79,7 @@ class StoredRow(BatchItem):
         self.skip: Bitmap = 0
         """Its messages that are not to be sent any more."""
         if key_id is not None and 0 < count <= limits.MAX_BATCH_MESSAGES:
-            self.skip = bitmap.full(count) & ~int.from_bytes(unsettled, "little")
+            self.skip = bitmap.full(count) & ~int.from_bytes(unsettled or b"", "little")
 
     @property
     def kind(self) -> tuple[bool, bool, bool]:
@@ -132,7 +135,8 @@ class RowReader:
         *,
         encrypted: bool,
     ) -> None:
-        """`routes` is filled here. `encrypted`: whether a row of plaintext is refused."""
+        """`routes` is filled here. `encrypted`: whether a row of plaintext is always refused, and
+        not only while the Outbox has a data key."""
         self.destinations: set[Destination] = set()
         """The destinations of `routes`. Other threads may look one up."""
         self.skipped: dict[int, CipherMQError] = {}
@@ -141,6 +145,7 @@ class RowReader:
         self._keys = OpenedKeys(identity)
         self._routes = routes
         self._encrypted = encrypted
+        self._warned = False
 
     def read_routes(self, number: int | None = None) -> None:
         """Read one route, or all."""
@@ -151,6 +156,11 @@ class RowReader:
             with suppress(UsageError):  # its rows don't verify
                 route = self._routes[found] = Route(to.split(","), exchange, key)
                 self.destinations.update(destinations(route))
+
+    def is_encrypted(self) -> bool:
+        """Whether the Outbox was opened with an identity, or has a data key. This may block."""
+        keys = query("SELECT 1 FROM ciphermq_outbox_key LIMIT 1")
+        return self._encrypted or bool(self._database.read(keys))
 
     @property
     def not_skipped(self) -> str:
@@ -171,12 +181,19 @@ class RowReader:
         """A route's oldest rows that are to be sealed, for up to `batches` batches."""
         if route not in self._routes:
             self.read_routes(route)
-        rows, are_all = self._database.read(_oldest(route, batches, self.not_skipped))
+        rows, are_all, has_keys = self._database.read(_oldest(route, batches, self.not_skipped))
+        if has_keys and not (self._encrypted or self._warned):
+            self._warned = True
+            _log.warning(
+                "the outbox is encrypted, but was opened without `identity`: whoever can write to "
+                "its database can delete the data keys, and then have plaintext rows signed",
+                outbox=self._database.place,
+            )
         opened: list[StoredRow] = []
         refused: list[WaitingMessages] = []
         for row in rows:
             try:
-                row.data = self._plaintext(row)
+                row.data = self._plaintext(row, has_keys=has_keys)
                 opened.append(row)
             except StoreError:
                 raise
@@ -209,13 +226,14 @@ class RowReader:
         _log.warning("the relay skips a row of another identity", code=held.code, reason=str(held))
         return True
 
-    def _plaintext(self, row: StoredRow) -> bytes:
+    def _plaintext(self, row: StoredRow, *, has_keys: bool = True) -> bytes:
         if row.key_id is not None:
             return self._key(row.key_id).decrypt(row.data, self._claims(row))
-        if self._encrypted:
+        if self._encrypted or has_keys:
             raise UsageError(
                 "it is not encrypted, so anybody who can write to the database may have added it. "
-                "If it is from before the Outbox got its identity, relay it once without one"
+                "If it is from before the Outbox got its identity, call `encrypt_waiting()`; "
+                "otherwise delete it from ciphermq_outbox_waiting"
             )
         row.receipts = False
         return row.data
@@ -241,28 +259,30 @@ class RowReader:
 
     # --- new keys -----------------------------------------------------------------------------
 
-    def outdated_keys(self) -> list[bytes]:
+    def outdated_keys(self) -> list[tuple[bytes, str]]:
         """The data keys whose rows would be lost with a former sealing key or certificate.
 
-        It also deletes the keys that have had no rows for long.
+        Each comes with a table that has such rows. This also deletes the keys that have had no rows
+        for long, and the payloads that need not be retained.
         """
         outdated = []
-        for key_id in self._database.write(_used_keys()):
+        for key_id, table in self._database.write(_used_keys()):
             try:
                 if self._keys.is_outdated(self._key(key_id)):
-                    outdated.append(key_id)
+                    outdated.append((key_id, table))
             except StoreError:
                 raise
             except CipherMQError:
                 continue  # it is reported when one of its rows is to be sent
         return outdated
 
-    def rewrite(self, key_id: bytes, after: int) -> int | None:
+    def rewrite(self, key_id: bytes, after: int, table: str = _WAITING) -> int | None:
         """Encrypt the next rows of that key under a present one. Returns the last one's `seq`, or
         None if there was none after `after`."""
+        columns = _COLUMNS.replace("unsettled", "NULL::bytea")  # a retained row has none
         found = self._database.read(
             query(
-                f"SELECT {_COLUMNS}, body FROM ciphermq_outbox_waiting WHERE seq > $1::bigint"
+                f"SELECT {columns}, body FROM {table} WHERE seq > $1::bigint"
                 f" AND data_key = $2::bytea ORDER BY seq LIMIT {_REWRITTEN_TOGETHER}",
                 after,
                 key_id,
@@ -276,7 +296,7 @@ class RowReader:
                 self.read_routes(row.route)
             with suppress(RowForged):
                 bodies[row.seq] = key.encrypt(self._plaintext(row), self._claims(row))
-        self._database.write(_replace_bodies(key, bodies))
+        self._database.write(_replace_bodies(table, key, bodies))
         return int(found[-1][0])
 
 
@@ -286,8 +306,13 @@ def _held(row: StoredRow, error: CipherMQError) -> CipherMQError:
     return type(error)(f"the outbox's row {which} can't be sent: {error}")
 
 
-def _oldest(route: int, batches: int, condition: str) -> Operation[tuple[list[StoredRow], bool]]:
-    """Such rows, and whether they are all. Their sizes are read first: one may have 1 MiB."""
+def _oldest(
+    route: int, batches: int, condition: str
+) -> Operation[tuple[list[StoredRow], bool, bool]]:
+    """Such rows, whether they are all, and whether the Outbox has a data key.
+
+    The rows' sizes are read first: one may have 1 MiB.
+    """
     page = _FIRST_PAGE
     while True:
         heads = yield Sql(
@@ -302,13 +327,14 @@ def _oldest(route: int, batches: int, condition: str) -> Operation[tuple[list[St
             break
         page *= 6
     if not seqs:
-        return [], True
+        return [], True, False
     rows = yield Sql(
-        f"SELECT {_COLUMNS}, body FROM ciphermq_outbox_waiting WHERE seq IN ({numbers(seqs)})"
+        f"SELECT {_COLUMNS}, body, EXISTS (SELECT 1 FROM ciphermq_outbox_key)"
+        f" FROM ciphermq_outbox_waiting WHERE seq IN ({numbers(seqs)})"
         " AND route = $1::bigint ORDER BY seq",
         route,
     )
-    return list(map(StoredRow, rows)), len(seqs) == len(heads)
+    return list(map(StoredRow, rows)), len(seqs) == len(heads), any(row[-1] for row in rows)
 
 
 def _grouped(rows: Iterable[StoredRow], batches: int) -> list[BatchGroup[StoredRow]]:
@@ -331,27 +357,43 @@ def _grouped(rows: Iterable[StoredRow], batches: int) -> list[BatchGroup[StoredR
     return groups
 
 
-def _used_keys() -> Operation[list[bytes]]:
-    used = "FROM ciphermq_outbox_waiting WHERE data_key IS NOT NULL"
+def _used_keys() -> Operation[list[tuple[bytes, str]]]:
+    now, tables, unpinned = now_ms(), [_WAITING], ""
+    if (yield from retained.has_table()):
+        yield from retained.sweep(now)
+        tables.append(_RETAINED)
+        unpinned = f" AND id NOT IN (SELECT DISTINCT data_key FROM {_RETAINED})"
+    else:
+        _log.warning("the outbox's tables are not migrated", reason=retained.NOT_MIGRATED)
+    # These keys were pinned, or are from a clock that was ahead.
+    yield Sql(f"UPDATE ciphermq_outbox_key SET made_ms = {now:d} WHERE made_ms > {now:d}{unpinned}")
     yield Sql(
-        "DELETE FROM ciphermq_outbox_key WHERE made_ms < $1::bigint"
-        f" AND id NOT IN (SELECT DISTINCT data_key {used})",
-        now_ms() - UNUSED_KEY_KEPT * 1000,
+        f"DELETE FROM ciphermq_outbox_key WHERE made_ms < $1::bigint{unpinned}"
+        f" AND id NOT IN (SELECT DISTINCT data_key FROM {_WAITING} WHERE data_key IS NOT NULL)",
+        now - UNUSED_KEY_KEPT * 1000,
     )
-    rows = yield Sql(f"SELECT data_key {used} GROUP BY data_key ORDER BY min(seq)")
-    return [row[0] for row in rows]
+    used = []
+    for table in tables:
+        rows = yield Sql(
+            f"SELECT data_key FROM {table} WHERE data_key IS NOT NULL"
+            " GROUP BY data_key ORDER BY min(seq)"
+        )
+        used += [(row[0], table) for row in rows]
+    return used
 
 
-def _replace_bodies(key: RowKey, bodies: dict[int, bytes]) -> Operation[None]:
+def _replace_bodies(table: str, key: RowKey, bodies: dict[int, bytes]) -> Operation[None]:
     yield Sql(
         "INSERT INTO ciphermq_outbox_key (id, sealed, made_ms)"
         " SELECT $1::bytea, $2::bytea, $3::bigint"
         " WHERE NOT EXISTS (SELECT 1 FROM ciphermq_outbox_key WHERE id = $1::bytea)",
         *(key.id, key.sealed, now_ms()),
     )
+    if table == _RETAINED:
+        pin = "UPDATE ciphermq_outbox_key SET made_ms = $1::bigint WHERE id = $2::bytea"
+        yield Sql(pin, retained.PINNED_MS, key.id)
     for seq, data in bodies.items():
         yield Sql(
-            "UPDATE ciphermq_outbox_waiting SET data_key = $1::bytea, body = $2::bytea"
-            " WHERE seq = $3::bigint",
+            f"UPDATE {table} SET data_key = $1::bytea, body = $2::bytea WHERE seq = $3::bigint",
             *(key.id, data, seq),
         )

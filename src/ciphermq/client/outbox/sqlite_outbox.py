@@ -50,8 +50,9 @@ from ciphermq.client.sending.outgoing import outgoing_message
 from ciphermq.client.sending.sealing import Route
 from ciphermq.client.sending.splitting import bodies
 from ciphermq.client.sqlite import SqliteStore
-from ciphermq.crypto.sealing.rows import RowKey
+from ciphermq.crypto.sealing.rows import RowClaims, RowKey
 from ciphermq.errors import StoreError, UsageError
+from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.message import OutgoingMessage, Payload
 
 __all__ = ["FailedMessages", "Outbox", "adding_key"]
@@ -260,12 +261,48 @@ class Outbox(OutboxBase):
                 perform_on(self._store, note_position(source, position))
         return added
 
+    def encrypt_waiting(self) -> int:
+        """Encrypt the rows from before the Outbox got its `identity`, so that a relay sends them.
+
+        Call it once, not at each start: it vouches for every plaintext row, whoever has written it.
+
+        Returns:
+            The number of their messages.
+
+        Raises:
+            UsageError: The Outbox has no `identity`.
+            StoreError: The Outbox can't be written.
+        """
+        if self._keys is None:
+            raise UsageError("only an Outbox with an `identity` can encrypt its rows")
+        return self._write(self._encrypt_waiting(self._keys.get()))
+
+    def _encrypt_waiting(self, key: RowKey) -> Operation[int]:
+        rows = yield Sql(
+            "SELECT seq, count, expires_ms, due_ms, receivers, exchange, routing_key"
+            " FROM ciphermq_outbox_waiting JOIN ciphermq_outbox_route r ON r.id = route"
+            " WHERE data_key IS NULL"
+        )
+        for seq, count, expires_ms, due_ms, to, *where in rows:
+            route, base_id = Route(to.split(","), *where), ids.new_batch_id(now_ms())
+            yield from self._route_number(route, key)
+            ((data,),) = yield Sql("SELECT body FROM ciphermq_outbox_waiting WHERE seq = $1", seq)
+            claims = RowClaims(base_id, count, expires_ms, due_ms, False, route.to, *where)
+            everything = bitmap.full(count).to_bytes((count + 7) // 8, "little")
+            yield Sql(
+                "UPDATE ciphermq_outbox_waiting SET id = $1, data_key = $2, body = $3,"
+                " unsettled = $4 WHERE seq = $5",
+                *(base_id, key.id, key.encrypt(data, claims), everything, seq),
+            )
+        yield from self._hold_keys()
+        return sum(row[1] for row in rows)
+
     def _check_not_encrypted(self) -> None:
         """Stop one process that lacks `identity` from writing plaintext among encrypted rows."""
         if self._store.ask("SELECT 1 FROM ciphermq_outbox_key LIMIT 1"):
             raise UsageError(
                 f"the outbox {self._store.place} is encrypted, and this message would not be: open "
-                "it with its `identity`, or use another file"
+                "it with its `identity` (`send --encrypt-outbox`), or use another file"
             )
 
     @property
@@ -280,6 +317,9 @@ class Outbox(OutboxBase):
         return self._store.path
 
     # --- the database -----------------------------------------------------------------------
+
+    def _place(self) -> str:
+        return str(self._store.path)
 
     def _read(self, operation: Operation[T]) -> T:
         return perform_on(self._store, operation)

@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 
 from ciphermq._common import disk
 from ciphermq.client.database.operations import Operation, Rows, Sql, perform
+from ciphermq.client.outbox import retained
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import StoreError, StoreNotWritten
 
@@ -115,6 +116,24 @@ _RECEIPTS: Final = """
 SCHEMA: Final = (_TABLES, _DELAYS, _RECEIPTS)
 """A script for each version. `relay_operations` explains the columns."""
 
+RETAINED: Final = """
+    CREATE TABLE IF NOT EXISTS ciphermq_outbox_retained (
+        seq INTEGER PRIMARY KEY AUTOINCREMENT,
+        route INTEGER NOT NULL,
+        count INTEGER NOT NULL,
+        expires_ms INTEGER NOT NULL,
+        due_ms INTEGER NOT NULL,
+        first_number INTEGER NOT NULL,
+        attempts INTEGER NOT NULL,
+        receipts INTEGER NOT NULL,
+        id BLOB NOT NULL,
+        data_key BLOB NOT NULL,
+        body BLOB NOT NULL,
+        UNIQUE (id, route)
+    )
+"""
+"""A relay creates this table. It has no version, since 2.0.0b2 would refuse a higher one."""
+
 _CAST: Final = re.compile(r"::\w+")
 _PARAMETER: Final = re.compile(r"\$(\d+)")
 
@@ -122,6 +141,8 @@ _PARAMETER: Final = re.compile(r"\$(\d+)")
 @lru_cache(maxsize=64)
 def _for_sqlite(statement: str) -> tuple[str, list[int]]:
     """The statement, and which value each ``?`` takes. Some Pythons warn of ``?1``."""
+    if statement == retained.FIND_TABLE:
+        return "SELECT 1 FROM sqlite_master WHERE name = 'ciphermq_outbox_retained'", []
     order = [int(number) - 1 for number in _PARAMETER.findall(statement)]
     return _PARAMETER.sub("?", _CAST.sub("", statement)), order
 
@@ -160,10 +181,13 @@ class SqliteRelayDatabase:
         return self._lock is not None
 
     def open(self) -> None:
+        if self._opened:
+            self._store.close()
         self._store = SqliteStore(
             self._path, name="outbox", schema=SCHEMA, failure=StoreError, guest=True
         )
         self._opened = True
+        self._store.run(RETAINED)
 
     def acquire(self) -> bool:
         path = self._path

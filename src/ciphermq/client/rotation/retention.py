@@ -8,7 +8,7 @@ A key can't be brought back, so three things must agree that its time is over:
 2. Two checks. Each acts on the time of the one before, which is an hour ago at least. So after an
    absence, receivers have an hour for what waits, and an Outbox's relay for its rows.
 3. The broker, which must have a newer record and report no waiting message that may need the key.
-   It can put the deletion off only until the hard limit.
+   It can put the deletion off only until the hard limit, and so can an Outbox (`outbox_holds`).
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
+from ciphermq.client.identity.outbox_holds import outbox_holds
 from ciphermq.client.identity.scheduled_keys import ScheduledKeys
 from ciphermq.client.rotation.waiting import oldest_waiting
 from ciphermq.crypto.pki import dates
@@ -135,7 +136,8 @@ class KeyRetention:
 
     async def _holds(self, checked_ms: int) -> list[_KeyHold]:
         context, keys = self._context, self._keys
-        holds = []
+        outboxes = await in_thread(outbox_holds, keys)
+        holds = [_KeyHold(first, reason, first == 0) for first, reason in outboxes]
         wrapped_for = await in_thread(context.identity.groups.own_keys)
         if wrapped_for and (day := await in_thread(keys.first_day_of, wrapped_for)) is not None:
             holds.append(_KeyHold(day, "the record of an own group is not renewed", day == 0))

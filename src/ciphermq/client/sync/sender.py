@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Any, Self, TypeVar
 
 from ciphermq._common.quantities import Seconds
+from ciphermq._common.signals import stopping_on_signals
 from ciphermq.client.outbox import relay as relaying
 from ciphermq.client.payloads.reader import Readable
 from ciphermq.client.payloads.sending import ByteProgress
@@ -353,6 +354,33 @@ class Relay:
         It is None if there is no such refusal, or no connection.
         """
         return self._relay.refusal
+
+    def run(self, *, http: str | None = None) -> None:
+        """Relay until SIGTERM, Ctrl-C or `stop`, and then hand over to another relay.
+
+        Call it instead of entering the relay's block. It waits while the database or the broker is
+        unavailable. It handles the signals only in the main thread.
+
+        Args:
+            http: `HOST:PORT` at which to serve `/health/live`, `/health/ready` and `/metrics`.
+
+        Raises:
+            StoreError: The Outbox can't be used, and waiting doesn't help: a table or a right is
+                missing, for example.
+            CertificateError: This client's certificate has expired or is revoked.
+            CipherMQError: The broker keeps refusing this client, or another error has ended the
+                relay.
+            UsageError: `http` is malformed or in use, or the relay has been started before.
+
+        Cancellation:
+            Ends the relay as `stop` does.
+        """
+        with stopping_on_signals(self.stop):
+            self._loop.run(self._relay.run(http=http))
+
+    def stop(self) -> None:
+        """Make `run` return. Any thread and any signal handler may call this."""
+        self._relay.stop()
 
     def drained(self, limit: Seconds | None = None) -> None:
         """Wait until every stored message is confirmed, or is in `Outbox.failed`.

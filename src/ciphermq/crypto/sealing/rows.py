@@ -32,6 +32,7 @@ from ciphermq.crypto.sealing.seal import ReceiverKey, seal
 from ciphermq.errors import RowForged
 from ciphermq.protocol import ids
 from ciphermq.protocol.body import Body
+from ciphermq.protocol.envelope import read_header
 
 _KEY_LABEL: Final = b"\x20" * 64 + b"CipherMQ/2 outbox key\0"
 """With a label of its own, no message that the sender has sent to itself can pass for a key."""
@@ -98,8 +99,15 @@ class RowKey:
 
         Raises `RowForged` if another client has made it, and otherwise as `open_batch` does.
         """
+        # A key from a clock that was ahead is the client's own all the same. Its certificate must
+        # still have been valid at that time, and not be revoked now.
         batch = verify_batch(
-            sealed, receiver=name, verifier=verifier, now_ms=now_ms, label=_KEY_LABEL
+            sealed,
+            receiver=name,
+            verifier=verifier,
+            now_ms=now_ms,
+            label=_KEY_LABEL,
+            published_ms=read_header(sealed).created_ms,
         )
         header = batch.header
         if header.sender != name:

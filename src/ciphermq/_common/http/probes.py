@@ -1,0 +1,45 @@
+"""Serves the health checks and the metrics of a client's program, at the broker's paths."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from http import HTTPStatus
+from typing import Final
+
+from ciphermq._common.http.metrics import MEDIA_TYPE
+from ciphermq._common.http.server import HttpServer, Request, Response, text
+from ciphermq.errors import ListenFailed, UsageError
+
+_ADDRESS: Final = re.compile(r"(?:\[([^]\s]+)\]|([^]:/\s]*)):([0-9]{1,5})")
+_LAST_PORT: Final = 65535
+
+
+@asynccontextmanager
+async def serving_probes(
+    address: str, why_not_ready: Callable[[], str | None], metrics: Callable[[], Awaitable[bytes]]
+) -> AsyncIterator[None]:
+    """Serve at ``HOST:PORT`` while the block runs. Raises `UsageError` if that is not possible."""
+
+    async def answer(request: Request) -> Response:
+        if request.path == "/metrics":
+            return Response(await metrics(), MEDIA_TYPE)
+        if request.path == "/health/ready" and (reason := why_not_ready()) is not None:
+            return text(HTTPStatus.SERVICE_UNAVAILABLE, reason)
+        if request.path in ("/health/live", "/health/ready"):
+            return text(HTTPStatus.OK, "ok")
+        return text(HTTPStatus.NOT_FOUND, "Use /health/live, /health/ready or /metrics.")
+
+    found = _ADDRESS.fullmatch(str(address).strip())
+    if found is None or not 0 < int(found[3]) <= _LAST_PORT:
+        raise UsageError(f"http is HOST:PORT, such as 127.0.0.1:9464, not {address!r}")
+    server = HttpServer(found[1] or found[2], int(found[3]), answer)
+    try:
+        await server.start()
+    except (ListenFailed, UnicodeError) as error:
+        raise UsageError(f"health and metrics can't be served at {address}: {error}") from error
+    try:
+        yield
+    finally:
+        await server.close()

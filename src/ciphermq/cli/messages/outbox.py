@@ -1,0 +1,236 @@
+"""``ciphermq outbox``: relay an Outbox, and inspect, retry or cancel its messages."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from ciphermq._common import limits
+from ciphermq.cli.common.connection_options import ConnectionOptions, with_access
+from ciphermq.cli.common.options import JsonOption
+from ciphermq.cli.common.output import counted, print_json, print_table, report
+from ciphermq.cli.common.values import DurationParser
+from ciphermq.errors import StoreError, Unfinished, UsageError
+
+if TYPE_CHECKING:
+    import sqlite3
+
+    from ciphermq.client.identity.identity import Identity
+    from ciphermq.client.outbox.base import OutboxBase
+    from ciphermq.client.outbox.resending import Receipts
+
+group = typer.Typer(
+    name="outbox", no_args_is_help=True, help="Relay an Outbox, and retry or cancel its messages."
+)
+
+DatabaseArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="DATABASE", help="The Outbox's SQLite file, or the address of its PostgreSQL."
+    ),
+]
+
+
+@group.command()
+@with_access
+def relay(
+    access: ConnectionOptions,
+    database: DatabaseArgument,
+    *,
+    http: Annotated[
+        str | None,
+        typer.Option("--http", metavar="HOST:PORT", help="Serve health and metrics here."),
+    ] = None,
+    resend_after: Annotated[
+        float,
+        typer.Option(
+            "--resend-after",
+            parser=DurationParser(min=0.01),
+            metavar="DURATION",
+            help="Shortest wait for a receipt before a message is sent again.",
+        ),
+    ] = 60.0,
+    max_attempts: Annotated[
+        int | None,
+        typer.Option(
+            "--max-attempts",
+            min=1,
+            help="Attempts without a receipt until a message fails.  [default: no limit]",
+        ),
+    ] = None,
+    keep: Annotated[
+        float | None,
+        typer.Option(
+            "--keep",
+            parser=DurationParser(min=1),
+            metavar="DURATION",
+            help="How long receipts are kept.  [default: 7d]",
+        ),
+    ] = None,
+    plaintext: Annotated[
+        bool,
+        typer.Option(
+            "--plaintext",
+            help="The Outbox is in SQLite and has no identity: sign its "
+            "unencrypted rows, whoever has written them.",
+        ),
+    ] = False,
+) -> None:
+    """Send an Outbox's messages until SIGTERM, and then hand over to another relay.
+
+    It waits for the database, for the broker, and while another relay is active. It logs to
+    standard error, and ends with an error that waiting can't fix.
+    """
+    from ciphermq.cli.common.connecting import load_identity
+    from ciphermq.client.outbox.program import run_relay
+    from ciphermq.client.outbox.resending import RECEIPTS_KEPT, Receipts
+
+    policy = Receipts(
+        resend_after=resend_after, max_attempts=max_attempts, keep=keep or RECEIPTS_KEPT
+    )
+    identity = load_identity(access)
+    if plaintext and _is_postgres(database):
+        raise UsageError("an Outbox in PostgreSQL is always encrypted: leave out --plaintext")
+    opened = _open(database) if plaintext else _open(database, identity, policy)
+    with opened as outbox, _logging():
+        run_relay(outbox, access.url, http, identity=identity, timeout=access.timeout)
+
+
+@group.command()
+def status(database: DatabaseArgument, as_json: JsonOption = False) -> None:
+    """Count the messages that wait, that lack a receipt, and that have failed."""
+    import msgspec
+
+    with _open(database) as outbox:
+        found = outbox.status()
+    said = f"{found.waiting:,} waiting, {found.owed:,} without a receipt, {found.failed:,} failed"
+    if found.waiting or found.owed:
+        said += f"; the oldest has waited for {found.oldest_age:,.0f} s"
+    report(said, msgspec.to_builtins(found), as_json=as_json)
+
+
+@group.command()
+def failed(database: DatabaseArgument, as_json: JsonOption = False) -> None:
+    """List the failed messages, oldest first. --json has every id, and each error's text."""
+    import msgspec
+
+    from ciphermq.crypto.pki import dates
+
+    with _open(database) as outbox:
+        entries = outbox.failed()
+    if as_json:
+        print_json(msgspec.to_builtins(entries))
+        return
+    print_table(
+        ("first id", "messages", "to", "code", "retryable", "failed at"),
+        (
+            (
+                "".join(each.message_ids[:1]),
+                each.count,
+                ",".join(each.receivers),
+                each.code,
+                "yes" if each.retryable else "no",
+                dates.to_text(each.at_ms),
+            )
+            for each in entries
+        ),
+    )
+
+
+@group.command()
+def retry(
+    database: DatabaseArgument,
+    message_ids: Annotated[
+        list[str] | None, typer.Argument(metavar="[ID]...", help="The messages' ids.")
+    ] = None,
+    everything: Annotated[bool, typer.Option("--all", help="All that can be retried.")] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Have failed messages sent again, under their ids."""
+    if everything == bool(message_ids):
+        raise UsageError("give the ids of messages, or --all")
+    with _open(database) as outbox:
+        chosen = message_ids or [
+            each for entry in outbox.failed() if entry.retryable for each in entry.message_ids
+        ]
+        count = outbox.retry(*chosen)
+    report(f"{counted(count, 'message')} to be sent again", {"messages": count}, as_json=as_json)
+    if (left := len(set(message_ids or ())) - count) > 0:
+        raise Unfinished(
+            f"{counted(left, 'message')} can't be retried: `ciphermq outbox failed` lists which can"
+        )
+
+
+@group.command()
+def cancel(
+    database: DatabaseArgument,
+    message_ids: Annotated[list[str], typer.Argument(metavar="ID...", help="The messages' ids.")],
+    as_json: JsonOption = False,
+) -> None:
+    """Give up waiting or failed messages. An earlier attempt may still be delivered."""
+    with _open(database) as outbox:
+        count = outbox.cancel(*message_ids)
+    report(f"{counted(count, 'message')} cancelled", {"messages": count}, as_json=as_json)
+    if (left := len(set(message_ids)) - count) > 0:
+        raise Unfinished(f"the outbox has nothing to cancel for {counted(left, 'id')}")
+
+
+def _is_postgres(database: str) -> bool:
+    return not os.path.exists(database) and ("://" in database or "=" in database)  # noqa: PTH110
+
+
+@contextmanager
+def _open(
+    database: str, identity: Identity | None = None, receipts: Receipts | bool = False
+) -> Iterator[OutboxBase]:
+    import ciphermq
+
+    if _is_postgres(database):
+        # Only adding and relaying open the identity, so the other commands need none.
+        sender = identity or os.devnull
+        with ciphermq.PostgresOutbox(database, identity=sender, receipts=receipts) as outbox:
+            yield outbox
+    else:
+        with closing(_connect(Path(database))) as connection:
+            yield ciphermq.Outbox(connection, identity=identity, receipts=receipts)
+
+
+def _connect(path: Path) -> sqlite3.Connection:
+    """Open a file that has an Outbox. A mistyped name must not become an empty Outbox, and an
+    application's database must keep its mode and its journal."""
+    import sqlite3
+
+    with ExitStack() as stack:
+        try:
+            address = f"{path.absolute().as_uri()}?mode=rw"
+            connection = sqlite3.connect(address, uri=True, timeout=limits.STORE_TIMEOUT)
+            stack.callback(connection.close)
+            connection.execute("SELECT 1 FROM ciphermq_outbox_schema").fetchall()
+        except sqlite3.Error as error:
+            raise StoreError(f"no outbox can be opened in {path}: {error}") from error
+        stack.pop_all()
+    return connection
+
+
+@contextmanager
+def _logging() -> Iterator[None]:
+    import logging
+
+    from ciphermq._common.telemetry.formats import ConsoleFormatter
+
+    logger, handler = logging.getLogger("ciphermq"), logging.StreamHandler(sys.stderr)
+    handler.setFormatter(ConsoleFormatter())
+    former = logger.level
+    logger.setLevel(logging.INFO)
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+        logger.setLevel(former)

@@ -1,0 +1,61 @@
+"""Records which of an identity's scheduled keys the rows of its Outboxes may need.
+
+Any process of an identity deletes keys, and most know nothing of its Outboxes. So each Outbox has a
+file in ``outboxes/`` with the day of the oldest key that it needs. A process with access to the
+Outbox moves that day forward. While none does, the keys stay until their hard limit.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from ciphermq._common import disk, limits
+from ciphermq._common.decoding import UNDECODABLE
+from ciphermq.client.identity.sealing_keys import SealingKeys
+from ciphermq.errors import IdentityError
+
+OUTBOXES: Final = "outboxes"
+
+
+class OutboxHold(msgspec.Struct, frozen=True):
+    """The keys from `day` on are needed by the Outbox at `place`. Day 0 includes key files."""
+
+    place: str
+    day: int
+
+
+def hold_file(keys: SealingKeys, place: str) -> Path:
+    """The file for the Outbox at `place`."""
+    name = hashlib.sha256(place.encode(errors="replace")).hexdigest()[:16]
+    return keys.directory.parent / OUTBOXES / f"{name}.json"
+
+
+def read_hold(path: Path) -> OutboxHold:
+    """Read a file. One that can't be read holds all keys."""
+    try:
+        text = disk.read_private(path, limit=limits.MAX_KEY_FILE)
+        return msgspec.json.decode(text, type=OutboxHold)
+    except (*UNDECODABLE, IdentityError, OSError):
+        return OutboxHold("an unknown place", 0)
+
+
+def write_hold(keys: SealingKeys, place: str, day: int) -> None:
+    """Store the day for the Outbox at `place`, if it has changed."""
+    path, hold = hold_file(keys, place), OutboxHold(place.encode(errors="replace").decode(), day)
+    if read_hold(path) != hold:
+        disk.make_private_directory(path.parent)
+        disk.write_file(path, msgspec.json.encode(hold) + b"\n", replace=True)
+
+
+def outbox_holds(keys: SealingKeys) -> list[tuple[int, str]]:
+    """For each Outbox, the first day whose key it needs, and the reason for the log."""
+    holds = []
+    for path in sorted((keys.directory.parent / OUTBOXES).glob("*.json")):
+        hold = read_hold(path)
+        remedy = f"run its relay or, if it is no longer used here, delete {path}"
+        holds.append((hold.day, f"rows may wait in the outbox in {hold.place}: {remedy}"))
+    return holds

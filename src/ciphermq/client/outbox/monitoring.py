@@ -1,0 +1,118 @@
+"""A relay's health and metrics.
+
+The Outbox is counted only when somebody asks, on a connection of its own, so sending never waits
+for that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Final, Protocol
+
+from ciphermq._common import threads
+from ciphermq._common.clock import now_ms
+from ciphermq._common.http.metrics import Family, Values, render
+from ciphermq._common.http.probes import serving_probes
+from ciphermq.client.outbox.base import OutboxBase
+from ciphermq.client.outbox.status import OutboxStatus, read_status
+from ciphermq.errors import StoreError
+
+PREFIX: Final = "ciphermq_outbox_"
+FAMILIES: Final = (
+    Family("relay_ready", "gauge", "1 when /health/ready says so, 0 otherwise"),
+    Family("relay_active", "gauge", "1 for the relay that sends, 0 for a standby"),
+    Family("confirmed_messages", "counter", "Messages that the broker has confirmed to this relay"),
+    Family("ignored_receipts", "counter", "Receipts that were not valid"),
+    Family("waiting_messages", "gauge", "Messages that are not sent or not confirmed"),
+    Family("owed_receipts", "gauge", "Messages that were sent and have no receipt"),
+    Family("failed_messages", "gauge", "Messages that the relay has stopped sending", ("code",)),
+    Family("oldest_age_seconds", "gauge", "Age of the first message that is waiting or owed"),
+)
+
+_COUNT_INTERVAL: Final = 1.0
+"""Requests within this time share a count: the endpoint has no login."""
+_COUNT_TIMEOUT: Final = 3.0
+
+
+class MonitoredRelay(Protocol):
+    """What the monitor reads of a `Relay`."""
+
+    confirmed: int
+
+    @property
+    def active(self) -> bool: ...
+
+    @property
+    def ignored_receipts(self) -> int: ...
+
+    def _why_not_ready(self) -> str | None: ...
+
+
+class RelayMonitor:
+    """Answers for one Outbox and its relay."""
+
+    def __init__(self, outbox: OutboxBase) -> None:
+        self.relay: MonitoredRelay | None = None
+        """None until the broker is connected for the first time."""
+        self._database = outbox.for_relay(standby=True)[0]
+        self._opened = False
+        self._thread = threads.Threads(1, "ciphermq outbox metrics")
+        self._count: asyncio.Future[OutboxStatus | None] | None = None
+        self._count_at = 0.0
+
+    def why_not_ready(self) -> str | None:
+        """None if the relay sends, or could take over."""
+        if self.relay is None:
+            return "the broker is not connected"
+        return self.relay._why_not_ready()  # noqa: SLF001
+
+    async def metrics(self) -> bytes:
+        """The metrics page. It lacks the Outbox's counts while the database doesn't answer."""
+        relay = self.relay
+        values: dict[str, Values] = {
+            "relay_ready": [((), self.why_not_ready() is None)],
+            "relay_active": [((), relay.active if relay else 0)],
+            "confirmed_messages": [((), relay.confirmed if relay else 0)],
+            "ignored_receipts": [((), relay.ignored_receipts if relay else 0)],
+        }
+        if (status := await self._status()) is not None:
+            failed = {"no-receipt": 0} | status.failed_by_code
+            values["waiting_messages"] = [((), status.waiting)]
+            values["owed_receipts"] = [((), status.owed)]
+            values["failed_messages"] = [((code,), count) for code, count in failed.items()]
+            values["oldest_age_seconds"] = [((), status.oldest_age)]
+        return render(PREFIX, FAMILIES, values)
+
+    async def close(self) -> None:
+        """Disconnect from the database."""
+        await asyncio.get_running_loop().run_in_executor(self._thread, self._database.close)
+        self._thread.shutdown(wait=False)
+
+    async def _status(self) -> OutboxStatus | None:
+        loop = asyncio.get_running_loop()
+        if self._count is None or (self._count.done() and loop.time() >= self._count_at):
+            self._count = loop.run_in_executor(self._thread, self._read)
+            self._count_at = loop.time() + _COUNT_INTERVAL
+        done, _ = await asyncio.wait((self._count,), timeout=_COUNT_TIMEOUT)
+        return done.pop().result() if done else None
+
+    def _read(self) -> OutboxStatus | None:
+        with suppress(StoreError):  # the relay logs the database's errors
+            if not self._opened:
+                self._database.open()
+                self._opened = True
+            return self._database.read(read_status(now_ms()))
+        return None
+
+
+@asynccontextmanager
+async def monitoring(outbox: OutboxBase, address: str) -> AsyncIterator[RelayMonitor]:
+    """Serve health and metrics at ``HOST:PORT`` while the block runs."""
+    monitor = RelayMonitor(outbox)
+    try:
+        async with serving_probes(address, monitor.why_not_ready, monitor.metrics):
+            yield monitor
+    finally:
+        await monitor.close()

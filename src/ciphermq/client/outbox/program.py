@@ -1,0 +1,55 @@
+"""A relay as a whole program, for ``ciphermq outbox relay`` and ``manage.py ciphermq_relay``.
+
+It adds to `Relay.run` the time before the broker first answers, in which health checks and signals
+must work too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import AsyncExitStack, suppress
+
+from ciphermq._common import greenlets, limits
+from ciphermq._common.signals import stopping_on_signals
+from ciphermq.client.connecting import connect
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.outbox.base import OutboxBase
+from ciphermq.client.outbox.monitoring import monitoring
+
+
+def run_relay(
+    outbox: OutboxBase,
+    url: str | None = None,
+    http: str | None = None,
+    *,
+    identity: Identity | None = None,
+    timeout: float = limits.REQUEST_TIMEOUT,
+) -> None:
+    """Relay until SIGTERM or Ctrl-C, by default as the Outbox's identity. See `Relay.run`."""
+    if identity is None and (keys := outbox._keys) is not None:  # noqa: SLF001
+        identity = keys.identity
+
+    async def relay_until_stopped() -> None:
+        async with AsyncExitStack() as stack:
+            monitor = None
+            if http is not None:
+                monitor = await stack.enter_async_context(monitoring(outbox, http))
+            client = await stack.enter_async_context(
+                connect(url, identity=identity, wait=math.inf, request_timeout=timeout)
+            )
+            relay = client.relay(outbox, standby=True)
+            if monitor is not None:
+                monitor.relay = relay
+            await relay.run()
+
+    async def main() -> None:
+        loop, task = asyncio.get_running_loop(), asyncio.create_task(relay_until_stopped())
+        with (
+            stopping_on_signals(lambda: loop.call_soon_threadsafe(task.cancel)),
+            suppress(asyncio.CancelledError),
+        ):
+            await task
+
+    with asyncio.Runner(loop_factory=greenlets.new_event_loop) as runner:
+        runner.run(main())

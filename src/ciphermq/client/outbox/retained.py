@@ -1,0 +1,102 @@
+"""The encrypted payloads of failed messages, which `Outbox.retry` sends again.
+
+A row that fails is copied to `ciphermq_outbox_retained`, unless its time to live is over. It stays
+while an entry of `ciphermq_outbox_failed` with its id and route is not cancelled.
+
+The table has no version, so that processes of 2.0.0b2 can share the Outbox. It may be missing, and
+those processes delete failed entries without their payloads, which `sweep` then finds.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.errors import RowForged, SenderRevoked
+from ciphermq.protocol.bitmap import Bitmap
+
+# ruff: noqa: S608 - only constants and numbers are put into statements
+
+FIND_TABLE: Final = (
+    "SELECT 1 FROM pg_catalog.pg_class WHERE relname = 'ciphermq_outbox_retained' AND relnamespace"
+    " = (SELECT relnamespace FROM pg_catalog.pg_class"
+    " WHERE oid = 'ciphermq_outbox_waiting'::regclass)"
+)
+"""`sqlite_tables` replaces this statement with SQLite's."""
+
+NOT_MIGRATED: Final = (
+    "the table ciphermq_outbox_retained is missing, so failed messages lose their payloads: call "
+    "the outbox's `create_tables()`, or put `schema_sql(since=1)` into a migration"
+)
+
+PINNED_MS: Final = 1 << 62
+"""The `made_ms` of a data key with retained rows. A relay of 2.0.0b2 would otherwise delete the key
+as old and unused."""
+
+_COLUMNS: Final = "route, count, expires_ms, due_ms, receipts, first_number, id, data_key, body"
+
+MAY_BE_SENT: Final = f"f.code NOT IN ('cancelled', '{RowForged.code}', '{SenderRevoked.code}')"
+"""The condition on the reason of a failed entry ``f``."""
+
+_RETRYABLE: Final = MAY_BE_SENT + (
+    " AND EXISTS (SELECT 1 FROM ciphermq_outbox_retained k WHERE k.id = f.id AND k.route = f.route"
+    " AND (k.expires_ms = 0 OR k.expires_ms > {now_ms:d}))"
+)
+
+
+def has_table() -> Operation[bool]:
+    """Whether the table exists. Nothing caches the answer, so a migration needs no restart."""
+    return bool((yield Sql(FIND_TABLE)))
+
+
+def retryable(now_ms: int) -> Operation[str]:
+    """The condition for the failed entries ``f`` that can be sent again."""
+    return _RETRYABLE.format(now_ms=now_ms) if (yield from has_table()) else "1 = 0"
+
+
+def retain(condition: str, now_ms: int) -> Operation[None]:
+    """Copy such waiting rows, which are about to fail."""
+    if not (yield from has_table()):
+        return
+    # The row's own expiry decides, not the error: a broker can claim that anything has expired.
+    rows = (
+        f"FROM ciphermq_outbox_waiting WHERE {condition} AND id IS NOT NULL"
+        f" AND data_key IS NOT NULL AND (expires_ms = 0 OR expires_ms > {now_ms:d})"
+    )
+    yield Sql(
+        f"INSERT INTO ciphermq_outbox_retained (attempts, {_COLUMNS})"
+        f" SELECT attempts, {_COLUMNS} {rows} ORDER BY seq"
+        " ON CONFLICT (id, route) DO UPDATE SET attempts = 1"
+    )
+    yield Sql(
+        f"UPDATE ciphermq_outbox_key SET made_ms = {PINNED_MS} WHERE id IN (SELECT data_key {rows})"
+    )
+
+
+def restore(base: bytes, route: int, bits: Bitmap) -> Operation[None]:
+    """Make these messages of a retained row wait again. The relay verifies it like any other."""
+    # One attempt stays counted: a row that was sent keeps its numbers, and is marked as a repeat.
+    yield Sql(
+        f"INSERT INTO ciphermq_outbox_waiting (attempts, settled, unsettled, {_COLUMNS})"
+        f" SELECT CASE WHEN attempts > 0 THEN 1 ELSE 0 END, count - $1::bigint, $2::bytea,"
+        f" {_COLUMNS} FROM ciphermq_outbox_retained WHERE id = $3::bytea AND route = $4::bigint",
+        *(bits.bit_count(), bits.to_bytes((bits.bit_length() + 7) // 8, "little"), base, route),
+    )
+
+
+def release(base: bytes | None = None) -> Operation[None]:
+    """Delete the payloads that no failed entry needs: those with this id, or all."""
+    if not (yield from has_table()):
+        return
+    unneeded = (
+        "DELETE FROM ciphermq_outbox_retained AS k WHERE NOT EXISTS (SELECT 1"
+        " FROM ciphermq_outbox_failed f WHERE f.id = k.id AND f.route = k.route"
+        " AND f.code <> 'cancelled')"
+    )
+    yield Sql(unneeded) if base is None else Sql(f"{unneeded} AND k.id = $1::bytea", base)
+
+
+def sweep(now_ms: int) -> Operation[None]:
+    """Delete the payloads that have expired or are not needed. The table must exist."""
+    yield Sql(f"DELETE FROM ciphermq_outbox_retained WHERE expires_ms BETWEEN 1 AND {now_ms:d}")
+    yield from release()

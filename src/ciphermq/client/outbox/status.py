@@ -1,0 +1,59 @@
+"""Counts an Outbox's messages, for operators and for a relay's metrics."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.errors import BatchError
+from ciphermq.protocol import body
+
+
+class OutboxStatus(msgspec.Struct, frozen=True):
+    """How many messages an Outbox has in each state.
+
+    Attributes:
+        waiting: Messages that are not sent yet, or that the broker has not confirmed.
+        owed: Messages that were sealed for sending, and have no receipt yet.
+        failed: Messages in `Outbox.failed`.
+        failed_by_code: The failed messages for each `FailedMessages.code`.
+        oldest_age: Seconds since the first waiting or owed message was added or, if it was delayed,
+            became due. It is 0 if there is none.
+    """
+
+    waiting: int
+    owed: int
+    failed: int
+    failed_by_code: dict[str, int]
+    oldest_age: float
+
+
+def read_status(now_ms: int) -> Operation[OutboxStatus]:
+    """See `Outbox.status`."""
+    ((unsealed, owed, sealed, sealed_ms),) = yield Sql(
+        "SELECT sum(CASE WHEN again_ms = 0 THEN count - settled END)::bigint,"
+        " sum(CASE WHEN again_ms > 0 THEN count - settled END)::bigint,"
+        " (SELECT sum(count)::bigint FROM ciphermq_outbox_sealed),"
+        " (SELECT min(sealed_ms) FROM ciphermq_outbox_sealed WHERE sealed_ms > 0)"
+        " FROM ciphermq_outbox_waiting"
+    )
+    codes = yield Sql("SELECT code, sum(count)::bigint FROM ciphermq_outbox_failed GROUP BY code")
+    # An id begins with its time. A row from a clock that was ahead must not hide those behind it.
+    first = yield Sql(
+        "SELECT id, due_ms, CASE WHEN id IS NULL THEN body END FROM ciphermq_outbox_waiting"
+        " WHERE due_ms <= $1::bigint AND (id IS NULL OR id < $2::bytea) ORDER BY seq LIMIT 1",
+        *(now_ms, now_ms.to_bytes(6, "big")),
+    )
+    times = [now_ms, sealed_ms or now_ms]
+    for base, due_ms, plaintext in first:
+        with suppress(BatchError):
+            if base is None:
+                _, _, added_ms = next(iter(body.decode(plaintext)))
+            else:
+                added_ms = int.from_bytes(base[:6], "big")
+            times.append(max(added_ms, due_ms))
+    failed = {row[0]: row[1] for row in codes}
+    waiting, age = (unsealed or 0) + (sealed or 0), (now_ms - min(times)) / 1000
+    return OutboxStatus(waiting, owed or 0, sum(failed.values()), failed, age)
