@@ -40,7 +40,7 @@ class WithReceipts(Feature):
     only_with = (
         *("backpressure", "competing", "crash-loops", "delays", "lost-batches", "lost-broker"),
         *("nacks", "new-keys", "plain-acks", "relays", "renewals", "short-dedup", "slow-handlers"),
-        *("upkeep", "worker-pools"),
+        *("retry-queues", "upkeep", "worker-pools"),
     )
 
     def __init__(self, world: World) -> None:
