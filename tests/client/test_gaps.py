@@ -7,6 +7,7 @@ import logging
 import shutil
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
@@ -18,9 +19,10 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.receiving import gaps as gap_watch
+from ciphermq.client.receiving import seen
 from ciphermq.client.receiving.deliveries import ConsumerDeliveries
 from ciphermq.errors import BadRequest, Unroutable, UsageError
-from ciphermq.protocol import ids
+from ciphermq.protocol import ids, spans
 from ciphermq.protocol.body import MAX_HEADERS
 from ciphermq.protocol.numbering import Numbering, Run, new_stream
 from support.broker import TIMEOUT, Broker
@@ -256,6 +258,44 @@ async def test_a_broker_that_never_calls_the_queue_empty_only_delays_the_report(
         assert await receiver.next()  # stays unacked
         await idle(receiver, lambda: gaps)
     assert gaps == [[2]]
+
+
+async def test_a_broker_that_stays_disconnected_hides_no_gap(
+    broker: Broker, alice: Client, bob: Client, gaps: Reports
+) -> None:
+    await send(alice, "1", "-2", "3", "4")
+    async with bob.receiver(on_gap=gaps, gap_timeout=0.3, whole_stream=True) as receiver:
+        await take(receiver, 2)
+        assert await receiver.next()  # stays unacked
+        await broker.stop()
+        await idle(receiver, lambda: gaps)
+        await broker.start()
+    assert gaps == [[2]]
+
+
+async def test_a_broker_that_calls_a_backlog_redelivered_hides_no_gap(
+    alice: Client, bob: Client, inbox: Any, gaps: Reports, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deliver, claims = ConsumerDeliveries.deliver, {"redeliveries": 1, "redelivered": True}
+    monkeypatch.setattr(
+        ConsumerDeliveries,
+        "deliver",
+        lambda it, frame: deliver(it, replace(frame, published_ms=1, **claims)),
+    )
+    await send(alice, "-1", "2", "-3", "4")
+    await receive(bob, 2, inbox=inbox, on_gap=gaps, whole_stream=True)
+    assert gaps == [[3]]
+
+
+@pytest.mark.parametrize("order", list(permutations((2, 5, 8))), ids=str)
+def test_the_lowest_number_need_not_arrive_first(order: tuple[int, ...]) -> None:
+    stored = None
+    for number in order:
+        confirmed = spans.without(((1, number + 1),), ((4, 5),))  # 4 was refused
+        old = seen.Sighting("bob", "alice", b"s", confirmed, number, 1, 1, False, False, 1, 9, 9)
+        sighting = replace(old, settled=((number, number + 1),), whole=True)
+        stored = seen.encode(seen.restored(stored, (), [sighting]))
+    assert seen.restored(stored, (), ()).missing() == {("alice", b"s"): ((3, 4), (6, 8))}
 
 
 @pytest.mark.parametrize("inbox", ["sqlite", "postgres"], indirect=True)

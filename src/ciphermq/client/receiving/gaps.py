@@ -11,7 +11,8 @@ worker. So a missing number becomes a gap in three steps, in this order:
 A hostile broker need never call the queue empty, so a timeout stands in for step 2.
 
 By default a receiver believes two excuses of the broker: that others have taken messages from the
-queue, and that the queue lets messages expire. With `whole_stream=True` it believes none.
+queue, and that the queue lets messages expire. With `whole_stream=True` it believes none, and
+its timeout also runs while the broker doesn't answer.
 """
 
 from __future__ import annotations
@@ -51,6 +52,8 @@ old, and a crashed server's messages return 5 s later."""
 _SLOWEST: Final = 5 * GAP_CHECK
 _LOOK_AGAIN: Final = 60.0
 _LOGGED_RANGES: Final = 8
+_SNAPSHOTS: Final = 16
+"""How often in each timeout the missing numbers are noted. A report is at most one step late."""
 
 T = TypeVar("T")
 
@@ -153,8 +156,8 @@ class GapWatch:
         self._unsaved: list[Sighting] = []
         self._due: float | None = None
         self._pause = GAP_CHECK
-        self._suspects: Missing = {}
-        """What has been missing for all of `_waited`."""
+        self._snapshots: list[tuple[float, Missing]] = []
+        """What was missing at earlier values of `_waited`, oldest first."""
         self._waited = 0.0
         self._empty_since: float | None = None
         self._checked_at = 0.0
@@ -191,6 +194,7 @@ class GapWatch:
             self._reader,
             counts.since_ms,
             clock.now_ms(),
+            whole=self._strict,
         )
         if given.again:
             skipped = (spans.of_bits(run.first, run.skip) for run in given.runs if run.first)
@@ -289,15 +293,13 @@ class GapWatch:
 
     def _find(self, lost: Missing) -> Steps[bool]:
         """Add the gaps to `lost`, and return whether other numbers are missing."""
-        if not self._counts.since_ms:  # only a consumer learns who else has used the queue
+        # Only a consumer learns who else has used the queue.
+        if not (self._counts.since_ms or self._strict):
             yield from self._review(SeenStreams.missing)
             return True
         missing = yield from self._review(self._missing)
         self._reviewed = True
-        self._suspects = still_missing(self._suspects, missing)
-        if not self._suspects:
-            self._suspects, self._waited, self._empty_since = missing, 0.0, None
-            self._checked_at = clock.source.monotonic()
+        self._forget_arrived(missing)
         if not missing:
             self._pause = GAP_CHECK
             if self._reader and not self._strict and clock.source.monotonic() >= self._look_at:
@@ -310,6 +312,8 @@ class GapWatch:
                 self._counts.contested = False
             return False
         look: QueueLook | None = yield self._counts.look()
+        if look is None and self._strict:
+            look = QueueLook()  # otherwise a broker hides a gap by disconnecting when it is asked
         if look is not None and (suspects := self._overdue(look, missing)):
             yield from self._review(lambda streams: self._close(streams, suspects, look, lost))
             self._counts.contested = False
@@ -337,12 +341,25 @@ class GapWatch:
         if streams.since_ms:  # otherwise no numbered message has come, and nothing is stored
             self._stored_switches = streams.switches
 
+    def _forget_arrived(self, missing: Missing) -> None:
+        while self._snapshots and not still_missing(self._snapshots[0][1], missing):
+            del self._snapshots[0]
+            self._empty_since = None
+        if not self._snapshots:
+            self._snapshots.append((self._waited, missing))
+            self._checked_at = clock.source.monotonic()
+
     def _overdue(self, look: QueueLook, missing: Missing) -> Missing:
         """The missing numbers that can't be expected any more."""
         now = clock.source.monotonic()
-        # Time without a connection doesn't count, nor does time in which the application blocks.
-        self._waited += min(now - self._checked_at, 2 * _SLOWEST)
+        # By default, time without a connection doesn't count, nor does time in which the
+        # application blocks.
+        passed, timeout = now - self._checked_at, self._options.timeout
+        self._waited += passed if self._strict else min(passed, 2 * _SLOWEST)
         self._checked_at = now
+        # Each number has its own deadline: a message that arrives late must not put off the others.
+        if self._waited - self._snapshots[-1][0] >= timeout / _SNAPSHOTS:
+            self._snapshots.append((self._waited, missing))
         if look.empty and self._counts.exact:
             return missing
         if not look.empty:
@@ -350,8 +367,9 @@ class GapWatch:
         elif self._empty_since is None:
             self._empty_since = now
         elif now - self._empty_since >= GAP_INEXACT_COUNTS:
-            return self._suspects
-        return self._suspects if self._waited >= self._options.timeout else {}
+            return self._snapshots[0][1]
+        overdue = [numbers for at, numbers in self._snapshots if self._waited - at >= timeout]
+        return overdue[-1] if overdue else {}
 
     def _close(
         self, streams: SeenStreams, suspects: Missing, look: QueueLook, lost: Missing

@@ -5,7 +5,10 @@ their effect, in a row of its own, so workers never wait for each other. From ti
 receiver folds these rows into the queue's `SeenStreams`.
 
 A number is missing if the sender has vouched for it, and no receiver has settled it. That only
-counts from the stream's `start` on, since earlier numbers may have gone to earlier consumers.
+counts from the stream's `start` on, since earlier numbers may have gone to earlier consumers. For
+a receiver that has the whole stream, the start is no later than the lowest number that it has seen.
+
+Fields are only added at the end: a released program that shares the Inbox ignores those.
 """
 
 from __future__ import annotations
@@ -57,6 +60,8 @@ class Sighting(msgspec.Struct, frozen=True, array_like=True):
     """When the receiver started."""
     at_ms: int
     settled: Spans = ()
+    whole: bool = False
+    """The receiver has `whole_stream=True`."""
 
 
 class _SeenStream(msgspec.Struct, array_like=True):
@@ -66,8 +71,27 @@ class _SeenStream(msgspec.Struct, array_like=True):
     unseen: Spans = ()
     """Vouched for, and not seen."""
     at_ms: int = 0
+    skipped: Spans = ()
+    """Numbers that count as seen only because they are before `start`."""
+    skipped_vouched: Spans = ()
+
+    def start_by(self, number: int) -> None:
+        """Watch from `number` on, unless watching starts earlier. A broker chooses the order of
+        deliveries, so the lowest number need not be the first to arrive."""
+        if not self.start:
+            self.skipped = spans.without(spans.of([(1, number)]), self.seen)
+            self.skipped_vouched = self.unseen
+        elif number < self.start:
+            watched = spans.without(self.skipped, ((0, number),))
+            self.skipped = spans.without(self.skipped, watched)
+            self.seen = spans.without(self.seen, watched)
+            self.unseen = spans.union(self.unseen, spans.common(self.skipped_vouched, watched))
+        self.start = min(self.start or number, number)
 
     def add(self, settled: Spans, vouched: Spans) -> None:
+        self.skipped = spans.without(self.skipped, settled)[-WATCHED_RANGES:]
+        ever_vouched = spans.union(self.skipped_vouched, vouched)
+        self.skipped_vouched = spans.common(self.skipped, ever_vouched)[-WATCHED_RANGES:]
         seen = spans.of((*self.seen, *settled, (0, self.start)))
         unseen = spans.without(spans.union(self.unseen, vouched), seen)
         if len(seen) > WATCHED_RANGES or len(unseen) > WATCHED_RANGES:
@@ -95,6 +119,8 @@ class SeenStreams(msgspec.Struct, array_like=True):
     """The one that was quiet for longest comes first."""
     switches: int | None = None
     """The queue's switches as the latest receiver has left them, if it was alone."""
+    evicted_ms: int = 0
+    """What was sealed until then may belong to a stream that was forgotten."""
 
     def fold(self, sightings: Iterable[Sighting]) -> None:
         """Add sightings. Adding one again changes nothing."""
@@ -106,7 +132,9 @@ class SeenStreams(msgspec.Struct, array_like=True):
             grouped[each.sender, each.stream].append(each)
         for key, some in grouped.items():
             stream = self.streams[key] = self.streams.pop(key, _SeenStream())
-            stream.start = stream.start or min(filter(None, map(self._start, some)), default=0)
+            starts = [*map(self._lowest, some), *(() if stream.start else map(self._start, some))]
+            if start := min(filter(None, starts), default=0):
+                stream.start_by(start)
             stream.at_ms = max(stream.at_ms, *(max(each.at_ms, each.sealed_ms) for each in some))
             stream.add(
                 spans.of(span for each in some for span in each.settled),
@@ -122,6 +150,12 @@ class SeenStreams(msgspec.Struct, array_like=True):
             return sighting.first
         return 0
 
+    def _lowest(self, sighting: Sighting) -> int:
+        """A start that needs none of the broker's claims; 0: there is none."""
+        if self.evicted_ms and not (sighting.first and sighting.sealed_ms > self.evicted_ms):
+            return 0
+        return sighting.settled[0][0] if sighting.whole and sighting.settled else 0
+
     def _evict(self) -> None:
         if (surplus := len(self.streams) - WATCHED_STREAMS) <= 0:
             return
@@ -132,6 +166,7 @@ class SeenStreams(msgspec.Struct, array_like=True):
             # If it comes back, what was seen of it must not look lost.
             self.since_ms, self.backlog = max(self.since_ms, stream.at_ms), False
             self.contested = True
+            self.evicted_ms = max(self.evicted_ms, stream.at_ms)
 
     def missing(self) -> Missing:
         """The missing numbers. They may still be in the queue, or with a receiver."""
