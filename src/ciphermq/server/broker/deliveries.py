@@ -37,7 +37,7 @@ _TAGS_A_MS: Final = 20
 class ConnectionDeliveries:
     """A connection's consumers and unacked deliveries."""
 
-    __slots__ = ("consumers", "held", "isolated", "late", "owner")
+    __slots__ = ("consumers", "held", "isolated", "late", "owner", "stalled_on")
 
     def __init__(self, owner: object) -> None:
         # Keep a reference to the owner, so that no other object gets its id(), which is the key
@@ -49,6 +49,8 @@ class ConnectionDeliveries:
         """How many of the deliveries are isolated."""
         self.late: dict[int, tuple[QueueEntry, Bitmap]] = {}
         """Deliveries that timed out recently, by tag."""
+        self.stalled_on: dict[int, tuple[int, Bitmap]] = {}
+        """By consumer: the position and the bit of the message at which it last fell silent."""
 
 
 class Deliveries:
@@ -116,6 +118,7 @@ class Deliveries:
         consumer.queue.consumers.remove(consumer)
         connection = self._connection(consumer.sink.owner)
         connection.consumers.pop(consumer.number, None)
+        connection.stalled_on.pop(consumer.number, None)
         self._forget_if_idle(connection)
 
     # --- deliveries ---------------------------------------------------------------------------
@@ -270,9 +273,25 @@ class Deliveries:
         entry, bits = found
         return (entry, bits) if (bits := bits & entry.ready) else None
 
-    def stalled(self, consumer: Consumer) -> None:
-        """Note that a delivery of the consumer timed out, so it hasn't begun with later ones."""
+    def blame_timeout(self, held: Unacked) -> bool:
+        """Note that a delivery has timed out; return whether its consumer was working on it.
+
+        A consumer that has settled nothing since an earlier timeout is still at that message, and
+        has not seen the others that it was sent meanwhile.
+        """
+        if held.waits:
+            return False
+        if (consumer := held.consumer) is None:
+            return True
+        if held.tag > consumer.settled_tag and consumer.stalled_tag:
+            pos, bit = self._connection(held.owner).stalled_on.get(consumer.number, (0, 0))
+            if held.entry.pos != pos or not held.bits & bit:
+                return False
+        elif not consumer.stalled_tag and consumer.number in self.consumers:
+            first = held.entry.pos, held.bits & -held.bits
+            self._connection(held.owner).stalled_on[consumer.number] = first
         consumer.stalled_tag = self._last_tag
+        return True
 
     # --- owners -------------------------------------------------------------------------------
 

@@ -149,11 +149,9 @@ class Retries:
     def timed_out(self, held: Unacked, now: int) -> None:
         """Take back a delivery that was not settled within the queue's ack timeout."""
         self._state.deliveries.note_timed_out(held, held.bits)
-        if held.waits:
+        if not self._state.deliveries.blame_timeout(held):
             self.returned(held, now)
             return
-        if held.consumer is not None:
-            self._state.deliveries.stalled(held.consumer)
         entry = held.entry
         if not _alone(held) and not entry.queue.is_dead:
             self._count_crash(held, now)
