@@ -106,21 +106,15 @@ async def test_a_pause_outlasts_the_queues_ack_timeout(
 
     await bob.receiver("hasty", limit=5, timeout=20).run(handle)
     assert asked[0] == payloads[0]
-    assert sorted(asked[1:]) == payloads
+    assert asked[1:] == payloads
     assert [queue["name"] async for queue in bob.rows("queues")] == ["bob", "hasty"]
 
 
 async def test_handlers_pause_together(bob: Client) -> None:
     await bob.sender("bob").send(b"x")
-    asked = []
-
-    async def handle(message: Message) -> None:
-        asked.append(message.payload)
-        raise ciphermq.Requeue("not now")
-
-    with pytest.raises(WaitTimeout):
-        await bob.receiver(timeout=0.3).run(handle, concurrency=20)
-    assert len(asked) < 10
+    database = Database(fails=3)
+    await bob.receiver(limit=4, timeout=20).run(database, concurrency=20)
+    database.check()
 
 
 async def test_a_stored_message_that_failed_wakes_the_idle_workers(

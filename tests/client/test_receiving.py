@@ -666,7 +666,7 @@ async def test_the_broker_delivers_while_an_inbox_has_not_committed(
             assert first is not None
             first.ack()
             async with asyncio.timeout(60):
-                while not messages._source._feed._buffer:
+                while not messages._source.feed._buffer:
                     await asyncio.sleep(0.001)
             second = await messages.next()
             assert second is not None
@@ -705,4 +705,4 @@ async def test_a_transaction_leaves_the_prefetch_as_it_was(
                     pass
                 message.ack()
             await asyncio.sleep(0.3)
-            assert len(messages._source._feed._buffer) <= 1
+            assert len(messages._source.feed._buffer) <= 1

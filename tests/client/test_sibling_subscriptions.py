@@ -93,7 +93,7 @@ async def test_a_later_one_takes_over_what_was_prefetched(broker: Broker, bob: C
     eu, us = [await bob.subscribe("orders", key) for key in ("eu.#", "us.#")]
     await publish(bob, "eu.de", "us.ny", "eu.de", "us.ny")
     async with eu:
-        await broker.until(lambda _: len(eu.source._feed._buffer) == 4)
+        await broker.until(lambda _: len(eu.source.feed._buffer) == 4)
         async with us:
             assert texts(await take(eu, 2)) == ["eu.de 0", "eu.de 2"]
             assert texts(await take(us, 2)) == ["us.ny 1", "us.ny 3"]

@@ -239,14 +239,14 @@ async def test_the_wait_for_a_token_does_not_spin(
         source = messages._source
         while source._retry_token_at is None:
             await asyncio.sleep(0.005)
-        kept = list(source._feed._buffer)
-        source._feed._buffer.clear()
+        kept = list(source.feed._buffer)
+        source.feed._buffer.clear()
         while source._retry_token_at is not None:
             assert not waiting.done()
             await asyncio.sleep(0.005)
         faults.mend()
-        source._feed.put_back(kept)
-        source._feed.arrived.set()
+        source.feed.put_back(kept)
+        source.feed.arrived.set()
         message = await waiting
         assert message is not None
         message.ack()

@@ -15,9 +15,9 @@ from typing import Final
 
 from ciphermq._common import limits
 from ciphermq.client.client import Client
-from ciphermq.client.inbox.sqlite_inbox import UnsealedBatch
-from ciphermq.client.receiving.fetching import messages_of
+from ciphermq.client.receiving.fetching import unbatched_buffer
 from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.receive_loop import ReceiveLoop
 from ciphermq.kombu import celery_hooks
 from ciphermq.kombu.admission import AdmittedMessage, MessageAdmission
 from ciphermq.kombu.prefetch import ChannelPrefetch
@@ -62,7 +62,6 @@ class QueueConsumer:
         """Messages that the broker may still deliver."""
         self.cancelled = False
         self._wakeup = wakeup
-        self._client = client
         self._admission = admission
         self._prefetch = prefetch
         self._held: dict[_Key, Message] = {}
@@ -72,36 +71,38 @@ class QueueConsumer:
         # process of a worker would wait until other tasks have ended too.
         self._source = client.source(queue, prefetch=1, **admission.client_options)
         self._source.set_prefetch(0)
-        self._arrivals = client.arrivals(self._source, limits.PAYLOAD_IN_MEMORY, None)
+        self._steps = ReceiveLoop(
+            self._source,
+            client.arrivals(self._source, limits.PAYLOAD_IN_MEMORY, None),
+            unbatched_buffer(queue, client.requests.reply),
+            screen=admission.from_senders,
+        )
         prefetch.add(self)
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def _run(self) -> None:
         try:
             while self._held or not self.cancelled:
-                if ready := self._arrivals.ready(lambda _: False):
-                    self._receive(ready)
-                elif self._arrivals.waiting:
-                    await self._arrivals.fetch()
-                elif found := await self._source.take(1):
-                    self._arrivals.add(self._admission.from_senders(found))
-                elif self._held or not self.cancelled:
-                    # A task may take, or wait, longer than the ack timeout: `take` renews it.
-                    await self._source.wait(self._source.renewal, None, None)
-            self._arrivals.close()
-            await self._source.close()
+                if messages := list(iter(self._steps.buffer.next_message, None)):
+                    self._receive(messages)
+                # A task may take, or wait, longer than the ack timeout: each step renews it.
+                elif (step := self._steps.next_step(None, self._source.renewal)) is not None:
+                    await step
+            await self._steps.close()
         except Exception as error:  # noqa: BLE001 - whatever it is, the application must get it
             self.failure = error
             self._wakeup.set()
         self._prefetch.remove(self)
 
-    def _receive(self, arrivals: Sequence[UnsealedBatch]) -> None:
-        for message in messages_of(arrivals, self._client.requests.reply):
+    def _receive(self, messages: Sequence[Message]) -> None:
+        for message in messages:
             key = _key(message)
             if key in self._held:
                 former, self._held[key] = self._held[key], message
                 if _carrier(former) != _carrier(message):
                     former.ack()  # an Outbox has sent it again, and the broker has both
+                else:
+                    former.settling.drop(former.bits)
             elif key in self._acked:
                 message.ack()
                 self._receipt(message, rejected=False)
@@ -191,5 +192,4 @@ class QueueConsumer:
             self._settle(key, Message.release)
         await self._task
         if self.failure is not None:
-            self._arrivals.close()
-            await self._source.close()
+            await self._steps.close()

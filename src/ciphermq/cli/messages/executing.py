@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from typing import IO, TYPE_CHECKING, Final
 
@@ -46,13 +46,10 @@ class Command:
             if (source, pin_variable) != ("env", name)
         }
 
-    async def run(
-        self, message: Message, renew: Callable[[], None], *, capture: bool
-    ) -> tuple[int, bytes]:
+    async def run(self, message: Message, *, capture: bool) -> tuple[int, bytes]:
         """Run the command for `message`.
 
         Args:
-            renew: Called regularly, so that the broker doesn't redeliver from a slow command.
             capture: Whether to return the command's output instead of showing it.
 
         Returns:
@@ -79,7 +76,6 @@ class Command:
                 stdout=stdout or (asyncio.subprocess.PIPE if capture else None),
                 env=environment(message, self._environment),
             )
-            stack.callback(asyncio.create_task(keep_renewing(renew)).cancel)
             try:
                 if process.stdin is not None:
                     stack.callback(
@@ -117,13 +113,6 @@ async def _read(pipe: asyncio.StreamReader) -> bytes:
     while part := await pipe.read(limits.MIB):
         output += part[: limits.PAYLOAD_IN_MEMORY + 1 - len(output)]
     return bytes(output)
-
-
-async def keep_renewing(renew: Callable[[], None]) -> None:
-    """Call `renew` regularly, until cancelled."""
-    while True:
-        await asyncio.sleep(limits.ACK_RENEWAL)
-        renew()
 
 
 def environment(message: Message, base: Mapping[str, str]) -> dict[str, str]:

@@ -1,16 +1,17 @@
-"""Takes a receiver's batches in groups, so that one sync covers several, until it is idle."""
+"""Receives until the queue is idle: with a handler, or in groups of batches that share a sync."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from ciphermq.errors import CipherMQError, Unfinished
 
 if TYPE_CHECKING:
-    from ciphermq.client import Batch, Receiver
+    from ciphermq.client import Batch, Message, Receiver
 
 _IDLE_STEPS: Final = 4
 """The idle timeout is counted in steps, so that a pause of this process uses up only one."""
@@ -43,6 +44,49 @@ async def _wait_unless_idle(
             f"queue {receiver.source.queue!r} could not be consumed within {idle:g} s, and may "
             "have messages"
         )
+
+
+async def run_until_idle(
+    receiver: Receiver,
+    handler: Callable[[Message], Awaitable[None]],
+    stop: asyncio.Event,
+    *,
+    idle: float | None,
+) -> None:
+    """Call `handler` with each message, however long it takes, until `stop` is set or no message
+    has come for `idle` seconds. An error of the handler releases its message, and is raised."""
+    active = asyncio.Event()
+    errors: list[Exception] = []
+
+    async def handle(message: Message) -> None:
+        try:
+            await handler(message)
+        except Exception as error:  # noqa: BLE001 - raised below
+            errors.append(error)
+            message.release()
+        active.set()
+        if errors or stop.is_set():
+            receiver.stop()
+
+    running = asyncio.create_task(receiver.run(handle, handler_timeout=math.inf))
+    stopped = asyncio.create_task(stop.wait())
+    try:
+        active.set()
+        while active.is_set():
+            active.clear()
+            handled = asyncio.create_task(active.wait())
+            try:
+                await _wait_unless_idle(receiver, (running, stopped, handled), idle)
+            finally:
+                handled.cancel()
+        receiver.stop()
+        await running
+    finally:
+        stopped.cancel()
+        running.cancel()
+        await asyncio.wait([running])
+    if errors:
+        raise errors[0]
 
 
 _MAX_GROUP_SIZE: Final = 64

@@ -8,7 +8,8 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from dataclasses import dataclass
-from itertools import chain, groupby
+from functools import partial
+from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -17,11 +18,9 @@ from ciphermq._common.threads import in_thread
 from ciphermq.cli.common.connecting import connected
 from ciphermq.cli.common.connection_options import ConnectionOptions
 from ciphermq.cli.common.output import counted, printable, report
-from ciphermq.cli.messages.executing import Command, keep_renewing
+from ciphermq.cli.messages.executing import Command
 from ciphermq.cli.messages.formats import Form, file_of, renderer
-from ciphermq.cli.messages.grouping import (
-    batch_groups,
-)
+from ciphermq.cli.messages.grouping import batch_groups, run_until_idle
 from ciphermq.cli.messages.outputs import AppendedFile, KeptFile, StreamOutput, sync_file
 from ciphermq.client import Inbox
 from ciphermq.errors import BatchTooLarge, Unfinished
@@ -109,6 +108,12 @@ def _print_guarantee(plan: ReceivePlan) -> None:
         print("at least once: --inbox drops duplicates", file=sys.stderr)
 
 
+async def _keep_renewing(receiver: Receiver) -> None:
+    while True:
+        await asyncio.sleep(receiver.source.renewal)
+        receiver.renew()
+
+
 class _ReceiveRun:
     """The progress of one run, and whether it should stop."""
 
@@ -179,14 +184,15 @@ class _ReceiveRun:
         linger = _LINGER if plan.to is not None else 0.0
         queue = plan.queue or client.name
         try:
+            if output is None:
+                execute = partial(self._execute, receiver)
+                await run_until_idle(receiver, execute, self.stop, idle=plan.wait)
+                return
             async with receiver:
                 async for batches in batch_groups(
                     receiver, self.stop, idle=plan.wait, linger=linger
                 ):
                     self._warn_of_refused(receiver, queue)
-                    if output is None:
-                        await self._execute(receiver, batches)
-                        continue
                     for file, group in groupby(batches, file_of):
                         if file is None:
                             output.write(list(group))
@@ -203,7 +209,7 @@ class _ReceiveRun:
         self, receiver: Receiver, output: Output, batch: Batch, file: Path
     ) -> None:
         """Write a payload that is in a file, which may take long."""
-        renewing = asyncio.create_task(keep_renewing(receiver.renew))
+        renewing = asyncio.create_task(_keep_renewing(receiver))
         try:
             if self._plan.raw:
                 await output.copy(batch, file)
@@ -223,36 +229,34 @@ class _ReceiveRun:
                 file=sys.stderr,
             )
 
-    async def _execute(self, receiver: Receiver, batches: list[Batch]) -> None:
-        for message in chain.from_iterable(batches):
-            if self.stop.is_set():
-                return  # the other messages are requeued
-            try:
-                status = await self._answer(message, receiver)
-            except BatchTooLarge as error:
-                said = f"no reply; the message is requeued if it has attempts left: {error}"
-                print(f"ciphermq: message {message.id}: {said}", file=sys.stderr)
-                message.nack()
-                continue
-            if status == 0:
-                message.ack()
-                self.received += 1
-                if self.received == self._plan.count:
-                    self.stop.set()
-            elif self.interrupted:
-                return  # Ctrl-C ended the command too: its status says nothing
-            else:
-                print(
-                    f"ciphermq: message {message.id}: the command ended with status {status}; the "
-                    "message is requeued, unless this was its last delivery attempt",
-                    file=sys.stderr,
-                )
-                message.nack()
+    async def _execute(self, receiver: Receiver, message: Message) -> None:
+        self._warn_of_refused(receiver, receiver.queue)
+        try:
+            status = await self._answer(message)
+        except BatchTooLarge as error:
+            said = f"no reply; the message is requeued if it has attempts left: {error}"
+            print(f"ciphermq: message {message.id}: {said}", file=sys.stderr)
+            message.nack()
+            return
+        if status == 0:
+            message.ack()
+            self.received += 1
+            if self.received == self._plan.count:
+                self.stop.set()
+        elif self.interrupted:
+            message.release()  # Ctrl-C ended the command too: its status says nothing
+        else:
+            print(
+                f"ciphermq: message {message.id}: the command ended with status {status}; the "
+                "message is requeued, unless this was its last delivery attempt",
+                file=sys.stderr,
+            )
+            message.nack()
 
-    async def _answer(self, message: Message, receiver: Receiver) -> int:
+    async def _answer(self, message: Message) -> int:
         """Run the command and return its status; its output is the reply, if one is wanted."""
         wants_reply = self._plan.reply and message.wants_reply
-        status, reply = await self._command.run(message, receiver.renew, capture=wants_reply)
+        status, reply = await self._command.run(message, capture=wants_reply)
         if wants_reply and status == 0:
             if len(reply) > limits.PAYLOAD_IN_MEMORY:
                 raise BatchTooLarge(

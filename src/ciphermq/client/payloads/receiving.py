@@ -172,6 +172,14 @@ class ArrivalQueue:
         # The error's text quotes sealed headers, so the broker gets only its code.
         arrival.delivery.nack(arrival.live, requeue=False, reason=code, detail="")
 
+    def requeue(self) -> None:
+        """Requeue all batches without counting a delivery attempt. No `fetch` may be running."""
+        if self._fetched is not None:
+            self._arrived[0] = self._fetched
+        for arrival in self._arrived:
+            arrival.delivery.requeue_later(arrival.live, delay=None, tried=False)
+        self.close()
+
     def close(self) -> None:
         """The receiver stops: what was not delivered returns to the queue."""
         self.drop()

@@ -92,7 +92,17 @@ OnSettled = Callable[["DeliveryInfo", Bitmap, bool], None]
 class BatchAcks:
     """The state of one delivered batch's messages: open, acked, flushed."""
 
-    __slots__ = ("_flusher", "acked", "committed", "delivery", "in_transaction", "open", "origin")
+    __slots__ = (
+        "_flusher",
+        "acked",
+        "committed",
+        "delivery",
+        "in_transaction",
+        "nacked",
+        "open",
+        "origin",
+        "timed_out",
+    )
 
     def __init__(
         self, origin: DeliveryInfo, live: Bitmap, delivery: DeliveryHolder, flusher: AckFlusher
@@ -106,6 +116,10 @@ class BatchAcks:
         """Messages that the Inbox has recorded as done."""
         self.in_transaction: Bitmap = 0
         """Messages whose effect is being written. Their acks stand or fall with that commit."""
+        self.nacked: Bitmap = 0
+        """Messages that the application has nacked, released or rejected."""
+        self.timed_out: Bitmap = 0
+        """Messages whose handlers have timed out, so that no transaction may complete them."""
         self.delivery = delivery
         self._flusher = flusher
         flusher.hold(self)
@@ -139,6 +153,7 @@ class BatchAcks:
             bits &= self.open
             if bits:
                 self.open ^= bits
+                self.nacked |= bits
                 nack = self.delivery.nack
                 self._fail(bits, partial(nack, bits, requeue=requeue, reason=reason, detail=detail))
                 if not requeue:
@@ -169,12 +184,26 @@ class BatchAcks:
             bits &= self.open
             if bits:
                 self.open ^= bits
+                self.nacked |= bits
                 send = partial(self.delivery.requeue_later, bits, delay=delay, tried=tried)
                 if tried:
                     self._fail(bits, send)
                 else:
                     send()
                 self._flusher.note(self)
+
+    def take_away(self, bits: Bitmap, *, tried: bool) -> None:
+        """Requeue these messages in place of the application, or ack them if they are committed.
+
+        The caller has the lock. This writes nothing to the Inbox, which a handler may be using.
+        """
+        early = bits & self.acked & self.in_transaction & ~self.committed
+        bits = bits & self.open | early
+        self.open &= ~bits
+        self.acked = self.acked & ~early | bits & self.committed
+        if bits := bits & ~self.committed:
+            self.delivery.requeue_later(bits, delay=None, tried=tried)
+        self._flusher.taken_away(self)
 
     def begin_transaction(self, bits: Bitmap) -> Bitmap:
         """A transaction of the Inbox begins. Returns the messages for `end_transaction`."""
@@ -225,21 +254,26 @@ class AckFlusher:
         on_unflushed: Callable[[], None] | None = None,
         answer: Answer | None = None,
         on_done: Callable[[int], None] | None = None,
+        *,
+        numbers: NumberListener | None = None,
+        on_settled: OnSettled | None = None,
+        commit_later: Callable[[], None] | None = None,
     ) -> None:
         """`on_unflushed` is called when the first ack waits to be flushed.
 
         `on_done` is called with the number of messages that are done and only wait for the Inbox's
         commit. It is called when another batch is done, and with the remaining number before the
         broker gets the acks.
+
+        `commit_later` takes the place of the Inbox's commit in `flush`, which must not wait then.
         """
         self.lock = threading.RLock()
         """Held during every change: several threads may settle a receiver's messages."""
         self.memory = memory
         self.answer = answer
-        self.numbers: NumberListener | None = None
-        self.on_settled: OnSettled | None = None
-        self.commit_later: Callable[[], None] | None = None
-        """Takes the place of the Inbox's commit in `flush`, which must not wait then."""
+        self.numbers = numbers
+        self._on_settled = on_settled
+        self._commit_later = commit_later
         self._on_unflushed = on_unflushed or (lambda: None)
         self._on_done = on_done or (lambda _: None)
         # Without an Inbox there is no reason to wait: the broker's connection collects acks by
@@ -293,8 +327,8 @@ class AckFlusher:
 
     def receipt(self, origin: DeliveryInfo, bits: Bitmap, *, rejected: bool) -> None:
         """Have a receipt sent, if one is owed. Without an Inbox, none would be true."""
-        if origin.receipts and bits and self.memory is not None and self.on_settled is not None:
-            self.on_settled(origin, bits, rejected)
+        if origin.receipts and bits and self.memory is not None and self._on_settled is not None:
+            self._on_settled(origin, bits, rejected)
 
     def _let_go(self, settling: BatchAcks) -> None:
         if self._held.pop(id(settling), None) is None or self.memory is None:
@@ -325,20 +359,30 @@ class AckFlusher:
         elif not settling.open:
             self._let_go(settling)
 
+    def taken_away(self, settling: BatchAcks) -> None:
+        """Messages of `settling` have been settled where the Inbox can't be written."""
+        if settling.acked:
+            self._unflushed[id(settling)] = settling
+            self.flush_committed()
+        else:
+            self._unflushed.pop(id(settling), None)
+            if not settling.open:
+                self._let_go(settling)
+
     def transaction_ended(self, settling: BatchAcks) -> None:
         """Acks of `settling` have waited for a transaction, perhaps past their `flush`."""
         if not settling.acked:
             self._unflushed.pop(id(settling), None)
         self.flush_committed()
-        if self.commit_later is not None and self._unflushed:
+        if self._commit_later is not None and self._unflushed:
             self._on_unflushed()  # others were acked while these waited, and have set no timer
 
     def flush(self) -> None:
         """Commit all collected acks, and send them to the broker; none is sent if the commit
         fails."""
-        if self.commit_later is not None:
+        if self._commit_later is not None:
             self._finished = 0
-            self.commit_later()
+            self._commit_later()
         elif self.memory is not None and (fresh := self.uncommitted()):
             self.memory.finish(fresh)
             for settling, bits in fresh:
@@ -385,7 +429,11 @@ class AckFlusher:
     def release(self) -> None:
         """The receiver stops: flush the acks, return the rest."""
         try:
-            self.flush()
+            if self._commit_later is None:
+                self.flush()
+            else:  # the owner has waited for the last commit
+                self._commit_later = lambda: None
+                self.flush_committed()
         finally:
             held, self._held = self._held, {}
             self._by_batch.clear()
@@ -442,7 +490,7 @@ class DeliveryInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     max_tries: int | None = None
     """The queue's limit; None: the broker didn't send it."""
     receiver: str = ""
-    """The client or group as which it was opened; empty unless it is numbered."""
+    """The client or group as which it was opened; empty unless it is signed."""
     receipts: str = ""
     """See `Numbering.receipts`."""
     stream: bytes = b""

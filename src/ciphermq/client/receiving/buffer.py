@@ -1,15 +1,13 @@
 """The opened messages of one receiver, until they are settled.
 
-The async and the blocking receiver each wait for deliveries in their own way, and add the opened
-batches here. Everything after that happens in the application's thread, the only one that may use
-the application's Inbox.
+The receive loop adds the opened batches here, in the application's thread, the only one that may
+use the application's Inbox.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from itertools import islice
 from typing import Final
 
@@ -46,85 +44,92 @@ class ReceiveBuffer:
         *,
         gaps: GapWatch | None = None,
         on_settled: OnSettled | None = None,
+        on_commit_error: Callable[[Exception], None] | None = None,
     ) -> None:
         """`limit`: how many messages to deliver in all; then `on_over` is called.
 
         `on_unflushed`, `answer`: see `AckFlusher`. `on_done`: see `AckFlusher` too, unless the
         Inbox stores payloads: then the broker has its acks already.
+
+        With `on_commit_error`, an Inbox on another machine commits in the background, and only
+        `admit_async` and `close_async` wait for it.
         """
         self._queue = queue
         given: object = inbox
         if not isinstance(given, InboxBase | None):
             # Not its value: a database's URL may have a password.
             raise UsageError(f"inbox is an Inbox or a PostgresInbox, not a {type(given).__name__}")
-        self._inbox = inbox
+        self.inbox = inbox
         self._left = limit
+        self.over = False
+        """Whether `limit` messages were delivered."""
         self._on_over = on_over
         if inbox is not None and inbox.store_payloads:
             on_done = None
-        self._flusher = AckFlusher(inbox, on_unflushed, answer, on_done)
-        self._flusher.numbers = self._gaps = gaps
-        self._flusher.on_settled = on_settled
+        self.gaps = gaps
+        self.wanted = _wanted(inbox)
+        """How many batches to open at a time, and the bytes at which to stop."""
+        remote = inbox if on_commit_error and isinstance(inbox, RemoteInbox) else None
+        self._flusher = AckFlusher(
+            inbox,
+            on_unflushed,
+            answer,
+            on_done,
+            numbers=gaps,
+            on_settled=on_settled,
+            commit_later=None if remote is None else self._commit_later,
+        )
         self.lock = self._flusher.lock
         """To be held around every call where threads share a receiver."""
-        self._opened: list[UnsealedBatch] = []
+        self.unadmitted: list[UnsealedBatch] = []
         """Batches that the Inbox has not admitted yet."""
         self._ready: deque[Batch] = deque()
         self._remaining: Iterator[Message] = iter(())
+        self._put_back: list[Message] = []
         self._batch: Batch | None = None
         self._current: Message | Batch | None = None
         self.background: BackgroundCommits | None = None
+        if remote is not None and on_commit_error is not None:
+            self.background = BackgroundCommits(remote, self._flusher, on_commit_error)
+            if gaps is not None:
+                gaps.background = self.background
 
-    def commit_in_background(self, on_error: Callable[[Exception], None]) -> None:
-        """Never wait for an Inbox on another machine, except in `admit_async` and `close_async`."""
-        if isinstance(self._inbox, RemoteInbox):
-            self.background = BackgroundCommits(self._inbox, self._flusher, on_error)
-            self._flusher.commit_later = self.background.start
-            if self._gaps is not None:
-                self._gaps.background = self.background
+    def _commit_later(self) -> None:
+        if self.background is not None:
+            self.background.start()
 
     def knows(self, arrival: UnsealedBatch) -> bool:
         """Whether the Inbox will deliver nothing of this batch."""
-        return self._inbox is not None and self._inbox.knows(arrival)
+        return self.inbox is not None and self.inbox.knows(arrival)
 
     @property
     def one_thread(self) -> bool:
         """Whether there is an Inbox that belongs to one thread."""
-        return self._inbox is not None and not isinstance(self._inbox, RemoteInbox)
-
-    @property
-    def unadmitted(self) -> bool:
-        """Whether batches wait because the Inbox could not admit them."""
-        return bool(self._opened)
+        return self.inbox is not None and not isinstance(self.inbox, RemoteInbox)
 
     # --- delivering -----------------------------------------------------------------------------
 
-    @property
-    def over(self) -> bool:
-        """Whether `limit` messages were delivered."""
-        return self._left is not None and self._left <= 0
-
-    @property
-    def wanted(self) -> tuple[int, int]:
-        """How many batches to open at a time, and the bytes at which to stop."""
-        if self._inbox is None:
-            return _OPENED_TOGETHER, _SMALL
-        if isinstance(self._inbox, RemoteInbox):
-            return _LOOKED_UP_TOGETHER
-        # An Inbox without payloads can tell two deliveries of one batch apart only after the
-        # application has got the first.
-        return (_OPENED_TOGETHER if self._inbox.store_payloads else 1), limits.PREFETCH_BYTES
-
     def next_message(self) -> Message | None:
         """The next message to deliver; None: more must be opened first."""
-        while (message := self._next_of_batch()) is None:
+        message = self.next_uncounted()
+        if self._left is not None and message is not None:
+            self.count(1)
+        return message
+
+    def next_uncounted(self) -> Message | None:
+        """Like `next_message`, but the caller must `count` the message if it delivers it."""
+        while True:
+            if (batch := self._batch) is not None:
+                if batch.settling.delivery.lost:
+                    # The rest will be redelivered: the application would get it twice.
+                    batch.settling.drop(bitmap.of(message.index for message in self._remaining))
+                for message in self._remaining:
+                    if not message.settled:
+                        return message
             self._batch = self._next_ready()
             if self._batch is None:
                 return None
             self._remaining = iter(self._batch)
-        if self._left is not None:
-            self._count(1)
-        return message
 
     def next_batch(self) -> Batch | None:
         """The next batch to deliver; None: more must be opened first."""
@@ -133,32 +138,46 @@ class ReceiveBuffer:
             if len(batch) > self._left:
                 # Messages beyond the limit return to the queue at the end.
                 batch.narrow(bitmap.of(islice(bitmap.indices(batch.bits), self._left)))
-            self._count(len(batch))
+            self.count(len(batch))
         return batch
 
-    def _count(self, messages: int) -> None:
-        self._left = (self._left or 0) - messages
-        if self.over:
-            self._on_over()
+    def count(self, messages: int) -> None:
+        """Count delivered messages towards the limit."""
+        if self._left is not None:
+            self._left -= messages
+            if self._left <= 0:
+                self.over = True
+                self._on_over()
+
+    def put_back(self, message: Message) -> None:
+        """Leave a delivered message to `requeue_unstarted`."""
+        self._put_back.append(message)
+
+    def requeue_unstarted(self) -> None:
+        """Requeue what the application hasn't got, oldest first. Any thread may call this."""
+        unstarted: defaultdict[BatchAcks, bitmap.Bitmap] = defaultdict(int)
+        waiting: list[Message | Batch] = [*self._put_back, *self._remaining, *self._ready]
+        for work in waiting:
+            unstarted[work.settling] |= work.bits
+        for settling, bits in unstarted.items():
+            settling.take_away(bits, tried=False)
+        for arrival in self.unadmitted:
+            arrival.delivery.requeue_later(arrival.live, delay=None, tried=False)
+        self._put_back, self._ready, self.unadmitted = [], deque(), []
 
     def next_due(self) -> float | None:
         """Seconds until a pending message or a check for gaps is due; None: neither is."""
-        stored = None if self._inbox is None else self._inbox.next_due(self._queue)
-        check = None if self._gaps is None else self._gaps.next_due()
+        stored = None if self.inbox is None else self.inbox.next_due(self._queue)
+        check = None if self.gaps is None else self.gaps.next_due()
         return check if stored is None else stored if check is None else min(stored, check)
-
-    def waiting(self, wake: Callable[[], None]) -> AbstractContextManager[None]:
-        """During the block, `wake` is called when `next_due` may have changed: another worker or
-        another receiver has requeued a pending message."""
-        return nullcontext() if self._inbox is None else self._inbox.waiting(self._queue, wake)
 
     def admit(self, arrivals: Sequence[UnsealedBatch]) -> None:
         """Add opened batches.
 
         Batches that an Inbox can't admit now are retried at the next call.
         """
-        arrivals = self._add(arrivals)
-        if self._inbox is None:
+        arrivals = self.add(arrivals)
+        if self.inbox is None:
             self._ready += [
                 Batch(
                     arrival.messages,
@@ -170,59 +189,44 @@ class ReceiveBuffer:
         else:
             if self._may_repeat_acked():
                 self._flusher.flush()
-            self._ready += self._inbox.admit(arrivals, self._flusher)
-        self._opened = []
+            self._ready += self.inbox.admit(arrivals, self._flusher)
+        self.unadmitted = []
 
-    async def admit_async(
-        self, background: BackgroundCommits, arrivals: Sequence[UnsealedBatch]
-    ) -> None:
-        """Do what `admit` does. If it is cancelled, the batches stay `unadmitted`."""
-        arrivals = self._add(arrivals)
+    async def admit_async(self, background: BackgroundCommits) -> None:
+        """Admit the added batches. If this is cancelled, they stay `unadmitted`."""
         if self._may_repeat_acked():
             await background.wait()
-        self._ready += await background.inbox.admit_async(arrivals, self._flusher)
-        self._opened = []
+        self._ready += await background.inbox.admit_async(self.unadmitted, self._flusher)
+        self.unadmitted = []
 
-    def _add(self, arrivals: Sequence[UnsealedBatch]) -> list[UnsealedBatch]:
+    def add(self, arrivals: Sequence[UnsealedBatch]) -> list[UnsealedBatch]:
+        """Add opened batches to those that are `unadmitted`, and return all of those."""
         for arrival in arrivals:
             if arrival.numbering is None:
-                self._opened.append(arrival)
+                self.unadmitted.append(arrival)
             else:
-                self._opened += split(self._gaps.sighted(arrival) if self._gaps else arrival)
-        return self._opened
+                self.unadmitted += split(self.gaps.sighted(arrival) if self.gaps else arrival)
+        return self.unadmitted
 
     def _may_repeat_acked(self) -> bool:
         """Whether finished messages among the opened ones may not be in the Inbox yet. A duplicate
         is not marked as redelivered if the broker has stored it twice, or is hostile."""
         return any(
             each.origin.redelivered or self._flusher.has_unflushed(each.origin, each.live)
-            for each in self._opened
+            for each in self.unadmitted
         )
 
-    def _next_of_batch(self) -> Message | None:
-        batch = self._batch
-        if batch is None:
-            return None
-        if batch.settling.delivery.lost:
-            # The rest will be redelivered: the application would get it twice.
-            batch.settling.drop(bitmap.of(message.index for message in self._remaining))
-        for message in self._remaining:
-            if not message.settled:
-                return message
-        self._batch = None
-        return None
-
     def _next_ready(self) -> Batch | None:
-        if self._opened and self.background is None:
+        if self.unadmitted and self.background is None:
             self.admit(())
         while self._ready:
             batch = self._ready.popleft()
             if not batch.settling.delivery.lost:
-                if batch.origin.sighting is not None and self._gaps is not None:
-                    self._gaps.delivering(batch.origin, batch.bits)
+                if batch.origin.sighting is not None and self.gaps is not None:
+                    self.gaps.delivering(batch.origin, batch.bits)
                 return batch
             batch.settling.drop(batch.settling.open)
-        return None if self._inbox is None else self._inbox.take(self._queue, self._flusher)
+        return None if self.inbox is None else self.inbox.take(self._queue, self._flusher)
 
     # --- current --------------------------------------------------------------------------------
 
@@ -244,7 +248,9 @@ class ReceiveBuffer:
 
     def flush_acks(self) -> None:
         """Flush the acks to the Inbox and the broker; raises `InboxError`."""
-        self._flusher.flush()
+        with self.lock:
+            if self._flusher.unflushed:
+                self._flusher.flush()
 
     def flush_committed(self) -> bool:
         """Send the acks that need no commit of the Inbox; return whether others wait."""
@@ -265,8 +271,6 @@ class ReceiveBuffer:
                 self._flusher.flush()
                 await self.background.wait()
         finally:
-            if self.background is not None:
-                self._flusher.commit_later = lambda: None
             self._flusher.release()
 
     def _settle_current(self, error: BaseException | None) -> None:
@@ -277,7 +281,19 @@ class ReceiveBuffer:
         self._current = None
 
 
+def _wanted(inbox: InboxBase | None) -> tuple[int, int]:
+    if inbox is None:
+        return _OPENED_TOGETHER, _SMALL
+    if isinstance(inbox, RemoteInbox):
+        return _LOOKED_UP_TOGETHER
+    # An Inbox without payloads can tell two deliveries of one batch apart only after the
+    # application has got the first.
+    return (_OPENED_TOGETHER if inbox.store_payloads else 1), limits.PREFETCH_BYTES
+
+
 def _unrelated_to_message(error: BaseException) -> bool:
     """Whether a block was left for a reason unrelated to its message: it was cancelled or
     interrupted, or this machine's Inbox failed."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_unrelated_to_message, error.exceptions))
     return not isinstance(error, Exception) or isinstance(error, ReceiverFault)

@@ -70,7 +70,7 @@ class QueueSubscription:
         self._credit = CreditWindow(prefetch)
         self._prefetch = prefetch
         self._shares = prefetch < FIRST_CREDIT
-        self._on_ending = on_ending
+        self.on_ending = on_ending
         self._buffer: deque[BrokerDelivery] = deque()
         self._consumers: list[ConsumerDeliveries] = []
         """The last one is in use; others still have unsettled deliveries."""
@@ -78,6 +78,12 @@ class QueueSubscription:
         self._changed = asyncio.Event()
         self._serving: asyncio.Task[None] | None = None
         self._stopping = False
+        self._suspended = False
+        self._final = False
+        """Whether the suspension is for good, so that no other consumer is started."""
+        self._must_retire = False
+        self.on_consuming: Callable[[], None] | None = None
+        """Called when a consumer has started."""
         self.starting = True
         """The first attempt to start a consumer has not ended yet."""
 
@@ -136,7 +142,44 @@ class QueueSubscription:
         """Allow `prefetch` unacked messages from now on."""
         self._prefetch = prefetch
         if self._consumers and not self._consumers[-1].retired:
-            self._consumers[-1].set_prefetch(prefetch)
+            self._consumers[-1].set_prefetch(self._allowed)
+
+    @property
+    def _allowed(self) -> int:
+        return 0 if self._suspended else self._prefetch
+
+    def suspend(self, *, final: bool) -> None:
+        """Ask for no deliveries until `resume`. Those that have arrived can still be settled.
+
+        Credit can't be taken back, so the consumer is cancelled. Unless that is `final`, one
+        without credit replaces it: the broker can still end that one, and keeps its queue.
+        """
+        self._suspended = self._must_retire = True
+        self._final = final
+        self._changed.set()
+
+    @property
+    def suspending(self) -> bool:
+        """Whether deliveries may still arrive after `suspend`."""
+        return self._must_retire and self._serving is not None and not self._serving.done()
+
+    def resume(self) -> None:
+        """Ask for deliveries again."""
+        self._suspended = False
+        QueueSubscription.set_prefetch(self, self._prefetch)
+
+    def requeue_buffered(self) -> None:
+        """Requeue the deliveries that were not taken, without counting a delivery attempt."""
+        while (delivery := self.take()) is not None:
+            delivery.requeue_later(delivery.live, delay=None, tried=False)
+
+    def _requeue_retired(self) -> None:
+        """Requeue the unsettled messages of cancelled consumers, which no CANCEL returns now."""
+        for consumer in self._consumers:
+            if consumer.retired:
+                for delivery in list(consumer.held.values()):
+                    if delivery.reader in (None, self):
+                        delivery.requeue_later(delivery.live, delay=None, tried=False)
 
     async def end(self, limit: float) -> None:
         """Ask for no more deliveries. Deliveries that have arrived can still be settled."""
@@ -163,6 +206,7 @@ class QueueSubscription:
                 if self._serving is not None:
                     # Not cancelled at once: a consumer that is just being started must be ended.
                     await asyncio.wait((self._serving,))
+                self._requeue_retired()
                 for consumer in self._consumers:
                     if consumer.connection.alive:
                         if not consumer.retired:
@@ -176,6 +220,8 @@ class QueueSubscription:
             for consumer in self._consumers:
                 # After a timeout the broker would go on giving it messages that nobody takes.
                 consumer.connection.abandon(consumer.number)
+                consumer.retired |= self._must_retire  # a CANCEL without release is on its way
+            self._requeue_retired()
             self._context.connection.remove_listener(self)
             self._context.consumers.pop(self.stop, None)
             self._buffer.clear()
@@ -188,7 +234,10 @@ class QueueSubscription:
         try:
             while not self._stopping:
                 connection = self._context.connection.current
-                if connection is None or connection is self._served:
+                if self._must_retire:
+                    await self._retire_for_suspension()
+                    continue
+                if connection is None or connection is self._served or self._final:
                     await self._change(None)
                     continue
                 try:
@@ -215,6 +264,15 @@ class QueueSubscription:
         except Exception as error:  # noqa: BLE001 - a waiting receiver must get it
             self.fail(error)
 
+    async def _retire_for_suspension(self) -> None:
+        for consumer in self._consumers:
+            try:
+                await _retire(consumer)
+            except (ConnectionLost, Unavailable, WaitTimeout):
+                # The consumer may still have credit, and only its connection's end is certain.
+                consumer.connection.close("a consumer can't be cancelled")
+        self._must_retire, self._served = False, None
+
     async def _change(self, limit: float | None) -> None:
         """Wait for a change, at most `limit` seconds."""
         self.starting = False
@@ -229,14 +287,14 @@ class QueueSubscription:
         connection.clock.check(now_ms())
         await self._context.register(connection)
         for former in self._consumers:
-            if former.connection.alive and not former.retired:
-                await former.connection.cancel(former.number, release=False)
-            former.retired = True
+            await _retire(former)
         self._credit = self._credit.successor()
-        self._credit.change(self._prefetch)
+        self._credit.change(self._allowed)
         consumer = ConsumerDeliveries(
             connection, self._credit, self._delivered, self._cancelled, self.counts.follow
         )
+        if self._consumers and self._consumers[-1].connection is connection:
+            consumer.inherit_acks(self._consumers[-1])
         credit = self._credit.open()
         await connection.consume(
             self.queue,
@@ -247,8 +305,10 @@ class QueueSubscription:
             shares=self._shares,
         )
         self._consumers.append(consumer)
-        consumer.set_prefetch(self._prefetch)  # it may have changed while the broker answered
+        consumer.set_prefetch(self._allowed)  # it may have changed while the broker answered
         self._forget_idle()
+        if self.on_consuming is not None:
+            self.on_consuming()
 
     def _delivered(self, delivery: BrokerDelivery) -> None:
         self._buffer.append(delivery)
@@ -286,7 +346,7 @@ class QueueSubscription:
 
     def ending(self, connection: BrokerConnection) -> None:
         """Flush the acks."""
-        self._on_ending()
+        self.on_ending()
 
     def settled(self, connection: BrokerConnection) -> bool:
         """Whether all its deliveries are settled and confirmed."""
@@ -296,3 +356,10 @@ class QueueSubscription:
             consumer.held for consumer in self._consumers if consumer.connection is connection
         )
         return not held and connection.settled
+
+
+async def _retire(consumer: ConsumerDeliveries) -> None:
+    """Cancel a consumer, and keep its unacked messages."""
+    if consumer.connection.alive and not consumer.retired:
+        await consumer.connection.cancel(consumer.number, release=False)
+    consumer.retired = True

@@ -137,6 +137,10 @@ class ConsumerDeliveries:
             self._give(self._credit.settled(delivery.live.bit_count()))
         return True
 
+    def inherit_acks(self, former: ConsumerDeliveries) -> None:
+        """Deduplicate by the acks of the consumer that this one replaces on its connection."""
+        self._acked, self._acked_before = former._acked, former._acked_before
+
     def cancelled(self, error: Refused) -> None:
         """The broker has ended the consumer."""
         if self._on_cancelled is not None:

@@ -10,10 +10,11 @@ from ciphermq._common.clock import now_ms
 from ciphermq.client.context import ClientContext
 from ciphermq.client.payloads.receiving import ArrivalQueue
 from ciphermq.client.receiving.acceptance import Acceptance
-from ciphermq.client.receiving.acks import AckFlusher, Answer, BatchAcks
+from ciphermq.client.receiving.acks import Answer
+from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.deliveries import ConsumerDeliveries
-from ciphermq.client.receiving.messages import Batch, Message
-from ciphermq.client.receiving.runs import UnsealedBatch, split
+from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.unseal import Unsealer
 
 
@@ -60,18 +61,16 @@ async def fetch(
 def messages_of(arrivals: Sequence[UnsealedBatch], answer: Answer) -> list[Message]:
     """All messages of `arrivals`. Each ack is sent at once, since no later call would flush it.
     `answer` sends their replies."""
+    buffer = unbatched_buffer("", answer)
+    buffer.admit(arrivals)
+    return list(iter(buffer.next_message, None))
+
+
+def unbatched_buffer(queue: str, answer: Answer) -> ReceiveBuffer:
+    """A buffer without an Inbox that sends each ack at once."""
 
     def flush() -> None:
-        flusher.flush()
+        buffer.flush_acks()
 
-    flusher = AckFlusher(None, flush, answer)
-    return [
-        message
-        for whole in arrivals
-        for arrival in split(whole)
-        for message in Batch(
-            arrival.messages,
-            arrival.origin,
-            BatchAcks(arrival.origin, arrival.live, arrival.delivery, flusher),
-        )
-    ]
+    buffer = ReceiveBuffer(queue, None, None, flush, answer)
+    return buffer

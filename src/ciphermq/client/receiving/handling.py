@@ -1,4 +1,4 @@
-"""Settles messages by the outcome of their handlers, for the async and the blocking receiver.
+"""Which handlers `run` accepts, and what their results and errors mean.
 
 A handler raises `Requeue` when it can't work now, whatever the message, for example because a
 database is down. The message is then requeued without counting a delivery attempt, and all handlers
@@ -9,32 +9,23 @@ delivery attempts on that.
 
 from __future__ import annotations
 
-import asyncio
+import enum
 import inspect
 from collections.abc import Callable
+from datetime import timedelta
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import Final
+from typing import Any, Final, SupportsIndex
 
-from ciphermq._common import clock
-from ciphermq._common.telemetry import get_logger
-from ciphermq.client.connection.backoff import Backoff
-from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.remote import RemoteInbox
-from ciphermq.client.receiving.subscription import Subscription
-from ciphermq.errors import AlreadyDone, ReceiverFault, Requeue, UsageError
+from ciphermq.errors import AlreadyDone, InboxError, ReceiverFault, Requeue, UsageError
+from ciphermq.protocol import ids
 
 REQUEUE_PAUSE_INITIAL: Final = 1.0  # limit
 """How long a receiver pauses after a handler raised `Requeue`. Each further one doubles it."""
 
 REQUEUE_PAUSE_MAX: Final = 30.0  # limit
 """The longest such pause, so that work goes on soon after a database is back."""
-
-
-_log = get_logger("client")
-
-_LOOK: Final = 0.1
-"""Seconds between checks during a pause whether the receiver has been stopped."""
 
 _NOT_RUN: Final = (CoroutineType, GeneratorType, AsyncGeneratorType)
 
@@ -46,6 +37,18 @@ READONLY, IOERR, FULL, CANTOPEN."""
 def check_handler(handler: Callable[..., object], *, awaited: bool) -> None:
     """Raise `UsageError` for a function whose body a call does not run: its messages would count as
     done. `awaited`: its result is awaited."""
+    given: object = handler
+    if not callable(given):
+        raise UsageError(
+            f"handler must be a function that takes a message, not a {type(given).__name__}"
+        )
+    try:
+        # A decorator may supply further arguments of the function that it wraps.
+        inspect.signature(handler, follow_wrapped=False).bind(None)
+    except TypeError as error:
+        raise UsageError(f"handler can't be called with a message alone: {error}") from None
+    except ValueError:
+        pass  # some built-in functions have no signature
     for function in (handler, getattr(handler, "__call__", None)):  # noqa: B004 - that of its class
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise UsageError("a handler can't `yield`: its body would never run")
@@ -62,64 +65,72 @@ def _database_failed(error: BaseException) -> bool:
     return isinstance(code, int) and code & 0xFF in _DATABASE_FAILED
 
 
-class Handling:
-    """One `run` of a receiver. Its workers pause together."""
+def check_run(
+    handler: Callable[..., object], concurrency: object, timeout: object, *, awaited: bool
+) -> float | None:
+    """Check the arguments of `run`, and return its handler timeout in seconds."""
+    if not isinstance(concurrency, SupportsIndex) or int(concurrency) < 1:
+        raise UsageError(f"concurrency must be a whole number of at least 1, not {concurrency!r}")
+    check_handler(handler, awaited=awaited)
+    if timeout is None:
+        return None
+    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds > 0:
+        raise UsageError(f"handler_timeout must be a number of seconds above 0, not {timeout!r}")
+    if awaited and not any(map(inspect.iscoroutinefunction, (handler, type(handler).__call__))):
+        raise UsageError(
+            "handler_timeout needs an `async def` handler, since a plain function blocks the "
+            "event loop: use `ciphermq.sync` for a plain function"
+        )
+    return seconds
 
-    def __init__(self, source: Subscription, inbox: InboxBase | None = None) -> None:
-        """`source`: what the messages come from, through the `inbox`."""
-        self._inbox = inbox
-        self._source = source
-        self._backoff = Backoff(REQUEUE_PAUSE_INITIAL, REQUEUE_PAUSE_MAX)
-        self._until = 0.0
 
-    def succeeded(self, message: Message, result: object) -> None:
-        """The handler has returned `result`. Raises `UsageError` when that is work which has not
-        run: a lambda, say, called a coroutine function."""
-        if isinstance(result, _NOT_RUN):
-            if isinstance(result, CoroutineType):
-                result.close()  # avoids a warning as well
-            raise UsageError(
-                f"the handler returned a {type(result).__name__}, whose body has not run: the "
-                "message stays in the queue"
-            )
-        message.ack()
-        self._backoff.reset()
+def check_result(result: object) -> None:
+    """Raise `UsageError` for work that has not run: a lambda, say, called a coroutine function."""
+    if isinstance(result, _NOT_RUN):
+        if isinstance(result, CoroutineType):
+            result.close()  # avoids a warning as well
+        raise UsageError(
+            f"the handler returned a {type(result).__name__}, whose body has not run: the "
+            "message stays in the queue"
+        )
 
-    def failed(self, message: Message, error: BaseException) -> None:
-        """The handler has raised `error`, which is raised again if no message can be handled any
-        more."""
-        if isinstance(error, AlreadyDone):
-            message.ack()
-        elif isinstance(error, Requeue) or _database_failed(error) or self._is_outage(error):
-            message.release()
-            self._pause(error)
-        elif isinstance(error, ReceiverFault):
-            raise error  # the Inbox failed, not the message
-        else:
-            _log.warning("a handler failed", message=message.id, exc_info=error)
-            message.nack()
 
-    def _is_outage(self, error: BaseException) -> bool:
-        return isinstance(self._inbox, RemoteInbox) and self._inbox.is_outage(error)
+class HandlerFailure(enum.IntEnum):
+    """What a handler's error means. An exception group means the highest among its errors."""
 
-    def _pause(self, error: BaseException) -> None:
-        now = clock.source.monotonic()
-        if now < self._until:
-            return  # this handler was already at work when the pause began
-        pause = self._backoff.next()
-        self._until = now + pause
-        _log.warning("handlers can't work now", reason=str(error), pause=round(pause, 1))
+    ALREADY_DONE = enum.auto()
+    OUTAGE = enum.auto()
+    """No message can be handled now."""
+    RECEIVER = enum.auto()
+    """The receiver can't go on, for example because its Inbox has failed."""
+    MESSAGE = enum.auto()
 
-    @property
-    def paused(self) -> bool:
-        """Whether no handler may be called now."""
-        return clock.source.monotonic() < self._until
 
-    async def resumed(self) -> bool:
-        """Wait until the pause is over; False when the receiver is stopped before. Runs in the
-        connection's event loop."""
-        while self.paused and not self._source.stopping:
-            # Prefetched messages are still wanted, however long this takes.
-            self._source.renew_in_time()
-            await asyncio.sleep(min(_LOOK, max(0.0, self._until - clock.source.monotonic())))
-        return not self.paused
+def failure_of(error: BaseException, *, database_is_up: bool = False) -> HandlerFailure:
+    """What a handler's error means. `database_is_up`: a remote Inbox has just found no outage."""
+    if isinstance(error, BaseExceptionGroup):
+        return max(failure_of(each, database_is_up=database_is_up) for each in error.exceptions)
+    if isinstance(error, AlreadyDone):
+        return HandlerFailure.ALREADY_DONE
+    if isinstance(error, Requeue) or _database_failed(error):
+        return HandlerFailure.OUTAGE
+    if database_is_up and isinstance(error, InboxError) and error.temporary:
+        return HandlerFailure.MESSAGE  # a slow message has lost its connection, say
+    return HandlerFailure.RECEIVER if isinstance(error, ReceiverFault) else HandlerFailure.MESSAGE
+
+
+def ask_database(inbox: RemoteInbox, error: BaseException, message: Message) -> HandlerFailure:
+    """What a handler's error means, in view of the Inbox's database. This blocks."""
+    if inbox.is_outage(error, message.id):
+        return HandlerFailure.OUTAGE
+    return failure_of(error, database_is_up=True)
+
+
+def names_of(message: Message) -> dict[str, Any]:
+    """The fields that name a message in the log. An Outbox's ids are sealed, so the broker and its
+    dead letters know such a message by another id."""
+    broker_id = message.id
+    if (carrier := message.origin.carrier) is not None:
+        broker_id = ids.message_id(carrier.batch_id, carrier.start + message.index)
+    return {"message": message.id, "broker_id": broker_id}

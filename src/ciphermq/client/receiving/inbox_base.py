@@ -23,6 +23,7 @@ from ciphermq.errors import (
     DuplicateConflict,
     PartlyDone,
     UsageError,
+    WaitTimeout,
 )
 from ciphermq.protocol import ids
 from ciphermq.protocol.bitmap import Bitmap
@@ -255,6 +256,12 @@ class TransactionWork:
 
     def before_commit(self) -> None:
         """The last step inside the transaction. An error here rolls it back."""
+        for each in self._work:
+            if each.settling.timed_out & each.bits:
+                raise WaitTimeout(
+                    f"the handler of {each} has outlasted its handler_timeout, so its transaction "
+                    "is rolled back"
+                )
 
     def committed(self) -> None:
         """The commit has happened, even if a hook of the application raises afterwards."""

@@ -1,31 +1,32 @@
 """The async `Receiver`: waits for deliveries, and passes their messages to the application.
 
-`subscription` opens the batches, `buffer` keeps them until they are settled, and `handling` settles
-them by the outcome of a handler.
+It performs the steps that `receive_loop` chooses, and the handler calls that `scheduler` chooses.
 """
 
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import Self, TypeVar
-from weakref import WeakMethod
 
-from ciphermq.client import tracing
+from ciphermq._common import clock
+from ciphermq._common.quantities import Seconds
 from ciphermq.client.affinity import Affinity
 from ciphermq.client.context import ClientContext
-from ciphermq.client.payloads.receiving import ArrivalQueue, is_chunked
+from ciphermq.client.payloads.receiving import ArrivalQueue
 from ciphermq.client.receiving.acceptance import Acceptance
 from ciphermq.client.receiving.acks import Answer
 from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.gaps import GapOptions, GapWatch
-from ciphermq.client.receiving.handling import Handling, check_handler
+from ciphermq.client.receiving.handler_tasks import run_in_tasks
+from ciphermq.client.receiving.handling import check_run
 from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Batch, Message
+from ciphermq.client.receiving.receive_loop import ReceiveLoop
 from ciphermq.client.receiving.runs import UnsealedBatch
+from ciphermq.client.receiving.scheduler import HandlerScheduler
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.receiving.unseal import Unsealer
 from ciphermq.errors import CipherMQError, UsageError
@@ -73,14 +74,13 @@ class Receiver:
     ) -> None:
         self.queue = queue
         self._context = context
-        # A weak reference: the connection holds this callback, and would keep a dropped client from
-        # being collected.
-        on_ending = partial(_call_if_alive, WeakMethod(self._flush_acks))
-        self._source = Subscription(context, unsealer, queue, name, prefetch, on_ending, acceptance)
+        self._source = Subscription(
+            context, unsealer, queue, name, prefetch, lambda: None, acceptance
+        )
+        self._source.call_on_ending(self._flush_acks)
         self._arrivals = ArrivalQueue(
             unsealer, self._source, max_payload=max_payload, directory=directory
         )
-        self._inbox = inbox
         self._gaps = GapWatch(self._source.counts, inbox, gaps, self._source.wake)
         self._buffer = ReceiveBuffer(
             queue,
@@ -92,21 +92,20 @@ class Receiver:
             self._source.withdraw,
             gaps=self._gaps,
             on_settled=self._source.on_settled,
+            on_commit_error=self._source.fail,
         )
-        self._buffer.commit_in_background(self._source.fail)
-        self._known: list[UnsealedBatch] = []
-        """The last manifests that an Inbox on another machine knows as done."""
-        self._skips_payload: Callable[[UnsealedBatch], bool] = self._buffer.knows
-        """Whether a large payload is not needed, so that its manifest is delivered as it is."""
-        if self._buffer.background is not None:
-            self._skips_payload = self._known.__contains__
+        self._steps = ReceiveLoop(
+            self._source,
+            self._arrivals,
+            self._buffer,
+            timeout=timeout,
+            check_gaps=self._gaps.check_async,
+        )
         self._timeout = timeout
         self._loop = asyncio.get_running_loop()
         self._affinity = Affinity()
         self._asking = asyncio.Lock()
         self._timer: asyncio.TimerHandle | None = None
-        self._idle = False
-        """The application waits for the next message, and there is none."""
         self._closed = False
 
     # --- one by one -------------------------------------------------------------------------
@@ -186,19 +185,28 @@ class Receiver:
 
     # --- by a handler -------------------------------------------------------------------------
 
-    async def run(self, handler: Handler, *, concurrency: int = 1) -> None:
+    async def run(
+        self, handler: Handler, *, concurrency: int = 1, handler_timeout: Seconds | None = None
+    ) -> None:
         """Call a handler with each message until `stop` or `limit`, then close the receiver.
 
         A message is acked when the handler returns. If the handler raises, the error is logged and
         the message is nacked. A handler that can't work now, whatever the message, raises
-        `Requeue`: the message is released, and all handlers pause for about a second, and longer
-        each time up to 30 s, until one succeeds. SQLite's errors for a full disk or a locked file
-        count as `Requeue`, and with a `PostgresInbox` so do PostgreSQL's errors for an outage.
+        `Requeue`: the message and all unstarted ones return to their places in the queue, and the
+        handlers pause for about a second, and longer each time up to 30 s, until one succeeds.
+        SQLite's errors for a full disk or a locked file count as `Requeue`, and with a
+        `PostgresInbox` so do PostgreSQL's errors for an outage.
+
+        Each call gets a fresh copy of the caller's context variables.
 
         Args:
             handler: A function or a coroutine function that takes a `Message`. A plain function
                 blocks the event loop.
             concurrency: How many messages are handled at a time. Above 1, their order is not kept.
+            handler_timeout: How long a call may take. Its message is renewed until then. After
+                that the handler is cancelled, the message is nacked, and its Inbox transaction
+                doesn't commit. None: the queue's ack timeout applies, and a handler that outlasts
+                it is logged.
 
         Raises:
             WaitTimeout: Nothing arrived within the receiver's `timeout`.
@@ -206,59 +214,27 @@ class Receiver:
                 other than `Requeue`. The messages stay in the queue.
             Refused: The broker refused or ended the consumer: `NotFound`, `AccessRefused`,
                 `Superseded`.
-            UsageError: `concurrency` is below 1, the handler is a generator function, or the
+            UsageError: An argument is invalid, a plain function has a `handler_timeout`, or the
                 receiver is closed.
 
         Cancellation:
             Cancels the running handlers and releases their messages.
         """
-        if concurrency < 1:
-            raise UsageError(f"concurrency must be at least 1, not {concurrency}")
-        check_handler(handler, awaited=True)
+        timeout = check_run(handler, concurrency, handler_timeout, awaited=True)
         async with self:
-            handling = Handling(self._source, self._inbox)
-            workers = [
-                self._loop.create_task(self._work(handler, handling)) for _ in range(concurrency)
-            ]
-            try:
-                await asyncio.wait(workers, return_when=asyncio.FIRST_EXCEPTION)
-            finally:
-                for worker in workers:
-                    worker.cancel()
-                outcomes = await asyncio.gather(*workers, return_exceptions=True)
-            for outcome in outcomes:
-                if isinstance(outcome, Exception):
-                    raise outcome
-
-    async def _work(self, handler: Handler, handling: Handling) -> None:
-        while (message := await self.next()) is not None:
-            if handling.paused and not await handling.resumed():
-                message.release()
-                return
-            try:
-                with tracing.continued(message):
-                    result = handler(message)
-                    if inspect.isawaitable(result):
-                        result = await result
-            except asyncio.CancelledError as error:
-                # Either this worker was cancelled, or something that the handler waited for.
-                if (worker := asyncio.current_task()) is None or worker.cancelling():
-                    raise
-                handling.failed(message, error)
-            except Exception as error:  # noqa: BLE001 - whatever it is, the next one is delivered
-                handling.failed(message, error)
-            else:
-                handling.succeeded(message, result)
+            scheduler = HandlerScheduler(self._steps, concurrency, timeout)
+            next_call = partial(self._next, scheduler.next_call)
+            await run_in_tasks(handler, scheduler, next_call, concurrency)
 
     # --- end ------------------------------------------------------------------------------------
 
     def stop(self) -> None:
-        """Deliver no more messages.
+        """Deliver no more messages, and requeue those that the application has not got.
 
         Loops end, `next` returns None, and `run` returns when its handlers have. Messages that were
         delivered can still be settled.
         """
-        self._source.stop()
+        self._steps.stop()
 
     async def close(self, error: BaseException | None = None) -> None:
         """Settle the current message, requeue all unsettled ones, and end the consumer.
@@ -282,14 +258,13 @@ class Receiver:
             return
         self._affinity.check()
         self._closed = True
-        self.stop()
+        self._source.stop()
         try:
             await self._buffer.close_async(error)
         finally:
-            self._arrivals.close()
             if self._timer is not None:
                 self._timer.cancel()
-            await self._source.close()
+            await self._steps.close()
         # A task that still asks for a message may be checking.
         checks = isinstance(error, Exception | None) and not self._asking.locked()
         if checks and self._gaps.needs_last_check:
@@ -312,7 +287,7 @@ class Receiver:
         Args:
             unwanted: Returns whether a batch's payload is not to be fetched.
         """
-        self._skips_payload = unwanted
+        self._steps.skips_payload = unwanted
 
     def renew(self) -> None:
         """Tell the broker that this receiver still works on its unacked messages.
@@ -357,49 +332,21 @@ class Receiver:
             raise UsageError("this receiver is closed")
         self._source.start()
 
-    @property
-    def _over(self) -> bool:
-        return self._source.stopping or self._buffer.over
-
     async def _next(self, look: Callable[[], T | None]) -> T | None:
         """What `look` finds in the buffer, which is filled until it finds something."""
         self._affinity.check()
-        if not self._over and (found := look()) is not None:
+        source, buffer = self._source, self._buffer
+        if not (source.stopping or buffer.over) and (found := look()) is not None:
             return found  # the usual case: no lock, no clock
         async with self._asking:
-            self._start()
-            deadline = None if self._timeout is None else self._loop.time() + self._timeout
-            while not self._over:
+            if self._closed:
+                raise UsageError("this receiver is closed")
+            deadline = None if self._timeout is None else clock.source.monotonic() + self._timeout
+            while not (source.stopping or buffer.over):
                 if (found := look()) is not None:
                     return found
-                if self._gaps.next_due() == 0:
-                    self._buffer.flush_acks()
-                    await self._gaps.check_async()
-                elif (
-                    ready := self._arrivals.ready(self._skips_payload)
-                ) or self._buffer.unadmitted:
-                    if (background := self._buffer.background) is None:
-                        self._buffer.admit(ready)
-                    else:
-                        await self._buffer.admit_async(background, ready)
-                elif self._arrivals.waiting:
-                    await self._arrivals.fetch()
-                elif arrivals := await self._source.take(*self._buffer.wanted):
-                    self._arrivals.add(arrivals)
-                    if (background := self._buffer.background) is not None:
-                        self._known.clear()
-                        for arrival in filter(is_chunked, arrivals):
-                            if await background.inbox.knows_async(arrival):
-                                self._known.append(arrival)
-                else:
-                    self._buffer.flush_acks()
-                    left = None if deadline is None else max(0.0, deadline - self._loop.time())
-                    self._idle = True
-                    try:
-                        with self._buffer.waiting(self._source.wake):
-                            await self._source.wait(self._buffer.next_due(), left, self._timeout)
-                    finally:
-                        self._idle = False
+                if (step := self._steps.next_step(deadline)) is not None:
+                    await step
             return None
 
     # --- acks -----------------------------------------------------------------------------------
@@ -408,7 +355,7 @@ class Receiver:
         if self._timer is not None:
             self._timer.cancel()
         # The broker may need these acks before it gives the credit for the next message.
-        delay = 0.0 if self._idle else self._source.ack_interval
+        delay = 0.0 if self._steps.idle else self._source.ack_interval
         self._timer = self._loop.call_later(delay, self._flush_acks)
 
     def _flush_acks(self) -> None:
@@ -417,11 +364,6 @@ class Receiver:
             self._buffer.flush_acks()
         except CipherMQError as error:
             self._source.fail(error)
-
-
-def _call_if_alive(method: WeakMethod[Callable[[], None]]) -> None:
-    if (alive := method()) is not None:
-        alive()
 
 
 class _Batches(AsyncIterator[Batch]):

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
+from weakref import WeakMethod
 
-from ciphermq._common import limits
+from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.context import ClientContext
 from ciphermq.client.receiving.acceptance import EVERYTHING, Acceptance
@@ -48,15 +50,16 @@ class Subscription:
         self.queue = queue
         self._acceptance = acceptance
         self._prefetch = prefetch
-        self._feed = QueueSubscription(
+        self.feed = QueueSubscription(
             context, queue, name=name, prefetch=prefetch, on_ending=on_ending
         )
-        self.counts = self._feed.counts
+        self.counts = self.feed.counts
         self._name = name
-        self._on_ending = on_ending
-        self._loop = asyncio.get_running_loop()
-        self._renewed = self._loop.time()
-        self._started = False
+        self.loop = asyncio.get_running_loop()
+        self._renewed = self.loop.time()
+        self.extended_at = -math.inf
+        """When the application last called `Receiver.renew`."""
+        self.started = False
         self._closing: asyncio.Future[None] | None = None
         self._retry_token_at: float | None = None
         """When to try the missing token again; None: nothing waits for it."""
@@ -80,37 +83,55 @@ class Subscription:
     def idle(self) -> bool:
         """Whether the receiver only waits for a delivery: it is neither starting its first consumer
         nor opening a batch."""
-        return self._waiting and not self._feed.starting and not self._feed.arrived.is_set()
+        return self._waiting and not self.feed.starting and not self.feed.arrived.is_set()
 
     @property
     def consuming(self) -> bool:
         """Whether the broker has a consumer for this receiver now."""
-        return self._feed.consuming
+        return self.feed.consuming
 
     @property
     def ack_interval(self) -> float:
         """The longest time until acks are flushed: less than usual for a queue with a short ack
         timeout."""
-        return min(limits.ACK_INTERVAL, self._feed.ack_timeout / 4)
+        return min(limits.ACK_INTERVAL, self.feed.ack_timeout / 4)
 
     def bound_to(self, route: SubscribedRoute, siblings: Siblings) -> None:
         """Make this the subscription of `route`, among `siblings`. Called before `start`."""
-        self._feed = SiblingSubscription(
+        self.feed = SiblingSubscription(
             self._context,
             self.queue,
             route,
             siblings,
             name=self._name,
             prefetch=self._prefetch,
-            on_ending=self._on_ending,
+            on_ending=self.feed.on_ending,
         )
-        self._feed.counts = self.counts
+        self.feed.counts = self.counts
 
     def start(self) -> None:
         """Begin to consume. Idempotent."""
-        if not self._started:
-            self._started = True
-            self._feed.start()
+        if not self.started:
+            self.started = True
+            self.feed.start()
+
+    def call_on_ending(self, method: Callable[[], None]) -> None:
+        """Call `method` when a connection is about to end, and acks can still be sent on it."""
+        # The connection holds the callback, and would keep a dropped client from being collected.
+        weak = WeakMethod(method)
+
+        def call() -> None:
+            if (alive := weak()) is not None:
+                alive()
+
+        self.feed.on_ending = call
+
+    @property
+    def ready(self) -> bool:
+        """Whether to `take` without a `wait` first. Any thread may ask."""
+        if self.feed.failure is not None or not self.started:
+            return True
+        return self.feed.buffered and self._retry_token_at is None
 
     async def take(self, most: int, size: int = limits.PREFETCH_BYTES) -> list[UnsealedBatch]:
         """Up to `most` of the delivered batches, opened, and no more once they have `size` bytes;
@@ -121,23 +142,23 @@ class Subscription:
         """
         self.start()
         # First, so that everything that happens from here on ends the next `wait`.
-        self._feed.arrived.clear()
+        self.feed.arrived.clear()
         # A loop whose body never awaits would otherwise block the event loop.
-        if self._feed.buffered and not self._woken:
+        if self.feed.buffered and not self._woken:
             await asyncio.sleep(0)
         self._woken = False
         self.renew_in_time()
-        if self._feed.failure is not None:
-            raise self._feed.failure
+        if self.feed.failure is not None:
+            raise self.feed.failure
         taken: list[BrokerDelivery] = []
         arrivals: list[UnsealedBatch] = []
-        if self._retry_token_at is not None and self._loop.time() < self._retry_token_at:
+        if self._retry_token_at is not None and self.loop.time() < self._retry_token_at:
             return arrivals
         # Also when the batch that waited for the token was lost with its connection: otherwise
         # `wait` would return at once, again and again.
         self._retry_token_at = None
         try:
-            while len(arrivals) < most and size > 0 and (delivery := self._feed.take()) is not None:
+            while len(arrivals) < most and size > 0 and (delivery := self.feed.take()) is not None:
                 taken.append(delivery)
                 size -= len(delivery.frame.sealed)
                 answers = self._unsealer.token_answers
@@ -150,15 +171,15 @@ class Subscription:
                 if arrival is not None:
                     arrivals.append(arrival)
         except TokenAway as away:
-            self._feed.put_back(taken[-1:])
+            self.feed.put_back(taken[-1:])
             self._wait_for_token(away)
         except CipherMQError:
             # The earlier batches can be delivered. The next call raises the error again.
-            self._feed.put_back(taken[-1:])
+            self.feed.put_back(taken[-1:])
             if not arrivals:
                 raise
         except BaseException:
-            self._feed.put_back(taken)
+            self.feed.put_back(taken)
             raise
         return arrivals
 
@@ -166,7 +187,7 @@ class Subscription:
         if not self._token_missing:
             self._token_missing = True
             _token_log.warning("messages wait for a token", queue=self.queue, reason=str(error))
-        self._retry_token_at = self._loop.time() + limits.TOKEN_POLL
+        self._retry_token_at = self.loop.time() + limits.TOKEN_POLL
 
     async def wait(self, due: float | None, left: float | None, of: float | None) -> None:
         """Wait until something has come since `take`, at most `due` seconds.
@@ -175,15 +196,17 @@ class Subscription:
         """
         if self.stopping:  # set by another thread, before `take` cleared the event
             return
-        look = None if self._retry_token_at is None else self._retry_token_at - self._loop.time()
-        waits = [each for each in (due, left, look) if each is not None]
-        limit = max(0.0, min(waits)) if waits else None
-        arrived = self._feed.arrived
+        self.renew_in_time()
+        look = None if self._retry_token_at is None else self._retry_token_at - self.loop.time()
+        limit = due
+        if left is not None or look is not None:
+            limit = max(0.0, min(each for each in (due, left, look) if each is not None))
+        arrived = self.feed.arrived
         self._waiting, self._woken = True, not arrived.is_set()
         # `asyncio.timeout` costs more than the wait itself, and only the caller's timeout needs it.
         timer = None
         if limit is not None and limit != left:
-            timer = self._loop.call_later(limit, arrived.set)
+            timer = self.loop.call_later(limit, arrived.set)
         try:
             if left is None or timer is not None:
                 await arrived.wait()
@@ -203,49 +226,51 @@ class Subscription:
 
     def renew(self) -> None:
         """See `Receiver.renew`."""
-        self._renewed = self._loop.time()
-        self._feed.renew()
+        self.extended_at = clock.source.monotonic()
+        self._renewed = self.loop.time()
+        self.feed.renew()
 
     def renew_in_time(self) -> None:
-        """`renew` if it is due: otherwise the broker would redeliver unacked messages."""
-        if self._loop.time() - self._renewed > renewal_of(self._feed.ack_timeout):
-            self.renew()
+        """Renew if that is due: otherwise the broker would redeliver unacked messages."""
+        if (now := self.loop.time()) - self._renewed >= renewal_of(self.feed.ack_timeout):
+            self._renewed = now
+            self.feed.renew()
 
     @property
     def failure(self) -> Exception | None:
         """Why no more deliveries will come; None while they may."""
-        return self._feed.failure
+        return self.feed.failure
 
     @property
     def renewal(self) -> float:
         """Seconds between two calls of `renew` that keep unacked messages here."""
-        return renewal_of(self._feed.ack_timeout)
+        return renewal_of(self.feed.ack_timeout)
 
     def set_prefetch(self, prefetch: int) -> None:
         """See `QueueSubscription.set_prefetch`."""
         self._prefetch = prefetch
-        self._feed.set_prefetch(prefetch)
+        self.feed.set_prefetch(prefetch)
 
     def allow_for(self, done: int) -> None:
         """`done` messages are done, and only wait for an Inbox's commit: let the broker deliver
         others meanwhile. Otherwise they would use up the prefetch, and the receiver would wait."""
-        self._feed.set_prefetch(self._prefetch + done)
+        self.feed.set_prefetch(self._prefetch + done)
 
     async def end(self) -> None:
         """See `QueueSubscription.end`."""
-        await self._feed.end(self._context.timeouts.close)
+        await self.feed.end(self._context.timeouts.close)
 
     def fail(self, error: Exception) -> None:
         """Make `take` raise this."""
-        self._feed.fail(error)
+        self.feed.fail(error)
 
     def wake(self) -> None:
         """End the present `wait`."""
-        self._feed.arrived.set()
+        self.feed.arrived.set()
 
     def withdraw(self) -> None:
         """See `QueueSubscription.withdraw`."""
-        self._feed.withdraw()
+        self.feed.withdraw()
 
     def stop(self) -> None:
         """Take no more messages."""
@@ -257,8 +282,8 @@ class Subscription:
         """Return unsettled messages."""
         self.stopping = True
         self.wake()
-        if self._started:
+        if self.started:
             # A cancellation ends only the wait. Otherwise the broker would keep the consumer, and
             # go on giving it messages that nobody takes.
-            self._closing = asyncio.ensure_future(self._feed.stop(self._context.timeouts.close))
+            self._closing = asyncio.ensure_future(self.feed.stop(self._context.timeouts.close))
             await asyncio.shield(self._closing)

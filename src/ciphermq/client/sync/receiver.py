@@ -9,16 +9,18 @@ from typing import Self, TypeVar
 
 from ciphermq._common import clock
 from ciphermq._common.quantities import Seconds, to_seconds
-from ciphermq.client import tracing
 from ciphermq.client.payloads.receiving import ArrivalQueue
 from ciphermq.client.receiving.acks import Answer, DeliveryHolder
 from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.gaps import GapOptions, GapWatch
-from ciphermq.client.receiving.handling import Handling, check_handler
+from ciphermq.client.receiving.handling import check_run
 from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Batch, Message
+from ciphermq.client.receiving.receive_loop import ReceiveLoop
 from ciphermq.client.receiving.runs import UnsealedBatch
+from ciphermq.client.receiving.scheduler import HandlerCall, HandlerScheduler
 from ciphermq.client.receiving.subscription import Subscription
+from ciphermq.client.sync.handler_threads import HandlerThreads
 from ciphermq.client.sync.loop import Loop
 from ciphermq.errors import UsageError
 from ciphermq.protocol.bitmap import Bitmap
@@ -59,7 +61,6 @@ class Receiver:
         self._loop = loop
         self._source = source
         self._arrivals = arrivals
-        self._inbox = inbox
         self._gaps = GapWatch(source.counts, inbox, gaps, partial(loop.call, source.wake))
         self._buffer = ReceiveBuffer(
             queue,
@@ -76,8 +77,18 @@ class Receiver:
         self._flushed_at = clock.source.monotonic()
         self._timed = False
         """Whether `_flush_committed` will run."""
-        self._idle = False
-        """A thread waits for the next message, and there is none."""
+        settle = partial(_call_in_loop, loop)
+        self._steps = ReceiveLoop(
+            source,
+            arrivals,
+            self._buffer,
+            timeout=self._timeout,
+            check_gaps=partial(self._gaps.check, loop.run),
+            wrap=lambda ready: [elsewhere(arrival, settle) for arrival in ready],
+        )
+        source.call_on_ending(self._flush_committed)
+        self._stopped = False
+        """Set at once by `stop`, before the client's thread has stopped the source."""
         self._closed = False
         self._asking = threading.Lock()
         """Held by the one thread that waits for messages."""
@@ -187,36 +198,16 @@ class Receiver:
         deadline = None if self._timeout is None else clock.source.monotonic() + self._timeout
         with self._asking:
             self._flush_acks_in_time()
-            while not self._source.stopping and not self._buffer.over:
+            while not self._is_over():
                 with self._buffer.lock:
                     if (found := look()) is not None:
                         return found
-                    if ready := self._arrivals.ready(self._buffer.knows):
-                        self._buffer.admit(
-                            [elsewhere(arrival, self._loop.call) for arrival in ready]
-                        )
-                        continue
-                if self._gaps.next_due() == 0:
-                    self._flush_acks()
-                    self._gaps.check(self._loop.run)
-                    continue
-                if self._arrivals.waiting:
-                    self._flush_acks()
-                    self._loop.run(self._arrivals.fetch())
-                    continue
-                if arrivals := self._loop.run(self._source.take(*self._buffer.wanted)):
-                    self._arrivals.add(arrivals)
-                    continue
-                self._idle = True
-                try:
-                    self._flush_acks()
-                    left = (
-                        None if deadline is None else max(0.0, deadline - clock.source.monotonic())
-                    )
-                    self._loop.run(self._source.wait(self._buffer.next_due(), left, self._timeout))
-                finally:
-                    self._idle = False
+                if (step := self._steps.next_step(deadline)) is not None:
+                    self._loop.run(step)
         return None
+
+    def _is_over(self) -> bool:
+        return self._stopped or self._source.stopping or self._buffer.over
 
     # --- acks -----------------------------------------------------------------------------------
 
@@ -226,12 +217,11 @@ class Receiver:
 
     def _flush_acks(self) -> None:
         self._flushed_at = clock.source.monotonic()
-        with self._buffer.lock:
-            self._buffer.flush_acks()
+        self._buffer.flush_acks()
 
     def _on_unflushed(self) -> None:
         """An ack waits to be flushed. The caller has the buffer's lock."""
-        if self._idle:
+        if self._steps.idle:
             # The broker may need this ack before it gives the credit for the next message.
             self._flush_acks()
         elif not self._timed:
@@ -258,19 +248,32 @@ class Receiver:
 
     # --- by a handler ---------------------------------------------------------------------------
 
-    def run(self, handler: Callable[[Message], object], *, concurrency: int = 1) -> None:
+    def run(
+        self,
+        handler: Callable[[Message], object],
+        *,
+        concurrency: int = 1,
+        handler_timeout: Seconds | None = None,
+    ) -> None:
         """Call a handler with each message until `stop` or `limit`, then close the receiver.
 
         A message is acked when the handler returns. If the handler raises, the error is logged and
         the message is nacked. A handler that can't work now, whatever the message, raises
-        `Requeue`: the message is released, and all handlers pause for about a second, and longer
-        each time up to 30 s, until one succeeds. SQLite's errors for a full disk or a locked file
-        count as `Requeue`, and with a `PostgresInbox` so do PostgreSQL's errors for an outage.
+        `Requeue`: the message and all unstarted ones return to their places in the queue, and the
+        handlers pause for about a second, and longer each time up to 30 s, until one succeeds.
+        SQLite's errors for a full disk or a locked file count as `Requeue`, and with a
+        `PostgresInbox` so do PostgreSQL's errors for an outage.
+
+        Each call gets a fresh copy of the caller's context variables.
 
         Args:
             handler: A plain function that takes a `Message`.
             concurrency: How many messages are handled at a time. Above 1, handlers run in threads
                 of their own, and the order is not kept.
+            handler_timeout: How long a call may take. Its message is renewed until then. After
+                that the message is nacked, and its Inbox transaction doesn't commit. A thread can't
+                be cancelled, so the handler keeps its slot until it returns. None: the queue's ack
+                timeout applies, and a handler that outlasts it is logged.
 
         Raises:
             WaitTimeout: Nothing arrived within the receiver's `timeout`.
@@ -278,70 +281,37 @@ class Receiver:
                 other than `Requeue`. The messages stay in the queue.
             Refused: The broker refused or ended the consumer: `NotFound`, `AccessRefused`,
                 `Superseded`.
-            UsageError: `concurrency` is below 1, or above 1 with an `Inbox` in SQLite; the handler
-                is a generator or coroutine function; or the receiver is closed.
+            UsageError: An argument is invalid, `concurrency` is above 1 with an `Inbox` in SQLite,
+                or the receiver is closed.
 
         Cancellation:
             Ctrl-C interrupts a single handler and releases its message. Handlers in threads of
             their own finish first.
         """
-        if concurrency < 1:
-            raise UsageError(f"concurrency must be at least 1, not {concurrency}")
-        check_handler(handler, awaited=False)
+        timeout = check_run(handler, concurrency, handler_timeout, awaited=False)
         if concurrency > 1 and self._buffer.one_thread:
             raise UsageError(
                 "an Inbox belongs to one thread, and handlers with a concurrency of "
                 f"{concurrency} run in several: use several processes, which may share its file"
             )
+        scheduler = HandlerScheduler(self._steps, concurrency, timeout)
+
+        def next_call() -> HandlerCall | None:
+            if timeout is not None and self._buffer.inbox is not None:
+                self._flush_acks()  # no thread would commit them once all handlers hang
+            return self._next(scheduler.next_call)
+
+        workers = HandlerThreads(handler, scheduler, next_call)
         with self:
-            handling = Handling(self._source, self._inbox)
-            if concurrency == 1:
-                self._work(handler, handling)
-            else:
-                self._work_in_threads(handler, handling, concurrency)
-
-    def _work(self, handler: Callable[[Message], object], handling: Handling) -> None:
-        while (message := self.next()) is not None:
-            if handling.paused and not self._loop.run(handling.resumed()):
-                message.release()
-                return
+            self._loop.call(scheduler.start)
             try:
-                with tracing.continued(message):
-                    result = handler(message)
-            except Exception as error:  # noqa: BLE001 - whatever it is, the next one is delivered
-                handling.failed(message, error)
-            else:
-                handling.succeeded(message, result)
-
-    def _work_in_threads(
-        self, handler: Callable[[Message], object], handling: Handling, count: int
-    ) -> None:
-        faults: list[BaseException] = []
-
-        def work() -> None:
-            try:
-                self._work(handler, handling)
-            except BaseException as error:  # noqa: BLE001 - raised below, in the caller's thread
-                faults.append(error)
-                self.stop()
-
-        threads = [
-            threading.Thread(target=work, name=f"ciphermq handler {number}", daemon=True)
-            for number in range(count)
-        ]
-        for thread in threads:
-            thread.start()
-        try:
-            for thread in threads:
-                thread.join()
-        except BaseException:
-            # Ctrl-C: start no more handlers, and let the running ones finish.
-            self.stop()
-            for thread in threads:
-                thread.join()
-            raise
-        if faults:
-            raise faults[0]
+                if concurrency == 1:
+                    workers.work()
+                else:
+                    workers.work_in_threads(concurrency, self.stop, self._is_over)
+            finally:
+                if not self._loop.over:
+                    self._loop.call(scheduler.close)
 
     # --- state and end --------------------------------------------------------------------------
 
@@ -383,14 +353,15 @@ class Receiver:
         return self._arrivals.fetching
 
     def stop(self) -> None:
-        """Deliver no more messages.
+        """Deliver no more messages, and requeue those that the application has not got.
 
         Loops end, `next` returns None, and `run` returns when its handlers have. Messages that were
         delivered can still be settled.
 
         Any thread or signal handler may call this.
         """
-        self._loop.call(self._source.stop)
+        self._stopped = True
+        self._loop.call(self._steps.stop)
 
     def close(self, error: BaseException | None = None) -> None:
         """Settle the current message, requeue all unsettled ones, and end the consumer.
@@ -420,8 +391,7 @@ class Receiver:
                     self._buffer.hold(work)
                 self._buffer.close(error)
         finally:
-            self._loop.call(self._arrivals.close)
-            self._loop.run(self._source.close())
+            self._loop.run(self._steps.close())
         # A thread that still asks for a message may be checking.
         if isinstance(error, Exception | None) and self._asking.acquire(blocking=False):
             try:
@@ -491,6 +461,15 @@ class ThreadDelivery:
 
     def release(self, bits: Bitmap) -> None:
         self._call(self._delivery.release, bits)
+
+
+def _call_in_loop(loop: Loop, function: Callable[..., object], *args: object) -> None:
+    """Call `function` in the client's thread. From inside that thread the call is not deferred: a
+    connection may be about to end, and requeued messages must keep their order."""
+    if loop.inside and not loop.over:
+        function(*args)
+    else:
+        loop.call(function, *args)
 
 
 def elsewhere(arrival: UnsealedBatch, call: Callable[..., None]) -> UnsealedBatch:

@@ -596,6 +596,12 @@ class QueueReader:
 
     # --- the end ------------------------------------------------------------------------------
 
+    @property
+    def is_used(self) -> bool:
+        """Whether a consumer takes its messages. A receiver whose handlers can't work has a
+        consumer that was never given credit, and its messages must go to other receivers."""
+        return any(each.most_credit for each in self.queue.consumers)
+
     def leave_soon(self) -> None:
         """Requeue everything and close after a while, unless there are consumers again."""
         if not self._leaving and not self.closed:
@@ -606,7 +612,8 @@ class QueueReader:
         loop = asyncio.get_running_loop()
         while not self.closed:
             await asyncio.sleep(max(_RETRY_DELAY, self._used + _LINGER - loop.time()))
-            if len(self.queue.consumers):
+            holds_nothing = not (self.queue.messages or self._consumers)
+            if self.is_used or (len(self.queue.consumers) and holds_nothing):
                 break
             if self._used + _LINGER > loop.time() or self.checking is not None:
                 continue

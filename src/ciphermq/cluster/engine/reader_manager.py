@@ -159,7 +159,7 @@ class ReaderManager:
     def close_unused(self) -> None:
         """Let the readers without consumers close after a while."""
         for reader in self._readers:
-            if reader.key not in OWN_READERS and not len(reader.queue.consumers):
+            if reader.key not in OWN_READERS and not reader.is_used:
                 reader.leave_soon()
 
     async def requeue_and_close(self, reader: QueueReader) -> bool:

@@ -1,0 +1,93 @@
+"""Calls the handlers of an async `run`, in one task for each slot."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+import types
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from typing import Any
+
+from ciphermq._common.threads import in_thread
+from ciphermq.client import tracing
+from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.scheduler import HandlerCall, HandlerScheduler
+
+
+async def run_in_tasks(
+    handler: Callable[[Message], object],
+    scheduler: HandlerScheduler,
+    next_call: Callable[[], Awaitable[HandlerCall | None]],
+    count: int,
+) -> None:
+    """Make the scheduler's calls in `count` tasks, until there are no more or a task fails."""
+    context = contextvars.copy_context()
+    caller = asyncio.current_task()
+    cancellations = caller.cancelling() if caller else 0
+    ending = asyncio.Event()
+
+    async def work(slot: int) -> None:
+        await asyncio.sleep(0)  # an eager task begins before `tasks` has it
+        task = tasks[slot]
+        # A handler may have swallowed the cancellation that was to end this task.
+        while not ending.is_set() and (call := await next_call()) is not None:
+            call.on_timeout = task.cancel
+            try:
+                result = await _in_context(context.copy(), _call(handler, call.message))
+            except (Exception, asyncio.CancelledError) as error:
+                # A timeout cancels the call too, and so may something that the handler waits for.
+                cancelled = ending.is_set() or (
+                    caller is not None and caller.cancelling() > cancellations
+                )
+                if cancelled and isinstance(error, asyncio.CancelledError):
+                    raise
+                ask = scheduler.diagnosis(call, error)
+                scheduler.raised(call, error, await in_thread(ask) if ask else None)
+            else:
+                scheduler.returned(call, result)
+            while task.uncancel():  # the next handler must not take itself for cancelled
+                pass
+
+    scheduler.start()
+    tasks = [asyncio.create_task(work(slot)) for slot in range(count)]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+    finally:
+        ending.set()
+        scheduler.close()
+        for task in tasks:
+            task.cancel()
+        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+    for outcome in outcomes:
+        if outcome is not None and not isinstance(outcome, asyncio.CancelledError):
+            raise outcome
+
+
+async def _call(handler: Callable[[Message], object], message: Message) -> object:
+    with tracing.continued(message):
+        result = handler(message)
+        return await result if result is not None and inspect.isawaitable(result) else result
+
+
+@types.coroutine
+def _in_context(
+    context: contextvars.Context, work: Coroutine[Any, Any, object]
+) -> Generator[Any, Any, object]:
+    """Await `work` with the variables of `context`. A task would do the same, but would cost two
+    passes of the event loop for each message."""
+    try:
+        awaited = context.run(work.send, None)
+        while True:
+            try:
+                yield awaited
+            except BaseException as error:  # noqa: BLE001 - it is meant for `work`
+                thrown: BaseException | None = error
+            else:
+                thrown = None
+            if thrown is None:
+                awaited = context.run(work.send, None)
+            else:
+                awaited = context.run(work.throw, thrown)
+    except StopIteration as stop:
+        return stop.value

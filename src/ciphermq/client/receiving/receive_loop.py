@@ -1,0 +1,201 @@
+"""The receive loop: decides what a receiver does next, for every kind of receiver.
+
+A message passes three stages. The `Subscription` opens its batch, the `ArrivalQueue` fetches a
+large payload, and the `ReceiveBuffer` asks the Inbox and holds the message until it is settled.
+
+A driver looks into the buffer, and calls `next_step` when it finds nothing. That method never waits
+for the network. It returns such work as a coroutine, which the async receiver and Kombu's consumer
+await, and which the blocking receiver runs in the client's thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from ciphermq._common import clock
+from ciphermq.client.payloads.receiving import ArrivalQueue, is_chunked
+from ciphermq.client.receiving.buffer import ReceiveBuffer
+from ciphermq.client.receiving.remote import BackgroundCommits
+from ciphermq.client.receiving.runs import UnsealedBatch
+from ciphermq.client.receiving.subscription import Subscription
+
+Step = Coroutine[Any, Any, None]
+Batches = list[UnsealedBatch]
+
+RETRY_INTERVAL: Final = 0.01
+"""Seconds until the event loop tries the buffer's lock again. It must not wait for the lock, whose
+holder may be waiting for the event loop, or for a database."""
+
+_CLOSE_LINGER: Final = 0.05
+"""Seconds that a stopped receiver waits for `close`, which requeues everything with one request."""
+
+
+class ReceiveLoop:
+    """Moves one receiver's deliveries to its buffer, or back to their queue."""
+
+    def __init__(
+        self,
+        source: Subscription,
+        arrivals: ArrivalQueue,
+        buffer: ReceiveBuffer,
+        *,
+        timeout: float | None = None,
+        check_gaps: Callable[[], Step | None] = lambda: None,
+        screen: Callable[[Batches], Batches] = list,
+        wrap: Callable[[Batches], Batches] = list,
+    ) -> None:
+        """Make the loop of one driver.
+
+        Args:
+            timeout: The receiver's timeout, from which the driver computes its deadlines.
+            check_gaps: Checks for gaps in the application's thread, or returns that as a step.
+            screen: Returns the opened batches to keep, before any large payload is fetched.
+            wrap: Returns the batches as the application's thread may settle them.
+        """
+        self.source = source
+        self.buffer = buffer
+        self.idle = False
+        """The application waits for the next message, and there is none."""
+        self.suspended = False
+        """No message is to be taken. A driver's thread may set this, before `requeue_unstarted`."""
+        self._known: Batches = []
+        """The last manifests that an Inbox on another machine knows as done."""
+        self.skips_payload: Callable[[UnsealedBatch], bool] = (
+            buffer.knows if buffer.background is None else self._known.__contains__
+        )
+        """Whether a large payload is not needed, so that its manifest is delivered as it is."""
+        self._arrivals = arrivals
+        self._timeout = timeout
+        self._check_gaps = check_gaps
+        self._screen = screen
+        self._wrap = wrap
+        self._earliest_deadline = 0.0
+        self._moving = False
+        """Whether a step has batches that are between two stages."""
+        self._requeuing: asyncio.Task[None] | None = None
+
+    def next_step(self, deadline: float | None, longest_wait: float | None = None) -> Step | None:
+        """Decide how to fill the buffer. The driver performs the step, if any, and looks again.
+
+        A step raises `WaitTimeout` at the `deadline`, and returns after `longest_wait` seconds.
+        """
+        buffer, arrivals = self.buffer, self._arrivals
+        if self.suspended:
+            buffer.flush_acks()
+            return self._receive(True, None, None)
+        if arrivals.waiting or buffer.unadmitted:
+            with buffer.lock:
+                if ready := arrivals.ready(self.skips_payload):
+                    buffer.add(self._wrap(ready))
+                if buffer.unadmitted:
+                    if buffer.background is not None:
+                        return self._admit(buffer.background)
+                    buffer.admit(())
+                    return None
+            buffer.flush_acks()
+            return self._fetch()
+        if buffer.gaps is not None and buffer.gaps.next_due() == 0:
+            buffer.flush_acks()
+            return self._check_gaps()
+        if self.source.ready:
+            return self._receive(False, None, None)
+        self.idle = True  # before the flush, so that another thread's ack is not left waiting
+        buffer.flush_acks()
+        due = buffer.next_due()
+        return self._receive(True, longest_wait if due is None else due, deadline)
+
+    # --- steps, in the client's event loop ------------------------------------------------------
+
+    async def _receive(self, wait: bool, due: float | None, deadline: float | None) -> None:
+        source, buffer = self.source, self.buffer
+        try:
+            if wait:
+                left = None
+                if deadline is not None:
+                    deadline = max(deadline, self._earliest_deadline)
+                    left = max(0.0, deadline - clock.source.monotonic())
+                if buffer.inbox is None:
+                    await source.wait(due, left, self._timeout)
+                else:
+                    # Another worker or receiver may requeue a message that the Inbox stores.
+                    with buffer.inbox.waiting(source.queue, source.wake):
+                        await source.wait(due, left, self._timeout)
+                if source.stopping:
+                    return
+            self.idle, self._moving = False, True
+            most, size = buffer.wanted
+            if opened := await source.take(0 if self.suspended else most, size):
+                self._arrivals.add(self._screen(opened))
+                if buffer.background is not None:
+                    self._known.clear()
+                    for arrival in filter(is_chunked, opened):
+                        if await buffer.background.inbox.knows_async(arrival):
+                            self._known.append(arrival)
+        finally:
+            self.idle = self._moving = False
+
+    async def _fetch(self) -> None:
+        if self._arrivals.waiting:
+            await self._arrivals.fetch()
+
+    async def _admit(self, background: BackgroundCommits) -> None:
+        self._moving = True
+        try:
+            await self.buffer.admit_async(background)
+        finally:
+            self._moving = False
+
+    # --- suspending and ending, in the client's event loop --------------------------------------
+
+    def requeue_unstarted(self) -> asyncio.Task[None]:
+        """End deliveries until `resume`, and requeue all messages that the application hasn't got.
+
+        Returns the task that does so, which is the same until `resume`.
+        """
+        if self._requeuing is None:
+            self._requeuing = self.source.loop.create_task(self._requeue(), name="ciphermq requeue")
+            self.source.wake()
+        return self._requeuing
+
+    async def _requeue(self) -> None:
+        feed, lock = self.source.feed, self.buffer.lock
+        if self.source.stopping:
+            await asyncio.sleep(_CLOSE_LINGER)
+        # The broker first: it would deliver the requeued messages here again.
+        feed.suspend(final=self.source.stopping)
+        while True:
+            busy = feed.suspending or self._moving or self._arrivals.fetching
+            if not busy and lock.acquire(blocking=False):
+                break
+            await asyncio.sleep(RETRY_INTERVAL)
+        try:
+            # Oldest first, since another consumer may get each message at once.
+            self.buffer.requeue_unstarted()
+            self._arrivals.requeue()
+            feed.requeue_buffered()
+        finally:
+            lock.release()
+
+    def resume(self) -> None:
+        """Take messages again, once `requeue_unstarted` is done."""
+        if not self.source.stopping:
+            self._earliest_deadline = clock.source.monotonic() + (self._timeout or 0)
+            self.suspended, self._requeuing = False, None
+            self.source.feed.resume()
+            self.source.wake()
+
+    def stop(self) -> None:
+        """See `Receiver.stop`."""
+        if not self.source.stopping:
+            self.source.stop()
+            if self.source.started and not self.source.loop.is_closed():
+                self.requeue_unstarted()
+
+    async def close(self) -> None:
+        """End the consumer, after the buffer has been closed."""
+        if self._requeuing is not None:
+            self._requeuing.cancel()
+        self._arrivals.close()
+        await self.source.close()

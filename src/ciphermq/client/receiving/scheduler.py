@@ -1,0 +1,266 @@
+"""Schedules the handlers of one `run`, for the async and the blocking receiver.
+
+A worker, which is a task or a thread, asks for `next_call`, calls the handler, and reports the
+outcome. One timer in the client's event loop renews messages and finds the overdue calls, so a
+message costs no timer of its own.
+
+While no handler can work, the receive loop is suspended, and the receiver holds no unstarted
+messages. That happens in the pause after a `Requeue`, and while every slot has an overdue call.
+Other receivers can then take the messages, none of them times out here, and they come back in the
+queue's order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from ciphermq._common import clock
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.connection.backoff import Backoff
+from ciphermq.client.receiving import handling
+from ciphermq.client.receiving.handling import HandlerFailure
+from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.receive_loop import RETRY_INTERVAL, ReceiveLoop
+from ciphermq.client.receiving.remote import RemoteInbox
+
+_log = get_logger("client")
+
+_Key = tuple[str | None, bytes, bytes, int]
+
+
+class HandlerCall:
+    """One call of a handler. It keeps its slot until the handler returns, however late."""
+
+    overdue = False
+    """It has outlasted the handler timeout, or without one the queue's ack timeout."""
+    timed_out = False
+    """It has outlasted the handler timeout, so that its outcome doesn't count."""
+    redeliveries: tuple[Message, ...] = ()
+    """Later deliveries of its message, which wait for its outcome."""
+    on_timeout: Callable[[], object] | None = None
+    """Set by the worker, and called in the client's event loop."""
+
+    def __init__(self, message: Message, key: _Key) -> None:
+        self.message = message
+        self.key = key
+        self.began = clock.source.monotonic()
+
+
+class HandlerScheduler:
+    """Decides which message a handler gets, how long it may take, and how that is settled."""
+
+    def __init__(self, loop: ReceiveLoop, concurrency: int, timeout: float | None) -> None:
+        """`timeout`: the `handler_timeout` of `run`."""
+        self._loop = loop
+        self._source = loop.source
+        self._buffer = loop.buffer
+        self._concurrency = concurrency
+        self._timeout = timeout
+        self._ack_timeout = math.inf
+        self._calls: dict[_Key, HandlerCall] = {}
+        self._backoff = Backoff(handling.REQUEUE_PAUSE_INITIAL, handling.REQUEUE_PAUSE_MAX)
+        self._paused_until = 0.0
+        self._timer: asyncio.Handle | None = None
+        """None before `start` and after `close`."""
+
+    @property
+    def all_hung(self) -> bool:
+        """Whether every slot has an overdue call. Any thread may ask."""
+        return sum(call.overdue for call in list(self._calls.values())) == self._concurrency
+
+    # --- in the workers -------------------------------------------------------------------------
+
+    def next_call(self) -> HandlerCall | None:
+        """The next call to make; None if there is none now. A thread holds the buffer's lock."""
+        if self._loop.suspended:
+            return None
+        while (message := self._buffer.next_uncounted()) is not None:
+            origin = message.origin
+            # Senders choose ids. With the id alone, one message could be acked for another.
+            key = origin.sender, origin.batch_id, origin.digest, message.index
+            if (call := self._calls.get(key)) is None:
+                call = self._calls[key] = HandlerCall(message, key)
+                self._buffer.count(1)
+                return call
+            if call.timed_out:  # it may never return, and another receiver can do the work
+                message.release(handling.REQUEUE_PAUSE_INITIAL)
+            else:
+                call.redeliveries += (message,)
+        return None
+
+    def returned(self, call: HandlerCall, result: object) -> None:
+        """The handler has returned. Raises `UsageError` if `result` is work that has not run."""
+        if result is not None:
+            handling.check_result(result)
+        with self._buffer.lock:
+            if self._end(call):
+                call.message.ack()
+                self._backoff.attempts = 0
+                if call.redeliveries:
+                    message = call.message
+                    _settle_redeliveries(call, done=not message.settling.nacked & message.bits)
+
+    def diagnosis(
+        self, call: HandlerCall, error: BaseException
+    ) -> Callable[[], HandlerFailure] | None:
+        """The handler has raised `error`. If only the database can tell what that means, return a
+        blocking function that asks it. The worker passes its result to `raised`."""
+        with self._buffer.lock:
+            inbox = self._buffer.inbox
+            certain = call.timed_out or handling.failure_of(error) <= HandlerFailure.OUTAGE
+            if certain or not isinstance(inbox, RemoteInbox):
+                return None
+            call.began = math.inf  # the handler has ended, and can't time out any more
+        return partial(handling.ask_database, inbox, error, call.message)
+
+    def raised(
+        self, call: HandlerCall, error: BaseException, failure: HandlerFailure | None
+    ) -> None:
+        """The handler has raised `error`, which is raised again if it ends the receiver."""
+        failure = failure or handling.failure_of(error)
+        if failure is HandlerFailure.ALREADY_DONE:
+            self.returned(call, None)
+            return
+        with self._buffer.lock:
+            if not self._end(call):
+                return
+            if failure is HandlerFailure.RECEIVER:
+                raise error
+            if failure is HandlerFailure.OUTAGE:
+                self._pause(call.message, error)
+            else:
+                _log.warning("a handler failed", **handling.names_of(call.message), exc_info=error)
+                call.message.nack()
+            _settle_redeliveries(call, done=False)
+
+    def _end(self, call: HandlerCall) -> bool:
+        """Free the call's slot, and return whether its outcome counts."""
+        del self._calls[call.key]
+        if call.overdue:
+            self._check_soon()
+            if call.timed_out:
+                call.message.nack()  # only a message that an Inbox stores is still unsettled
+                return False
+        elif (
+            (now := clock.source.monotonic()) - call.began > self._ack_timeout
+            and self._timeout is None
+            and now > self._deadline(call)
+        ):
+            self._note_overdue(call)  # it has blocked the event loop, and so the timer
+        return True
+
+    def _pause(self, message: Message, error: BaseException) -> None:
+        if self._loop.suspended or self._source.stopping:
+            message.release()
+        else:
+            self._buffer.put_back(message)
+        now = clock.source.monotonic()
+        if now >= self._paused_until:  # otherwise this handler began before the pause
+            pause = self._backoff.next()
+            self._paused_until = now + pause
+            _log.warning("handlers can't work now", reason=str(error), pause=round(pause, 1))
+        self._loop.suspended = True
+        self._check_soon()
+
+    def _check_soon(self) -> None:
+        with suppress(RuntimeError):  # a hung thread has outlived its client
+            self._source.loop.call_soon_threadsafe(self._check)
+
+    # --- in the client's event loop -------------------------------------------------------------
+
+    def start(self) -> None:
+        """Begin to watch the calls."""
+        self._source.feed.on_consuming = self._check  # the queue's ack timeout is known then
+        self._timer = self._source.loop.call_soon(self._check)
+
+    def close(self) -> None:
+        """Watch the calls no longer."""
+        self._source.feed.on_consuming = None
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _check(self) -> None:
+        if self._timer is None:
+            return
+        self._timer.cancel()
+        self._ack_timeout = self._source.feed.ack_timeout
+        if self._renews():
+            self._source.renew_in_time()
+        delay = 0.0
+        if self._buffer.lock.acquire(blocking=False):
+            try:
+                delay = self._supervise(clock.source.monotonic())
+            finally:
+                self._buffer.lock.release()
+        self._timer = self._source.loop.call_later(max(delay, RETRY_INTERVAL), self._check)
+
+    def _renews(self) -> bool:
+        """Whether to renew. A renewal counts for all unacked messages, so it must not keep a
+        handler's message from an ack timeout that applies to it."""
+        calls = list(self._calls.values())
+        working = [call for call in calls if not call.overdue]
+        if working and self._timeout is not None:
+            return True
+        return all(call.message.settled for call in working or calls)
+
+    def _supervise(self, now: float) -> float:
+        """Do what is due, and return the seconds until the next check."""
+        # A call that begins after this check is not overdue before the next one.
+        delay = min(self._source.renewal / 2, self._timeout or math.inf)
+        for call in self._calls.values():
+            if call.overdue:
+                continue
+            if (left := self._deadline(call) - now) > 0:
+                delay = min(delay, left)
+            else:
+                self._note_overdue(call)
+        if self.all_hung:
+            self._loop.suspended = True
+        if not self._loop.suspended or self._source.stopping:
+            return delay
+        if not self._loop.requeue_unstarted().done():
+            return 0.0
+        if now < self._paused_until:
+            return min(delay, self._paused_until - now)
+        if not self.all_hung:
+            self._loop.resume()
+        return delay
+
+    def _deadline(self, call: HandlerCall) -> float:
+        if self._timeout is not None:
+            return call.began + self._timeout
+        return max(call.began, self._source.extended_at) + self._ack_timeout
+
+    def _note_overdue(self, call: HandlerCall) -> None:
+        call.overdue = True
+        names = handling.names_of(call.message)
+        if self._timeout is None:
+            _log.warning(
+                "a handler has outlasted its queue's ack timeout: give `run` a `handler_timeout`",
+                **names,
+                ack_timeout=self._ack_timeout,
+            )
+            return
+        call.timed_out = True
+        _log.warning("a handler has timed out", **names, handler_timeout=self._timeout)
+        inbox = self._buffer.inbox
+        for message in (call.message, *call.redeliveries):
+            message.settling.timed_out |= message.bits
+            # Such an Inbox counts attempts in its database, which the handler may be using.
+            if inbox is None or not inbox.store_payloads or message is not call.message:
+                message.settling.take_away(message.bits, tried=True)
+        if call.on_timeout is not None:
+            call.on_timeout()
+
+
+def _settle_redeliveries(call: HandlerCall, *, done: bool) -> None:
+    for message in call.redeliveries:
+        if done:
+            message.ack()
+        else:
+            message.release()

@@ -1,0 +1,84 @@
+"""Calls the handlers of a blocking `run`, in the caller's thread or in one thread for each slot."""
+
+from __future__ import annotations
+
+import contextvars
+import threading
+from collections.abc import Callable
+
+from ciphermq.client import tracing
+from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.scheduler import HandlerCall, HandlerScheduler
+
+_POLL = 0.1
+"""Seconds between checks whether a thread that is waited for has timed out."""
+
+
+class HandlerThreads:
+    """The workers of one `run`. Made in its caller's thread."""
+
+    def __init__(
+        self,
+        handler: Callable[[Message], object],
+        scheduler: HandlerScheduler,
+        next_call: Callable[[], HandlerCall | None],
+    ) -> None:
+        self._handler = handler
+        self._scheduler = scheduler
+        self._next_call = next_call
+        self._context = contextvars.copy_context()
+        self._calls: dict[int, HandlerCall] = {}
+        """The running call of each slot."""
+
+    def work(self, slot: int = 0) -> None:
+        """Make the scheduler's calls in this thread, until there are no more."""
+        while (call := self._next_call()) is not None:
+            self._calls[slot] = call
+            try:
+                result = self._context.copy().run(self._call, call.message)
+            except Exception as error:  # noqa: BLE001 - whatever it is, the next one is delivered
+                ask = self._scheduler.diagnosis(call, error)
+                self._scheduler.raised(call, error, ask() if ask else None)
+            else:
+                self._scheduler.returned(call, result)
+            del self._calls[slot]
+
+    def _call(self, message: Message) -> object:
+        with tracing.continued(message):
+            return self._handler(message)
+
+    def work_in_threads(
+        self, count: int, stop: Callable[[], None], is_over: Callable[[], bool]
+    ) -> None:
+        """`work` in `count` threads. Once the receiver `is_over`, this doesn't wait for handlers
+        that have timed out."""
+        faults: list[BaseException] = []
+
+        def work(slot: int) -> None:
+            try:
+                self.work(slot)
+            except BaseException as error:  # noqa: BLE001 - raised below, in the caller's thread
+                faults.append(error)
+                stop()
+            finally:
+                ended[slot].set()
+
+        def join() -> None:
+            for slot in range(count):
+                while not ended[slot].wait(_POLL):
+                    if is_over() and (call := self._calls.get(slot)) and call.timed_out:
+                        break
+
+        ended = [threading.Event() for _ in range(count)]
+        for slot in range(count):
+            name = f"ciphermq handler {slot}"
+            threading.Thread(target=work, args=(slot,), name=name, daemon=True).start()
+        try:
+            join()
+        except BaseException:
+            # Ctrl-C: start no more handlers, and let the running ones finish.
+            stop()
+            join()
+            raise
+        if faults:
+            raise faults[0]

@@ -1,0 +1,341 @@
+"""One set of scenarios for `run`: async and blocking, without an Inbox and with each kind."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import math
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+
+from ciphermq import Client, Inbox, Message, PostgresInbox, Requeue, sync
+from ciphermq.errors import UsageError, WaitTimeout
+from support.broker import Broker
+from support.deployment import Deployment
+from support.engines import client_only
+
+pytestmark = [pytest.mark.both_engines, pytest.mark.usefixtures("short_backoff")]
+
+each_inbox = pytest.mark.parametrize("kind", ["none", "sqlite", "storing", "postgres"])
+Handler = Callable[[Message], Awaitable[None]]
+
+
+class Worker:
+    """Runs a handler for bob's queue. For the blocking receiver it may await only `hang`."""
+
+    def __init__(self, client: Client | sync.Client, open_inbox: Callable[[], Any]) -> None:
+        self.seen: list[str] = []
+        self.go = threading.Event()
+        self.blocking = isinstance(client, sync.Client)
+        self.receiver: Any = None
+        self.inbox: Any = None
+        self.task: asyncio.Task[None] | None = None
+        self._client = client
+        self._open_inbox = open_inbox
+
+    def start(self, handler: Handler, limit: int | None = None, **options: Any) -> Awaitable[None]:
+        async def handle(message: Message) -> None:
+            self.seen.append(message.text)
+            await handler(message)
+
+        def handle_blocking(message: Message) -> None:
+            with suppress(StopIteration):
+                handle(message).send(None)
+
+        def run_blocking() -> None:
+            with self._receiving(limit):
+                self.receiver.run(handle_blocking, **options)
+
+        async def run() -> None:
+            with self._receiving(limit):
+                await self.receiver.run(handle, **options)
+
+        self.task = asyncio.create_task(asyncio.to_thread(run_blocking) if self.blocking else run())
+        return self.task
+
+    @contextmanager
+    def _receiving(self, limit: int | None) -> Iterator[None]:
+        self.inbox = self._open_inbox()
+        with self.inbox or ExitStack():
+            self.receiver = self._client.receiver(inbox=self.inbox, limit=limit, timeout=30)
+            yield
+
+    async def hang(self) -> None:
+        """Wait for `go`, also after a cancellation."""
+        while not self.go.wait(None if self.blocking else 0):
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(0.01)
+
+
+@pytest.fixture
+def kind() -> str:
+    return "none"
+
+
+@pytest.fixture
+def url(kind: str, request: pytest.FixtureRequest) -> str:
+    if kind != "postgres":
+        return ""
+    found: str = request.getfixturevalue("database").url
+    with PostgresInbox(found) as inbox:
+        inbox.create_tables()
+    return found
+
+
+@pytest.fixture(params=["async", "blocking"])
+async def worker(
+    request: pytest.FixtureRequest,
+    broker: Broker,
+    bob: Client,
+    deployment: Deployment,
+    kind: str,
+    url: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> AsyncIterator[Worker]:
+    def open_inbox() -> Any:
+        if kind in ("sqlite", "storing"):
+            return Inbox(tmp_path / "inbox", store_payloads=kind == "storing")
+        return PostgresInbox(url) if url else None
+
+    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_INITIAL", 0.02)
+    client: Any = bob
+    if request.param == "blocking":
+        client = await asyncio.to_thread(sync.connect, broker.url, identity=deployment.load("bob"))
+    worker = Worker(client, open_inbox)
+    yield worker
+    worker.go.set()
+    if worker.task is not None:
+        worker.receiver.stop()
+        await asyncio.wait([worker.task])
+    if worker.blocking:
+        await asyncio.to_thread(client.close)
+
+
+async def send(bob: Client, *batches: str) -> None:
+    """Send each letter as a message."""
+    for batch in batches:
+        await bob.sender("bob").send_many(list(batch))
+
+
+async def take(bob: Client, count: int, queue: str = "bob") -> list[str]:
+    async with bob.receiver(queue, limit=count, timeout=30) as messages:
+        return [message.text async for message in messages]
+
+
+@each_inbox
+async def test_requeue_keeps_the_order(broker: Broker, bob: Client, worker: Worker) -> None:
+    await bob.update_queue("bob", max_tries=1)
+    await send(bob, *("abcde" if broker.differs("order") else ("abc", "d", "e")))
+    errors = [Requeue("down"), ExceptionGroup("", [ExceptionGroup("", [Requeue("down")])])]
+
+    async def handle(message: Message) -> None:
+        if message.text == "b" and errors:
+            raise errors.pop()
+
+    await worker.start(handle, limit=7)
+    assert worker.seen == list("abbbcde")
+    await broker.reaches("bob", 0, 0)
+
+
+@client_only
+async def test_requeue_beside_another_error_is_a_failure(bob: Client, worker: Worker) -> None:
+    await bob.update_queue("bob", max_tries=1)
+    await send(bob, "a")
+
+    async def handle(message: Message) -> None:
+        raise ExceptionGroup("", [Requeue("down"), KeyError()])
+
+    await worker.start(handle, limit=1)
+    assert await take(bob, 1, "dead.bob") == ["a"]
+
+
+@pytest.mark.parametrize("kind", ["none", "sqlite", "postgres"])
+async def test_stop_requeues_while_a_handler_works(
+    broker: Broker, bob: Client, worker: Worker
+) -> None:
+    await bob.update_queue("bob", max_tries=1)
+    await send(bob, "abc", "d")
+    running = worker.start(lambda _: worker.hang())
+    await broker.until(lambda _: bool(worker.seen))
+    worker.receiver.stop()
+    assert sorted(await take(bob, 3)) == list("bcd")
+    await send(bob, "e", "f")
+    assert await take(bob, 2) == list("ef")
+    worker.go.set()
+    await running
+    assert worker.seen == ["a"]
+    await broker.reaches("bob", 0, 0)
+
+
+async def test_closing_after_a_stop_releases_the_rest(bob: Client) -> None:
+    await send(bob, "a", "b")
+    async with bob.receiver() as receiver:
+        await receiver.next()
+        receiver.stop()
+        assert await take(bob, 1) == ["b"]
+    assert await take(bob, 1) == ["a"]
+
+
+async def test_hung_handlers_hold_no_messages(broker: Broker, bob: Client, worker: Worker) -> None:
+    await bob.update_queue("bob", max_tries=1)
+    await send(bob, "abc", "d")
+    running = worker.start(lambda _: worker.hang(), limit=3, concurrency=2, handler_timeout=0.2)
+    await broker.until(lambda _: len(worker.seen) == 2)
+    assert sorted(await take(bob, 2)) == list("cd")
+    await broker.until(lambda broker: broker.engine.queue("dead.bob") is not None)
+    assert sorted(await take(bob, 2, "dead.bob")) == list("ab")
+    await send(bob, "e")
+    assert len(worker.seen) == 2
+    worker.go.set()
+    await running
+    assert worker.seen[2:] == ["e"]
+
+
+async def test_a_handler_that_outlasts_the_ack_timeout_harms_no_other_message(
+    broker: Broker, bob: Client, worker: Worker, caplog: pytest.LogCaptureFixture
+) -> None:
+    await bob.update_queue("bob", max_tries=1, ack_timeout_ms=600)
+    stuck = await bob.sender("bob").send("a")
+    await send(bob, "b", "c")
+    running = worker.start(lambda _: worker.hang(), limit=3)
+    await broker.until(lambda _: stuck in caplog.text)
+    await broker.until(lambda broker: broker.engine.queue("dead.bob") is not None)
+    await broker.reaches("bob", 2, 0)
+    await bob.update_queue("bob", ack_timeout_ms=60_000)
+    worker.go.set()
+    await running
+    assert worker.seen == list("abc")
+
+
+async def test_a_silent_consumer_costs_only_its_first_message(broker: Broker, bob: Client) -> None:
+    """The broker protects the others where no `run` can: in a loop, or a blocked process."""
+    await bob.update_queue("bob", max_tries=2, ack_timeout_ms=100)
+    await send(bob, "a", "b", "c")
+    async with bob.receiver() as receiver:
+        await receiver.next()
+        await broker.until(lambda broker: broker.counter("deliveries") > 16)
+    await broker.reaches("bob", 2, 0)
+    assert await take(bob, 1, "dead.bob") == ["a"]
+
+
+@client_only
+async def test_a_handler_timeout_renews(broker: Broker, bob: Client, worker: Worker) -> None:
+    await bob.update_queue("bob", ack_timeout_ms=300)
+    await send(bob, "a")
+    running = worker.start(lambda _: worker.hang(), limit=1, handler_timeout=math.inf)
+    await broker.until(lambda broker: broker.counter("acks") >= 4)
+    worker.go.set()
+    await running
+    await broker.reaches("bob", 0, 0)
+
+
+@client_only
+@pytest.mark.parametrize("kind", ["sqlite", "storing", "postgres"])
+async def test_a_timed_out_transaction_does_not_commit(
+    broker: Broker, bob: Client, worker: Worker, url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    await send(bob, "a")
+
+    async def handle(message: Message) -> None:
+        if len(worker.seen) > 1:
+            return
+        with ExitStack() as stack:
+            database = [stack.enter_context(psycopg.connect(url))] if url else []
+            with pytest.raises(WaitTimeout), worker.inbox.transaction(*database, message):
+                await worker.hang()
+
+    running = worker.start(handle, limit=2, handler_timeout=0.1)
+    await broker.until(lambda _: "timed out" in caplog.text)
+    worker.go.set()
+    await running
+    assert worker.seen == ["a", "a"]
+
+
+@client_only
+async def test_a_timeout_cancels_only_its_own_call(bob: Client) -> None:
+    await bob.update_queue("bob", max_tries=1)
+    await send(bob, "ab")
+    cancellations = []
+
+    async def handle(message: Message) -> None:
+        cancellations.append(asyncio.current_task().cancelling())  # type: ignore[union-attr]
+        if message.text == "a":
+            await asyncio.Event().wait()
+
+    await bob.receiver(limit=2).run(handle, handler_timeout=0.05)
+    assert cancellations == [0, 0]
+    assert await take(bob, 1, "dead.bob") == ["a"]
+
+
+@client_only
+@pytest.mark.parametrize("worker", ["blocking"], indirect=True)
+async def test_run_does_not_wait_for_a_timed_out_thread(bob: Client, worker: Worker) -> None:
+    await send(bob, "a")
+    await worker.start(lambda _: worker.hang(), limit=1, concurrency=2, handler_timeout=0.05)
+    assert await take(bob, 1) == ["a"]
+
+
+@pytest.mark.parametrize("nacks", [False, True])
+async def test_a_redelivery_waits_for_the_handler(
+    broker: Broker, bob: Client, worker: Worker, nacks: bool
+) -> None:
+    await send(bob, "a")
+
+    async def handle(message: Message) -> None:
+        if worker.seen == ["a"]:
+            await worker.hang()
+            if nacks:
+                message.nack()
+
+    worker.start(handle, concurrency=3)
+    await broker.until(lambda _: bool(worker.seen))
+    broker.cut()
+    await broker.until(lambda broker: broker.counter("deliveries") >= 2)
+    await send(bob, "b")
+    await broker.until(lambda _: "b" in worker.seen)
+    assert worker.seen == list("ab")
+    worker.go.set()
+    await broker.reaches("bob", 0, 0)
+    assert worker.seen == list("aba" if nacks else "ab")
+
+
+@client_only
+@pytest.mark.parametrize("concurrency", [1, 2])
+async def test_each_call_gets_the_callers_context(
+    bob: Client, worker: Worker, concurrency: int
+) -> None:
+    tenant = contextvars.ContextVar("tenant", default="unset")
+    tenant.set("caller")
+    await send(bob, "abc")
+    found = []
+
+    async def handle(message: Message) -> None:
+        before = tenant.get()
+        tenant.set(message.text)
+        if not worker.blocking:
+            await asyncio.sleep(0)
+        found.append((before, tenant.get()))
+
+    await worker.start(handle, limit=3, concurrency=concurrency)
+    assert sorted(found) == [("caller", each) for each in "abc"]
+
+
+@client_only
+async def test_wrong_arguments_fail_at_the_start(bob: Client) -> None:
+    receiver: Any = bob.receiver()
+    for handler in (None, "handle", lambda: None, lambda message, database: None):
+        with pytest.raises(UsageError, match="handler"):
+            await receiver.run(handler)
+    for timeout in (0, math.nan, "5", True):
+        with pytest.raises(UsageError, match="handler_timeout"):
+            await receiver.run(asyncio.sleep, handler_timeout=timeout)
+    with pytest.raises(UsageError, match="async def"):
+        await receiver.run(print, handler_timeout=5)
+    assert not receiver.closed
