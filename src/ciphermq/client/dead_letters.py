@@ -13,7 +13,7 @@ from contextlib import suppress
 from copy import copy
 from functools import partial
 from itertools import islice
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -57,7 +57,7 @@ class _DeadBatch(msgspec.Struct, frozen=True):
     sealed: bytes = b""
 
 
-class _Content(NamedTuple):
+class _Content(msgspec.Struct, frozen=True):
     messages: Messages
     batch_id: bytes
     count: int

@@ -130,7 +130,7 @@ def test_an_administrator_purges_a_queue_whatever_its_name(window: Browser, brok
     assert window.run("document.querySelector('#said').hidden"), "the banner of another view stays"
     window.click("#tables td a[href*=pay]")
     window.until("document.querySelector('#actions button')")
-    window.click("#actions button")
+    window.click("#actions button.destructive")
     assert f" in {name}? " in window.answer_question()
     window.until("!document.querySelector('#said').hidden")
     assert window.run("document.querySelector('#said').textContent") == (
