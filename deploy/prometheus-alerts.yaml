@@ -214,3 +214,25 @@ groups:
         annotations:
           summary: "A worker of the proxy at {{ $labels.instance }} died, and its clients were cut off"
           action: "Its log says why."
+  - name: ciphermq-relay
+    rules:
+      - alert: CipherMQRelayDown
+        expr: up{job="ciphermq-relay"} == 0 or ciphermq_outbox_relay_ready == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The relay at {{ $labels.instance }} can't send"
+          action: "Messages stay in the Outbox. The relay's log and /health/ready say why."
+      - alert: CipherMQOutboxStuck
+        expr: ciphermq_outbox_oldest_age_seconds > 900
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A message has waited for {{ $value | humanizeDuration }} in the Outbox of {{ $labels.instance }}"
+          action: "If receipts are owed, start the receiver. Otherwise the relay's log has the reason."
+      - alert: CipherMQOutboxHasFailedMessages
+        expr: ciphermq_outbox_failed_messages{code!~"cancelled|batch-expired"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} messages have failed as {{ $labels.code }} in the Outbox of {{ $labels.instance }}"
+          action: "`ciphermq outbox failed` lists them. Correct the cause, then retry or cancel them."

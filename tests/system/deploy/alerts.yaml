@@ -252,3 +252,26 @@ tests:
           - {labels: '{alertname="CipherMQProxyRefusesMessages"}', value: 1}
           - {labels: '{alertname="CipherMQProxyWorkersRefuse"}', value: 1}
           - {labels: '{alertname="CipherMQProxyWorkerDied"}', value: 1}
+
+  - name: relays
+    interval: 1m
+    input_series:
+      - series: up{job="ciphermq-relay", instance="gone"}
+        values: 0x60
+      - series: ciphermq_outbox_relay_ready{instance="a"}
+        values: 1x30 0x30
+      - series: ciphermq_outbox_oldest_age_seconds{instance="a"}
+        values: 0+60x60
+      - series: ciphermq_outbox_oldest_age_seconds{instance="b"}
+        values: 5x60
+      - series: ciphermq_outbox_failed_messages{instance="a", code="no-receipt"}
+        values: 0x30 1x30
+      - series: ciphermq_outbox_failed_messages{instance="b", code="cancelled"}
+        values: 1x60
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="CipherMQRelayDown"}', value: 2}
+          - {labels: '{alertname="CipherMQOutboxStuck"}', value: 1}
+          - {labels: '{alertname="CipherMQOutboxHasFailedMessages"}', value: 1}

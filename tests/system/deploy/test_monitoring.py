@@ -12,6 +12,7 @@ import pytest
 
 from ciphermq import sync
 from ciphermq._common.http.metrics import full_name, render
+from ciphermq.client.outbox import monitoring as relay
 from ciphermq.server import metrics as broker
 from ciphermq.server.settings.values import Address
 from ciphermq.testing.processes import free_port
@@ -37,6 +38,7 @@ def test_every_metric_exists() -> None:
     families = [
         *((broker.PREFIX, family) for family in (*broker.FAMILIES, *broker.QUEUE_FAMILIES)),
         *((proxy.PREFIX, family) for family in proxy.FAMILIES),
+        *((relay.PREFIX, family) for family in relay.FAMILIES),
     ]
     names = {full_name(*family) for family in families}
     names |= {f"{full_name(*each)}_bucket" for each in families if each[1].kind == "histogram"}

@@ -415,7 +415,9 @@ class Relay:
             await self._active.wipe_log_after(OUTBOX_WIPE)
             if self._active.in_flight:
                 return
-        if self._waiters and await self._in_thread(self._rows.empty):
+        if not self._waiters:
+            return
+        if await self._in_thread(self._rows.empty):
             self._wake_waiters(await self._in_thread(self._rows.reader.first_skipped))
 
     def _wake_waiters(self, skipped: CipherMQError | None) -> None:
