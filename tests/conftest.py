@@ -1,6 +1,6 @@
 """What every test shares: how hard hypothesis looks, ports nobody else has, no writes to nobody.
 
-`HYPOTHESIS_PROFILE=thorough make test` looks a hundred times as hard, with fresh randomness.
+`HYPOTHESIS_PROFILE=thorough make test` looks two hundred times as hard, with fresh randomness.
 `make test ARGS=--shuffle` runs the tests in another order, to find those that need theirs.
 """
 
@@ -20,18 +20,33 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from ciphermq.testing.processes import free_port as find_free_port
-from support import parts
+from support import parts, shortcuts, workers
 from support.certificates import certificates, certificates_template
+from support.preloading import fork_servers, preloaded_commands
 from support.released import each_release, release_b1, release_b2
+from support.shortcuts import cached_key_derivation, cheap_http_clients
 from support.shuffle import shuffled
+from support.soak import SOAK, sized
+from support.virtual_time import virtual_time
 
-__all__ = ["certificates", "certificates_template", "each_release", "release_b1", "release_b2"]
+__all__ = [
+    "cached_key_derivation",
+    "certificates",
+    "certificates_template",
+    "cheap_http_clients",
+    "each_release",
+    "fork_servers",
+    "preloaded_commands",
+    "release_b1",
+    "release_b2",
+    "virtual_time",
+]
 
 # The suite must give one answer for one tree, on a busy machine as on an idle one: the same
 # examples every time, and no verdict from a clock.
 settings.register_profile(
     "ci",
-    max_examples=60,
+    max_examples=sized(30, soak=200),
     deadline=None,
     derandomize=True,
     database=None,
@@ -69,6 +84,8 @@ for number, handler in {
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+shortcuts.keep_temporary_files_in_memory()
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """A random order is asked for with ``--shuffle``, and repeated with ``--shuffle=SEED``."""
@@ -98,15 +115,27 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return parts.is_left_out(collection_path, config.option.part) or None
 
 
+@pytest.hookimpl(trylast=True)  # after the selection by -k and -m
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     kept = parts.selected(items, config.option.part)
+    if not SOAK:
+        kept = [item for item in kept if not item.get_closest_marker("soak")]
     if len(kept) < len(items):
         config.hook.pytest_deselected(items=list(set(items) - set(kept)))
         items[:] = kept
     if config.option.shuffle:
         items[:] = shuffled(items, config.option.shuffle)
-    # These wait for each other. At the front they all go to one worker, and no other one idles.
-    items.sort(key=lambda item: "rabbitmq_alone" not in getattr(item, "fixturenames", ()))
+    if worker := getattr(config, "workerinput", None):
+        items[:] = workers.slow_first(items, worker["workercount"])
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Let one worker compile a test module, so that the others find its bytecode."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with workers.one_at_a_time(collector.path):
+        return (yield)
 
 
 # A full garbage collection would look at the million objects of all imported modules and collected

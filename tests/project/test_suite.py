@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
+import pytest
+
 from support.released import environment
+from support.soak import SOAK
+from support.workers import slow_first
 
 IGNORED = "import signal; print([n for n in (1, 2, 3) if signal.getsignal(n) is signal.SIG_IGN])"
 
@@ -17,6 +23,34 @@ def test_processes_of_a_suite_in_the_background_get_signals() -> None:
     )
     shell = ["sh", "-c", 'trap "" HUP INT QUIT; exec "$@"', "sh", sys.executable, "-c", suite]
     assert subprocess.check_output(shell, cwd=Path(__file__).parents[1], text=True) == "[]\n"
+
+
+@pytest.mark.skipif(SOAK, reason="a soak run forks no commands")
+def test_a_forked_command_behaves_like_a_started_one(
+    tmp_path: Path, fork_servers: dict[tuple[str, str], object]
+) -> None:
+    def outcome(*flags: str) -> tuple[int, bytes, bytes]:
+        done = subprocess.run(
+            [sys.executable, *flags, "-m", "ciphermq", "status"],
+            cwd=tmp_path,
+            env={**os.environ, "CIPHERMQ_IDENTITY": "./nobody"},
+            capture_output=True,
+            check=False,
+        )
+        return done.returncode, done.stdout, done.stderr
+
+    forked = outcome()
+    assert fork_servers
+    assert b"nobody" in forked[2]
+    assert forked == outcome("-B")  # an interpreter's flag needs a real start
+
+
+@pytest.mark.parametrize("workers", [1, 4, 64])
+def test_the_order_for_workers_keeps_every_test(
+    request: pytest.FixtureRequest, workers: int
+) -> None:
+    items = request.session.items
+    assert Counter(slow_first(items, workers)) == Counter(items)
 
 
 def test_released_code_runs_instead_of_todays(each_release: Path) -> None:

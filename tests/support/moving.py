@@ -89,11 +89,19 @@ class Site:
     def _passwords(self) -> dict[str, str]:
         return {SOURCE_VARIABLE: self.blue.node.password, TARGET_VARIABLE: self.green.node.password}
 
-    async def start(self, *words: str, code: Path | None = None) -> Process:
+    async def start(
+        self, *words: str, code: Path | None = None, through_ctl: bool = False
+    ) -> Process:
         """Start the command as a process. `code` is another release's `src`."""
-        program = [str(CTL)] if code is None else [sys.executable, "-m", "ciphermq.proxy.ctl"]
+        socket = str(self.proxy.socket)
+        if code is not None:
+            program = [sys.executable, "-m", "ciphermq.proxy.ctl", socket, "vhost", "move"]
+        elif through_ctl:
+            program = [str(CTL), socket, "vhost", "move"]
+        else:  # what the control program executes; this can be preloaded
+            program = [sys.executable, "-m", main.__name__, socket]
         return await asyncio.create_subprocess_exec(
-            *(*program, str(self.proxy.socket), "vhost", "move", *self._arguments(words)),
+            *(*program, *self._arguments(words)),
             env=os.environ | self._passwords | ({} if code is None else {"PYTHONPATH": str(code)}),
             stdout=PIPE,
             stderr=PIPE,
@@ -102,7 +110,7 @@ class Site:
 
     async def move_as_process(self, *words: str, expect: int = DONE) -> str:
         """Like `move`, for tests whose own work would hold up the event loop."""
-        process = await self.start(*words)
+        process = await self.start(*words, through_ctl=True)
         out, err = await process.communicate()
         return self._checked(out.decode() + err.decode(), process.returncode, expect)
 

@@ -16,6 +16,8 @@ from pathlib import Path
 
 import pytest
 
+from support.workers import one_at_a_time, shared_directory
+
 RELEASED = "4deef4c"
 RELEASE_B1 = "79108110"
 RELEASE_B2 = "9ee9632b"
@@ -23,8 +25,14 @@ TODAY = Path(__file__).resolve().parents[2] / "src"
 
 
 def source_of(commit: str, factory: pytest.TempPathFactory) -> Path:
-    """The `src` of a commit, unpacked once for each test process."""
-    source = factory.getbasetemp() / f"released-{commit}" / "src"
+    """The `src` of a commit, unpacked once for all workers, which so share its bytecode."""
+    directory = shared_directory(factory)
+    with one_at_a_time(directory):
+        return _unpack(commit, directory)
+
+
+def _unpack(commit: str, directory: Path) -> Path:
+    source = directory / f"released-{commit}" / "src"
     if source.exists():
         return source
     archive = subprocess.run(
@@ -37,7 +45,7 @@ def source_of(commit: str, factory: pytest.TempPathFactory) -> Path:
     if commit == RELEASED:
         # That release logs through structlog, which is not installed. The next release won't need
         # it.
-        logger = source_of(RELEASE_B1, factory) / "ciphermq/telemetry"
+        logger = _unpack(RELEASE_B1, directory) / "ciphermq/telemetry"
         for module in ("logger.py", "record.py"):
             shutil.copy(logger / module, source / "ciphermq/telemetry")
     return source

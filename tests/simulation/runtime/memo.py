@@ -22,6 +22,7 @@ from ciphermq.crypto.pki.verify import ChainVerifier
 T = TypeVar("T")
 
 _MOST_RESULTS: Final = 512
+_MISSING: Final[Any] = object()
 
 
 class Memo(Generic[T]):
@@ -33,9 +34,13 @@ class Memo(Generic[T]):
     def get(self, key: Hashable, compute: Callable[[], T]) -> T:
         """The result for `key`. An exception of `compute` is not remembered."""
         results = self._results
-        results[key] = result = results.pop(key) if key in results else compute()
+        # Each step is atomic, because tests outside the simulation call this from real threads.
+        result = results.pop(key, _MISSING)
+        if result is _MISSING:
+            result = compute()
+        results[key] = result
         if len(results) > _MOST_RESULTS:
-            del results[next(iter(results))]
+            results.pop(next(iter(results.copy())), None)
         return result
 
 
