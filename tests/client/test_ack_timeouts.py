@@ -19,6 +19,7 @@ from support.broker import Broker
 
 
 @pytest.mark.parametrize("together", [True, False])
+@pytest.mark.usefixtures("virtual_time")
 async def test_prefetched_messages_do_not_time_out(
     broker: Broker, alice: Client, bob: Client, together: bool
 ) -> None:
@@ -46,6 +47,7 @@ async def test_prefetched_messages_do_not_time_out(
 
 
 @pytest.mark.parametrize("prefetch", [1, 100])
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_slow_handler_causes_no_duplicates(
     broker: Broker, alice: Client, bob: Client, prefetch: int
 ) -> None:
@@ -64,6 +66,7 @@ async def test_a_slow_handler_causes_no_duplicates(
     assert broker.queue("hasty") == (0, 0)
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_timed_out_deliveries_are_forgotten(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
@@ -158,6 +161,7 @@ def test_a_transient_request_does_not_take_the_renewal_of_stored_messages() -> N
     assert session.renewed == [1]
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_late_nack_loses_nothing_at_a_broker_that_ignores_it(
     broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

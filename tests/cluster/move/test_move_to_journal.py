@@ -251,10 +251,21 @@ async def test_a_server_that_is_started_meanwhile_loses_nothing(
 ) -> None:
     monkeypatch.setattr(to_journal, "_DISCONNECT_TIMEOUT", 0.1)
     monkeypatch.setattr(to_journal, "_SETTLE_TIME", 3600.0)
+    read_expired, emptied, started = MoveToJournal._read_expired, asyncio.Event(), asyncio.Event()
+
+    async def wait_for_the_other(self: MoveToJournal) -> None:
+        """A server that starts during a reading takes its mark, which gives another refusal."""
+        emptied.set()
+        await started.wait()
+        await read_expired(self)
+
+    monkeypatch.setattr(MoveToJournal, "_read_expired", wait_for_the_other)
     async with moves.cluster() as engine:
         await engine.declare_queue(QueueSpec("q"))
     async with moves.embedded() as engine:
+        await emptied.wait()
         async with moves.cluster() as other:
+            started.set()
             await publish(other, batch())
             await consume(other)
             await until(lambda: "1 other" in moves.note.reason, "a refusal")

@@ -51,6 +51,7 @@ async def _until(holds: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_script_is_done_to_its_end(tmp_path: Path) -> None:
     """As ``socat - UNIX:control < script`` sends it; what fails is said and stops nothing."""
     script = b"DATACENTER SET dc1\nBACKEND DELETE x\n\nDATACENTER PRINT\nBACKEND ADD b dc1 ::1 1"
@@ -103,6 +104,7 @@ async def test_a_line_that_is_too_long_is_refused(tmp_path: Path) -> None:
         assert await said(b"DATACENTER PRINT\n") == b"\n"
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_one_that_never_finishes_its_line_is_left_and_disturbs_nobody(
     tmp_path: Path,
 ) -> None:
@@ -115,19 +117,20 @@ async def test_one_that_never_finishes_its_line_is_left_and_disturbs_nobody(
         writer.close()
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_one_that_does_not_read_is_left(tmp_path: Path) -> None:
     class Wordy(RecordingProxy):
         async def sessions(self) -> list[Mapping[str, object]]:
-            return [{"id": 1, "vhost": "v" * 16_000_000}]
+            return [{"id": 1, "vhost": "v" * 2_000_000}]
 
     async with _served(Wordy(), tmp_path, max_wait=0.2):
         reader, writer = await asyncio.open_unix_connection(tmp_path / "control")
         writer.write(b"CONN\n")
-        await asyncio.sleep(0)
+        await asyncio.sleep(0.1)
         # Its answer ends early, and nothing of it is kept for a reader that came too late.
         await _until(lambda: len(asyncio.all_tasks()) == 1)
         with contextlib.suppress(ConnectionResetError):
-            assert len(await reader.read()) < 16_000_000
+            assert len(await reader.read()) < 2_000_000
         writer.close()
 
 

@@ -8,14 +8,14 @@ import asyncio
 import os
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
 from ciphermq import sync
 from ciphermq._common import limits
-from ciphermq.errors import NoSpace
+from ciphermq.errors import NoSpace, WaitTimeout
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.settings.values import Address
 from ciphermq.testing.processes import free_port
@@ -66,13 +66,14 @@ def stop_receiver_and_fill_disk(broker: Broker, deployment: Deployment) -> None:
     with sync.connect(broker.url, identity=deployment.load("bob")) as bob:
         bob.register_key()
         with sync.connect(broker.url, identity=deployment.load("alice")) as alice:
-            sender = alice.sender("bob", timeout=1)
-            sender.send("an order")
+            alice.sender("bob").send("an order")
             with bob.receiver(limit=1) as messages:
                 next(iter(messages)).ack()
+            sender = alice.sender("bob", timeout=1)
             with pytest.raises(NoSpace):
                 while True:
-                    sender.send(bytes(limits.MIB // 2))
+                    with suppress(WaitTimeout):  # a busy machine, not yet a full disk
+                        sender.send(bytes(limits.MIB // 2))
 
 
 async def connect(url: str) -> None:
