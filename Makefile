@@ -10,6 +10,9 @@ PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
 PIP    := $(BIN)/python -m pip --disable-pip-version-check --quiet
+# `make lint` runs test_tidy.py.
+PYTEST := $(BIN)/python -m pytest --numprocesses auto --dist worksteal --ignore tests/project/test_tidy.py
+QUICK  := $(addprefix tests/,client common crypto protocol server transport)
 # An editable installation doesn't follow changes of these: they are compiled or copied.
 COMPILED := $(shell find src -name '*.c') src/ciphermq/proxy/ctl.py
 LOCK   := $(VENV)/lock/bin/pip-compile --quiet --strip-extras --generate-hashes --no-emit-index-url \
@@ -18,7 +21,7 @@ LOCK   := $(VENV)/lock/bin/pip-compile --quiet --strip-extras --generate-hashes 
 SHELL       := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-without test-versions test-pythons test-lowest test-fips test-deploy faults simulate simulate-years simulate-history simulate-branches fuzz services lint format bench docs lock clean
+.PHONY: help demo check test soak test-without test-versions test-pythons test-lowest test-fips test-deploy faults simulate simulate-years simulate-history simulate-branches fuzz services lint format bench docs lock clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -26,8 +29,14 @@ help: ## this list
 demo: $(VENV)/.run ## 100,000 messages through a broker that is killed on the way
 	@$(BIN)/ciphermq demo $(ARGS)
 
+check: lint ## before a commit: lint, and the core's quick tests
+	@$(PYTEST) --part core -m 'not (slow or long or crash)' $(QUICK) $(ARGS)
+
 test: $(VENV)/.dev services ## the whole suite, kills and all (PART=core, or ARGS='-k journal', for less)
-	@$(BIN)/python -m pytest --numprocesses auto --dist worksteal $(if $(PART),--part $(PART)) $(ARGS)
+	@$(PYTEST) $(if $(PART),--part $(PART)) $(ARGS)
+
+soak: $(VENV)/.dev services ## the suite at full sizes, with more seeds and every benchmark (PART and ARGS as above)
+	@LONG_TESTS=1 $(PYTEST) --timeout 580 $(if $(PART),--part $(PART)) $(ARGS)
 
 test-without: $(VENV)/.dev services ## what remains of the suite when extensions are deleted (WITHOUT=v1,zmq; else all)
 	@$(BIN)/python tests/without.py $(or $(WITHOUT),all) --numprocesses auto --dist worksteal $(ARGS)

@@ -15,9 +15,11 @@ from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.crypto.keystore.files import is_elsewhere
 from support import softhsm
 from support.demo import processes_in, start, until
+from support.soak import sized
 
 pytestmark = pytest.mark.crash
 
+COUNT = sized(3000, soak=20_000)
 MEMBERS = {
     "sent",
     "confirmed",
@@ -32,13 +34,13 @@ MEMBERS = {
 
 @pytest.mark.long
 def test_the_result_as_json(tmp_path: Path) -> None:
-    process = start(tmp_path, "--messages", "20000", "--json")
+    process = start(tmp_path, "--messages", str(COUNT), "--json")
     output, errors = process.communicate(timeout=200)
     assert process.returncode == 0, errors
     assert errors == ""
     found = json.loads(output)
     assert found.keys() >= MEMBERS
-    assert found["sent"] == found["confirmed"] == found["received"] == 20_000
+    assert found["sent"] == found["confirmed"] == found["received"] == COUNT
     assert found["lost"] == found["shown_twice"] == 0
     assert found["checksum_equal"] is True
     assert found["kills"] == 2
@@ -52,11 +54,11 @@ def test_with_the_receivers_key_on_a_token(tmp_path: Path) -> None:
     """The receiver opens messages, also after a kill, with a key that never leaves the token."""
     softhsm.require()
     kept = tmp_path / "kept"
-    process = start(tmp_path, "--messages", "20000", "--softhsm", "--json", "--keep", str(kept))
+    process = start(tmp_path, "--messages", str(COUNT), "--softhsm", "--json", "--keep", str(kept))
     output, errors = process.communicate(timeout=200)
     assert process.returncode == 0, errors
     found = json.loads(output)
-    assert found["sent"] == found["confirmed"] == found["received"] == 20_000
+    assert found["sent"] == found["confirmed"] == found["received"] == COUNT
     assert (found["lost"], found["shown_twice"], found["kills"]) == (0, 0, 2)
     assert found["checksum_equal"] is True
     bob = kept / "run" / "deployment" / "identities" / "bob"

@@ -15,6 +15,7 @@ from ciphermq.cli.demo.lost_broker import check_payments
 from ciphermq.cli.main import run
 from support.demo import processes_in, start
 from support.postgres import required_binaries
+from support.soak import sized, soak_only
 
 pytestmark = pytest.mark.crash
 
@@ -28,21 +29,24 @@ def directory() -> Iterator[Path]:
 
 
 @pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("database", ["sqlite", "postgres"])
+@pytest.mark.parametrize("database", [soak_only("sqlite"), "postgres"])
 def test_every_effect_happens_once(database: str, directory: Path) -> None:
     kept, more = directory / "kept", []
     if database == "postgres":
         required_binaries()
         more = ["--postgres"]
+    count = sized(1000, soak=100_000)
+    more += ["--messages", str(count)]
     process = start(directory, "--lose-broker", "--json", "--keep", str(kept), *more)
     output, errors = process.communicate(timeout=850)
     assert (process.returncode, errors) == (0, "")
     found = json.loads(output)
-    assert found["sent"] == found["payments"] == 100_000
+    assert found["sent"] == found["payments"] == count
     assert [found[each] for each in ("lost", "twice", "wrong", "without_receipt")] == [0] * 4
     assert (found["kills"], found["deletions"]) == (11, 2)
-    assert found["deleted_messages"] >= 20_000
+    assert found["deleted_messages"] >= count // 5
     assert "store id has changed" in (kept / "run" / "worker-1.log").read_text()
     assert processes_in(directory) == []
     if database == "sqlite":  # not by the demo's own comparison

@@ -22,11 +22,12 @@ from ciphermq.protocol.cmq2.frames import Hello
 from ciphermq.testing.processes import CommandProcess, free_port
 from ciphermq.transport.dialler import dial
 from support.deployment import Deployment, make_deployment
+from support.soak import sized
 
 pytestmark = pytest.mark.crash
 
 NAMES = ["alice", "bob", "carol", "dave"]
-MESSAGES = 300
+MESSAGES = sized(60, soak=300)
 """How many each sender sends that is not revoked."""
 ZMQ = pytest.param(True, marks=pytest.mark.needs("zmq"), id="zmq")
 ZMQ_AND_V1 = pytest.param(True, marks=pytest.mark.needs("zmq", "v1"), id="zmq and 1.x")

@@ -34,6 +34,8 @@ def open_directory() -> Iterator[Path]:
 
 
 @pytest.mark.long
+@pytest.mark.slow
+@pytest.mark.soak
 def test_a_cluster_loses_nothing(open_directory: Path) -> None:
     process = start(open_directory, "--cluster", "--seconds", "0", "--json")
     output, errors = process.communicate(timeout=220)

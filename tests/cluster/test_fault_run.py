@@ -17,6 +17,7 @@ from cluster.faults.run import KindResult, Result, plan
 from cluster.faults.steps import Step, read_steps
 from support.postgres import required_binaries
 from support.rabbitmq import require_rabbitmq
+from support.soak import sized
 
 TESTS = Path(__file__).parents[1]
 
@@ -33,20 +34,31 @@ def run(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.crash
 @pytest.mark.timeout(580)
 def test_nothing_is_lost_by_a_cut_network_a_full_disk_and_restarts(tmp_path: Path) -> None:
     require_rabbitmq()
     required_binaries()
-    kinds = ["node-cut-off", "disk-full", "nodes-restarted", "replicas-ended"]
-    if os.geteuid():
-        kinds = kinds[-2:]
+    kinds = ["server-killed", "replicas-ended", *sized([], soak=["nodes-restarted"])]
+    if not os.geteuid():
+        kinds += ["node-cut-off", "disk-full"]
     logs = tmp_path / "logs"
-    words = ("--kinds", ",".join(kinds), "--faults", "4", "--seed", "1", "--logs", str(logs))
-    made = run(*words, "--json")
+    words = (
+        "--kinds",
+        ",".join(kinds),
+        "--faults",
+        str(len(kinds)),
+        "--seed",
+        "1",
+        "--logs",
+        str(logs),
+    )
+    # Most of the time goes into waiting for nodes, while the senders go on at this pace.
+    made = run(*words, *sized(("--pause", "0.2"), soak=()), "--json")
     assert made.returncode == 0, made.stderr
     found: dict[str, Any] = json.loads(made.stdout)
-    assert found["faults"] == 4
+    assert found["faults"] == len(kinds)
     assert found["held"]
     assert found["received"] >= found["confirmed"] > 100
 

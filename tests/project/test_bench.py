@@ -1,6 +1,6 @@
 """The benchmarks run, and report what they measured. No test judges a speed.
 
-Most of them run with ``LONG_TESTS=1`` only: each starts many processes. `mypy` checks them all.
+Most of them run only in `make soak`: each starts many processes. `mypy` checks them all.
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ from support import softhsm
 from support.postgres import required_binaries
 
 pytestmark = [pytest.mark.long, pytest.mark.crash]
-long = pytest.mark.skipif(os.environ.get("LONG_TESTS") != "1", reason="LONG_TESTS=1 runs it")
 with_nats = pytest.mark.skipif(
     shutil.which("nats-server") is None,
     reason="needs nats-server (Debian: apt install nats-server)",
@@ -122,6 +121,7 @@ def children(pid: int) -> dict[int, str]:
         pytest.param(["peers", "--peers", "nats"], "nats-server\x00", marks=with_nats),
     ],
 )
+@pytest.mark.soak
 def test_a_benchmark_that_is_ended_leaves_nothing(
     words: list[str], program: str, tmp_path: Path
 ) -> None:
@@ -143,6 +143,7 @@ def test_a_benchmark_that_is_ended_leaves_nothing(
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.soak
 def test_end_to_end(tmp_path: Path) -> None:
     found = bench("queue", 100, tmp_path)
     assert found["messages_per_second"] > 0
@@ -153,6 +154,7 @@ def test_end_to_end(tmp_path: Path) -> None:
     assert found["alone"]["p50_ms"] <= found["alone"]["p99_ms"]
 
 
+@pytest.mark.soak
 def test_the_relay(tmp_path: Path) -> None:
     found = bench("relay", 3000, tmp_path)
     (broker,), (relay,) = found["rounds"]["broker"], found["rounds"]["relay"]
@@ -160,6 +162,7 @@ def test_the_relay(tmp_path: Path) -> None:
     assert found["broker_by_relay"] == round(broker / relay, 2)
 
 
+@pytest.mark.soak
 def test_requests(tmp_path: Path) -> None:
     found = bench("requests", 300, tmp_path)
     assert [each["at_once"] for each in found["results"]] == [1, 200]
@@ -169,6 +172,7 @@ def test_requests(tmp_path: Path) -> None:
         assert each["p50_ms"] <= each["p99_ms"]
 
 
+@pytest.mark.soak
 def test_what_waits(tmp_path: Path) -> None:
     found = bench("waiting", 600, tmp_path)
     many, one = found["results"]
@@ -178,6 +182,7 @@ def test_what_waits(tmp_path: Path) -> None:
         assert each["restart_seconds"] > 0
 
 
+@pytest.mark.soak
 def test_a_backlog(tmp_path: Path) -> None:
     found = bench("backlog", 400, tmp_path)
     assert found["messages"] == 400
@@ -191,10 +196,11 @@ def test_a_backlog(tmp_path: Path) -> None:
     "names",
     [
         pytest.param(["nats"], marks=with_nats),
-        pytest.param(["ciphermq", "nats", "nats-synced"], marks=long),
-        pytest.param(["rabbitmq-quorum", "rabbitmq-classic"], marks=long),
+        pytest.param(["ciphermq", "nats", "nats-synced"], marks=pytest.mark.soak),
+        pytest.param(["rabbitmq-quorum", "rabbitmq-classic"], marks=pytest.mark.soak),
     ],
 )
+@pytest.mark.soak
 def test_the_peers(names: list[str], tmp_path: Path) -> None:
     work, file, picture = tmp_path / "work", tmp_path / "metrics", tmp_path / "rates.svg"
     work.mkdir()
@@ -225,9 +231,12 @@ def test_the_peers(names: list[str], tmp_path: Path) -> None:
     ("names", "rows"),
     [
         (["ciphermq"], ["loop", "at-1000", "request", "transient"]),
-        pytest.param(["ciphermq", "nats", "rabbitmq-quorum"], list(ROWS), marks=[long, with_nats]),
+        pytest.param(
+            ["ciphermq", "nats", "rabbitmq-quorum"], list(ROWS), marks=[pytest.mark.soak, with_nats]
+        ),
     ],
 )
+@pytest.mark.soak
 def test_everyday(names: list[str], rows: list[str], tmp_path: Path) -> None:
     work, file = tmp_path / "work", tmp_path / "metrics"
     work.mkdir()
@@ -303,7 +312,7 @@ def test_wrong_options_are_refused(
     assert named in capsys.readouterr().err.splitlines()[-1]
 
 
-@long
+@pytest.mark.soak
 def test_one_x(tmp_path: Path) -> None:
     required_binaries()
     found = bench("one-x", 300, tmp_path)
@@ -318,7 +327,7 @@ def test_one_x(tmp_path: Path) -> None:
         assert each["metadata_rows_behind"] >= 0
 
 
-@long
+@pytest.mark.soak
 def test_hsm(tmp_path: Path) -> None:
     softhsm.require()
     found = bench("hsm", 3000, tmp_path)
@@ -342,7 +351,7 @@ def test_hsm(tmp_path: Path) -> None:
     assert found["most_token_calls_per_batch"] == 1.0
 
 
-@long
+@pytest.mark.soak
 def test_what_logs_cost(tmp_path: Path) -> None:
     found = bench("logging", 300, tmp_path)
     assert [each["path"] for each in found["results"]] == [
@@ -356,7 +365,7 @@ def test_what_logs_cost(tmp_path: Path) -> None:
     assert min(one_x) >= 3 * 300
 
 
-@long
+@pytest.mark.soak
 def test_cmq2_with_each_catalog(tmp_path: Path) -> None:
     required_binaries()
     found = bench("catalogs", 3000, tmp_path)
@@ -367,7 +376,7 @@ def test_cmq2_with_each_catalog(tmp_path: Path) -> None:
         assert each["metadata_rows_dropped"] == 0
 
 
-@long
+@pytest.mark.soak
 def test_zeromq(tmp_path: Path) -> None:
     found = bench("zmq", 50, tmp_path)
     assert [each["bytes"] for each in found["results"]] == [100, 1024, 65_536, 1_048_576]
@@ -379,7 +388,7 @@ def test_zeromq(tmp_path: Path) -> None:
         assert each["tls_over_curve"]["one_way"]["messages_per_second"] > 0
 
 
-@long
+@pytest.mark.soak
 def test_the_proxy(tmp_path: Path) -> None:
     found = bench("proxy", 2000, tmp_path)
     ours = {"ciphermq_1", "ciphermq_2"}

@@ -12,8 +12,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 
 
-@pytest.mark.long
-@pytest.mark.sample
+@pytest.mark.soak
 def test_many_clients(tmp_path: Path) -> None:
     words = ["--json", "--messages", "100", "--rounds", "1", "--pairs", "2"]
     done = subprocess.run(

@@ -11,7 +11,7 @@ import pytest
 
 from support.postgres import required_binaries
 
-pytestmark = [pytest.mark.long, pytest.mark.crash]
+pytestmark = [pytest.mark.soak, pytest.mark.crash]
 
 
 def test_the_rates_stand_beside_those_without_us(tmp_path: Path) -> None:

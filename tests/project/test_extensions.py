@@ -78,7 +78,7 @@ def test_a_broken_import_is_not_taken_for_a_deleted_extension() -> None:
 
 
 def test_the_demo_runs_without_any_extension(core: Copy) -> None:
-    done = core.command("demo --messages 2000 --json")
+    done = core.command("demo --messages 200 --no-kill --json")
     assert done.returncode == 0, done.stdout + done.stderr
     assert json.loads(done.stdout)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import resource
 import subprocess
 import sys
@@ -18,10 +17,11 @@ from proxy_running import alive, children
 from support import crowd, small_broker
 from support.proxy import Proxy
 from support.rabbitmq import wait_until
+from support.soak import sized
 
 pytestmark = pytest.mark.long
 
-HELD, FAILING = (5000, 10_000) if os.environ.get("LONG_TESTS") == "1" else (1500, 1600)
+HELD, FAILING = sized((1500, 1600), soak=(5000, 10_000))
 MEMORY_KB = 16
 """The most memory that a session may use. It uses 3 to 4 KB when nothing waits to be sent."""
 

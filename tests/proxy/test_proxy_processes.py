@@ -21,6 +21,7 @@ from ciphermq.proxy.messages import Taken, TakeOver
 from ciphermq.proxy.supervisor.takeover import Takeover, handover_path
 from support.amqp import Broker, Closed, connect
 from support.proxy import Proxies, Proxy
+from support.soak import soak_only
 
 
 async def test_two_workers_serve_under_one_control(proxy_pool: Proxies) -> None:
@@ -187,7 +188,7 @@ class Successor:
         await self.process.communicate()
 
 
-@pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.parametrize("workers", [1, soak_only(3)])
 async def test_a_restart_drops_nothing(workers: int) -> None:
     async with Broker() as broker:
         with Proxy("--handover-drain", "60", workers=2) as proxy:

@@ -14,9 +14,10 @@ from simulation import features
 from simulation.command import digests, simulate
 from simulation.plan import FAULT_KINDS, plan_of
 from simulation.run import uses_openssl
+from support.soak import sized
 
 FIRST_SEEDS: Final = 100
-SHARES: Final = 6
+SHARES: Final = sized(1, soak=6)
 """The seeds are divided among so many tests, which can run at the same time."""
 
 
@@ -30,8 +31,27 @@ def first_with_each_feature() -> list[int]:
     return sorted(set(first.values()))
 
 
+def traits(seed: int) -> set[object]:
+    plan = plan_of(seed).adjusted()
+    faults = {("fault", fault.kind) for fault in plan.faults}
+    return {*plan.features, *faults, (plan.hostile, uses_openssl(seed))}
+
+
+def covering(seeds: list[int]) -> list[int]:
+    """A few of the seeds, which together have all their features, faults and kinds of broker."""
+    missing = {seed: traits(seed) for seed in seeds}
+    chosen = []
+    while any(missing.values()):
+        best, covered = max(missing.items(), key=lambda each: len(each[1]))
+        chosen.append(best)
+        missing = {seed: found - covered for seed, found in missing.items()}
+    return sorted(chosen)
+
+
+@cache
 def fixed_seeds() -> list[int]:
-    return sorted({*range(FIRST_SEEDS), *first_with_each_feature()})
+    seeds = sorted({*range(FIRST_SEEDS), *first_with_each_feature()})
+    return sized(covering(seeds), soak=seeds)
 
 
 def run_seeds(seeds: Iterable[int], hash_seed: int = 1) -> list[str]:
@@ -53,7 +73,8 @@ def test_a_forced_feature_is_in_every_seed() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("share", range(SHARES))
-def test_the_seeds_keep_every_promise(share: int) -> None:
+@pytest.mark.timeout(580)
+def test_the_seeds_keep_every_promise_and_replay(share: int) -> None:
     seeds = fixed_seeds()[share::SHARES]
     lines = run_seeds(seeds)
     assert list(digests(lines)) == seeds
@@ -68,21 +89,16 @@ def test_the_seeds_keep_every_promise(share: int) -> None:
     assert counts["engine: compaction_dropped_segments"] > 0
     assert sum(count for what, count in counts.items() if what.startswith("FAULT")) > len(seeds)
 
-
-@pytest.mark.slow
-@pytest.mark.parametrize("share", range(2))
-def test_a_seed_replays_with_other_keys_and_hashes_after_other_seeds(share: int) -> None:
-    def differing(seeds: list[int]) -> list[int]:
-        one = digests(run_seeds(seeds))
-        other = digests(run_seeds(reversed(seeds), hash_seed=2))
+    def differing(first: list[str]) -> list[int]:
+        """Replay the seeds with other keys and hashes, and each after other seeds."""
+        one, other = digests(first), digests(run_seeds(reversed(seeds), hash_seed=2))
         return [seed for seed in seeds if one[seed] != other[seed]]
 
-    seeds = first_with_each_feature()[share::2]
     # Ciphertext is really random. If a fault tears a single byte of it, that byte is right all the
     # same once in 256 runs, and the run takes another course. Any other cause shows again.
-    suspects = differing(seeds)
+    suspects = differing(lines)
     for _ in range(2):
-        suspects = suspects and [seed for seed in differing(seeds) if seed in suspects]
+        suspects = suspects and [seed for seed in differing(run_seeds(seeds)) if seed in suspects]
     assert suspects == []
 
 

@@ -16,6 +16,7 @@ import pytest
 
 from ciphermq.cli.main import run
 from support.classic import EXCHANGE, KEY, QUEUE, ClassicDeployment
+from support.soak import soak_only
 from support.v1_clients import TLS_1_2, Binding, PipelinedSender, Place, Receiver, Sender
 from support.v1_server import confirmed_acks, receiving, threaded_server, write_config
 from support.v1_server import until as eventually
@@ -123,7 +124,7 @@ def test_every_generations_files_run_unchanged(
 
 @pytest.mark.parametrize(
     "protocol",
-    [pytest.param("PROTOCOL_TLSv1_2", marks=pytest.mark.long), "PROTOCOL_TLS_CLIENT"],
+    [soak_only("PROTOCOL_TLSv1_2"), "PROTOCOL_TLS_CLIENT"],
 )
 def test_server_and_receiver_are_killed(deployment: ClassicDeployment, protocol: str) -> None:
     tls = deployment.values("1.5", "sender")["tls"] | {"protocol": protocol}

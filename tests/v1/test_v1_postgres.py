@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,13 +15,14 @@ import ciphermq
 from ciphermq.deployment import ADMINISTRATOR
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 from support.postgres import PASSWORD, USER, Postgres, required_binaries
+from support.soak import sized
 from support.v1_clients import Binding, PipelinedSender, Place, Receiver
 
 pytestmark = [pytest.mark.crash, pytest.mark.slow, pytest.mark.timeout(300)]
 
 BINDING = Binding("receiver_1_queue", "CipherMQ_exchange", "receiver_1_key")
 PRIVATE = bytes(range(32))
-COUNT = 10_000 if os.environ.get("LONG_TESTS") == "1" else 2_000
+COUNT = sized(500, soak=10_000)
 CONFIG = """\
 [server]
 address = "127.0.0.1:{port}"
@@ -82,6 +82,10 @@ class Run:
             "1.5",
             attempts=2000,
             pause=0.2,
+        )
+        # Without a limit, it would send many times `COUNT` while the database restarts.
+        self.sender.must_wait = lambda: (
+            len(self.sender.sent) - len(self.receiver.received) > COUNT // 5
         )
 
     def place(self, name: str) -> Place:

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq.testing.processes import CommandProcess, free_port
+from support.soak import sized
 from support.v1_certificates import make_certificates
 from support.v1_clients import (
     TLS_1_2,
@@ -159,11 +160,11 @@ async def test_no_version_loses_or_duplicates_a_message(server: Server) -> None:
     pairs = [Pair(server, number, *client) for number, client in enumerate(CLIENTS)]
     for pair in pairs:
         # Each kill waits for the whole backlog, which a faster sender would multiply every time.
-        pair.limit_backlog(300)
-    await send_through_kills(server, pairs, kills=2 * len(pairs), between_kills=3)
+        pair.limit_backlog(sized(30, soak=300))
+    await send_through_kills(server, pairs, kills=sized(3, soak=12), between_kills=3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("tls", [TLS_1_2, TLS_1_3], ids=["TLS 1.2", "TLS 1.3"])
+@pytest.mark.soak
 async def test_ten_thousand(server: Server, tls: ssl.TLSVersion) -> None:
     await send_through_kills(server, [Pair(server, 0, "1.5", tls)], kills=2, between_kills=3400)

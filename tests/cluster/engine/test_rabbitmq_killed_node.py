@@ -16,7 +16,7 @@ from ciphermq.testing.rabbitmq import USER, RabbitNode
 from support.engine_kit import batch, consume, publish, until
 from support.rabbitmq import disable_republishing, require_rabbitmq
 
-pytestmark = [pytest.mark.long, pytest.mark.crash, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.crash, pytest.mark.timeout(400)]
 
 
 @pytest.fixture(scope="module")

@@ -28,6 +28,7 @@ from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free
 from support.nowhere import NOWHERE
 from support.postgres import PASSWORD, USER
 from support.rabbitmq import Vhost, wait_until
+from support.soak import sized
 
 pytestmark = pytest.mark.crash
 
@@ -37,7 +38,7 @@ WINDOW = 32
 FIRST, LAST = 12, 38
 """An interrupted server gets its signal when it has moved FIRST messages, or at LAST at the latest.
 So it moves fewer than LAST + WINDOW."""
-KILL_DELAYS = (0.1, 0.0, 0.01, 0.003)
+KILL_DELAYS = sized((0.003, 0.0), soak=(0.1, 0.0, 0.01, 0.003))
 """Seconds from the FIRST moved message to the kill, so that kills hit different steps."""
 HOOKS = Path(__file__).with_name("server_hooks")
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import decimal
 import json
-import os
 import re
 import signal
 from collections.abc import AsyncIterator
@@ -26,9 +25,8 @@ from ciphermq.proxy.migration.moved_queue import is_ours
 from ciphermq.testing.processes import free_port
 from support.moving import Site
 from support.rabbitmq import wait_until
+from support.soak import sized
 from support.traffic import Consumer, Publisher
-
-LONG = os.environ.get("LONG_TESTS") == "1"
 
 
 @pytest.fixture
@@ -60,7 +58,7 @@ async def finished(*clients: Publisher | Consumer, seconds: float = 60) -> None:
 async def test_there_and_back_while_applications_work(
     site: Site, running: asyncio.TaskGroup
 ) -> None:
-    count, moves = 800, 4
+    count, moves = sized((400, 2), soak=(800, 4))
     site.queue("busy")
     site.queue("kept")
     publishers = [Publisher(site.url, "busy", count), Publisher(site.url, "kept", count)]
@@ -88,9 +86,10 @@ async def test_there_and_back_while_applications_work(
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
+@pytest.mark.soak
 async def test_there_and_back_again_under_load(site: Site, running: asyncio.TaskGroup) -> None:
     """Numbered messages for four queues, all arrive, in the order of each queue."""
-    moves, count = (20, 25_000) if LONG else (6, 1_500)
+    moves, count = 20, 25_000
     busy, kept = ["one", "two", "three"], "four"
     for name in (*busy, kept):
         site.queue(name)
@@ -511,7 +510,8 @@ async def finish(site: Site, *words: str) -> None:
 )
 async def test_a_mover_that_is_killed_goes_on_where_it_was(site: Site, words: str) -> None:
     site.queue("kept")
-    await site.fill("kept", 1200)
+    count = sized(1200 if words == "Move messages" else 100, soak=1200)
+    await site.fill("kept", count)
     publisher = Publisher(site.url, "other", 1)  # connected, so that there is a session to end
     waiting = asyncio.create_task(publisher.run())
     while not site.proxy.sessions(site.vhost, "open"):
@@ -524,7 +524,7 @@ async def test_a_mover_that_is_killed_goes_on_where_it_was(site: Site, words: st
     waiting.cancel()
     await finish(site, "--to", "green")
     assert (site.farm, site.paused) == ("green", False)
-    await check_all_there(site, "kept", 1200)
+    await check_all_there(site, "kept", count)
 
 
 async def drained_a_little(site: Site, queue: str) -> None:

@@ -17,6 +17,7 @@ from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions
 from ciphermq.server.engine.embedded.journal_store import StoreOptions
 from support.engine_kit import batch
 from support.journal_faults import SimDisk
+from support.soak import sized
 
 COUNT = 3
 FULL = 0b111
@@ -118,7 +119,7 @@ async def check(engine: EmbeddedEngine, disk: SimDisk, promises: Promises) -> No
 
 
 @pytest.mark.parametrize("paged", [False, True])
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(sized(6, soak=12)))
 async def test_crashes_break_no_promise(
     seed: int, paged: bool, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -2,7 +2,7 @@
 
 Each run is cut off at its n-th write, sync, create, truncate, unlink or directory sync, and the
 disk is found in several ways: all of the unsynced is there, nothing of it, any part of it. With
-LONG_TESTS=1 there are many more such ways.
+`make soak` there are many more such ways.
 """
 
 from __future__ import annotations
