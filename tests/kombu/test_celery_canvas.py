@@ -16,16 +16,18 @@ import pytest
 from celery import Celery, _state, chord, group, xmap
 from celery.app.trace import build_tracer
 from celery.concurrency.solo import TaskPool
-from celery.worker.request import Request
+from celery.utils.imports import symbol_by_name
 from sqlalchemy import create_engine, orm, text
 
 from ciphermq import PostgresInbox, PostgresOutbox
+from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import UsageError
 from ciphermq.kombu import late_acks, tasks
 from ciphermq.kombu.tasks import TransactionalTask
 from ciphermq.testing import TemporaryBroker
+from ciphermq.testing.processes import free_port
 from kombu import Exchange
-from support.databases import Database
+from support.databases import Database, url_of
 from support.kombu_connections import SOON
 
 
@@ -87,7 +89,7 @@ class Shop:
         answers = []
         task = self.app.tasks[message.headers["task"]]
         task.__trace__ = build_tracer(task.name, task, app=self.app)
-        Request(
+        symbol_by_name(task.Request)(
             message,
             app=self.app,
             on_ack=lambda *_: answers.append("ack"),
@@ -290,6 +292,20 @@ def test_an_eager_task_is_rolled_back_when_it_or_its_caller_fails(shop: Shop) ->
     shop.task(flaky, bind=True).delay()
     shop.session.commit()
     assert shop.effects == ["2", "applied", "caller"]
+
+
+def test_only_an_outage_requeues_a_task_without_a_delivery_attempt(shop: Shop) -> None:
+    def answers(task: Any) -> list[object]:
+        task.delay(1)
+        message, settled = shop.take(), []
+        message.channel.qos.append(settled.append, message.delivery_tag)
+        return [shop.run(message), *settled]
+
+    too_slow = text("SET LOCAL statement_timeout = 1; SELECT pg_sleep(60)")
+    assert answers(shop.task(lambda _: shop.session.execute(too_slow))) == ["requeue"]
+    assert answers(shop.broken) == ["reject"]
+    with PostgresInbox(url_of("down", free_port())) as shop.base.inbox:
+        assert answers(shop.broken) == ["requeue", Message.release]
 
 
 # --- ordinary tasks with `acks_late` --------------------------------------------------------------

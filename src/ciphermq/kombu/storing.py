@@ -36,6 +36,11 @@ class TaskTransaction:
     """Messages with the task's own id. They are added last, since a retry rolls back the rest."""
     returned: bool = False
     """Whether the task's body has just returned, so that all calls are its successors."""
+    committed: bool = False
+
+    def note_commit(self) -> None:
+        """Record that later errors can't undo the task."""
+        self.committed = True
 
     def store(self, task_id: str | None) -> StoreTask:
         """Store a follow-up in this transaction."""

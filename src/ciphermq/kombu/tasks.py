@@ -46,8 +46,7 @@ if TYPE_CHECKING:
 __all__ = ["TransactionalTask"]
 
 TASK_REQUEUE_PAUSE: Final = 5.0  # limit
-"""How long a Celery task whose database is unavailable waits before it is requeued. Without that, a
-failover would use up its delivery attempts."""
+"""How long a Celery task whose database has failed waits before it is requeued."""
 
 _MAPS: Final = ("celery.map", "celery.starmap", "celery.chunks")
 """Celery's built-in tasks that call another task as a function."""
@@ -82,6 +81,7 @@ class TransactionalTask(Task):
         retry_on_worker_lost: False, since a killed process may have committed its task.
         acks_on_failure_or_timeout: False: a failed task becomes a dead letter.
         ignore_result: True, since with `rpc://` a call needs the broker to declare a queue.
+        Request: Celery's class for requests. With another, outages count as delivery attempts.
     """
 
     database: Any = None
@@ -93,6 +93,7 @@ class TransactionalTask(Task):
     retry_on_worker_lost = False
     acks_on_failure_or_timeout = False
     ignore_result = True
+    Request = "ciphermq.kombu.outages:OutageRequest"
 
     @classmethod
     def bind(cls, app: Any) -> Any:
@@ -246,16 +247,8 @@ class TransactionalTask(Task):
         except (Ignore, Reject, Retry):
             raise
         except Exception as error:
-            conflict = failures.sqlstate(error) in failures.CONFLICTS
-            if not conflict and not self._is_outage(error):
-                raise
-            _log.warning(
-                "a task is requeued, since its transaction has failed",
-                task=self.name,
-                reason=failures.reason(error),
-            )
-            time.sleep(0 if conflict else TASK_REQUEUE_PAUSE)
-            raise Reject(failures.reason(error), requeue=True) from error
+            self._requeue_if_database_failed(error)
+            raise
         finally:
             celery_hooks.transaction.reset(token)
 
@@ -287,18 +280,34 @@ class TransactionalTask(Task):
         origin = (getattr(self.request, "properties", None) or {}).get(celery_hooks.ORIGIN)
         if origin is None:
             raise UsageError(f"{self.name} is a TransactionalTask, so its broker must be cmq://")
-        with _RECEIVING.transaction(connection):
-            if not inbox.claim(connection, *decode_origin(origin)):
-                raise Ignore
-            yield
-            for add in transaction.retries:
-                add(connection)
+        try:
+            with _RECEIVING.transaction(connection, transaction.note_commit):
+                if not inbox.claim(connection, *decode_origin(origin)):
+                    raise Ignore
+                yield
+                for add in transaction.retries:
+                    add(connection)
+        except Exception:
+            if not transaction.committed:
+                raise
+            # As a failure, it would call the errbacks of a task whose chain goes on.
+            _log.exception("a task is done, but its `on_commit` hook has failed", task=self.name)
 
-    def _is_outage(self, error: Exception) -> bool:
-        """Whether the database failed, and not the task."""
-        if isinstance(error, InboxError | StoreError):
-            return error.temporary or isinstance(error, InboxError)
-        return self.inbox is not None and self.inbox.is_outage(error)
+    def _requeue_if_database_failed(self, error: Exception) -> None:
+        from ciphermq.kombu.outages import RejectForOutage  # it loads Celery's worker
+
+        conflict = failures.sqlstate(error) in failures.CONFLICTS
+        inbox, reason = self.inbox, failures.reason(error)
+        outage = not conflict and inbox is not None and inbox.is_outage(error, self.request.id)
+        ours = isinstance(error, InboxError) or (isinstance(error, StoreError) and error.temporary)
+        if conflict or outage or ours or failures.is_database_failure(error):
+            _log.warning(
+                "a task is requeued, since its transaction has failed",
+                task=self.name,
+                reason=reason,
+            )
+            time.sleep(0 if conflict else TASK_REQUEUE_PAUSE)
+            raise (RejectForOutage if outage else Reject)(reason, requeue=True) from error
 
     def _required(self, name: str) -> Any:
         if (value := getattr(self, name)) is None:

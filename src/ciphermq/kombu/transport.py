@@ -74,10 +74,14 @@ class UnackedMessages(virtual.QoS):
         `basic_get` fetched the message."""
         self._settle(delivery_tag, Message.nack if requeue else Message.reject)
 
+    def release(self, delivery_tag: int) -> None:
+        """Requeue a message without counting a delivery attempt."""
+        self._settle(delivery_tag, Message.release)
+
     def restore_unacked(self) -> list[Any]:
         """Requeue all unacked messages."""
         for tag in list(self._delivered):
-            self._settle(tag, Message.release)
+            self.release(tag)
         return []
 
     def _settle(self, delivery_tag: int, answer: Answer) -> None:
