@@ -14,7 +14,7 @@ import psycopg
 import pytest
 from celery import Celery
 
-from ciphermq import PostgresInbox, PostgresOutbox, Receipts
+from ciphermq import PostgresOutbox, Receipts
 from ciphermq.errors import BatchTooLarge, UsageError
 from ciphermq.kombu import celery_hooks
 from ciphermq.kombu.tasks import TransactionalTask
@@ -27,7 +27,7 @@ from support.pages import DOCS, blocks
 
 pytestmark = [pytest.mark.crash, pytest.mark.slow]
 
-TASKS, VIEWS, RELAY = blocks(DOCS / "guides/postgresql.md", "python", "Celery")
+TASKS, VIEWS = blocks(DOCS / "guides/postgresql.md", "python", "Celery")
 
 MODELS = """
 from django.db import models
@@ -110,6 +110,11 @@ def is_replaced(self, number):
     return self.replace(bill.s(number))
 
 @app.task(base=ShopTask)
+def fails_to_send_mail(number):
+    connection.on_commit(lambda: open("no mail server"))
+    return number
+
+@app.task(base=ShopTask)
 def fails(number):
     bill(number)
     raise KeyError(number)
@@ -125,6 +130,7 @@ from shop import tasks, views
 request = RequestFactory().post("/", {"what": "2 chairs"})
 with transaction.atomic():
     views.take_order(request)
+    tasks.bill.delay_on_commit(202)
     transaction.set_rollback(True)
 print(views.take_order(request).content.decode())
 with transaction.atomic():
@@ -137,7 +143,14 @@ with transaction.atomic():
     tasks.is_replaced.delay(107)
     (tasks.bill.si(108) | tasks.bill.si(109)).delay()
     tasks.bill.apply_async([110], countdown=0.5, compression="zlib")
-    tasks.fails.delay(111)
+    (tasks.fails_to_send_mail.s(111) | tasks.bill.s()).delay()
+    tasks.bill.delay_on_commit(112)
+    tasks.fails.delay(200)
+tasks.bill.apply_async_on_commit([113])
+tasks.app.conf.task_always_eager = True
+with transaction.atomic():
+    tasks.fails.delay(201)
+    tasks.bill.delay_on_commit(114)
 """
 
 CALLS_WITH_RECEIPTS = """
@@ -157,17 +170,16 @@ def temporary() -> Iterator[TemporaryBroker]:
 def project(
     temporary: TemporaryBroker, database: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Application]:
-    schema = OWN_TABLES + PostgresOutbox.schema_sql() + PostgresInbox.schema_sql()
+    apps = ["shop", "ciphermq.django"]
     databases = {"default": django_settings(database.url)}
     files = {
         "__init__": "",
-        "settings": f"DATABASES = {databases!r}\nINSTALLED_APPS = ['shop']\nUSE_TZ = True",
+        "settings": f"DATABASES = {databases!r}\nINSTALLED_APPS = {apps}\nUSE_TZ = True",
         "models": MODELS,
         "migrations/__init__": "",
-        "migrations/0001_initial": MIGRATION.format(schema),
+        "migrations/0001_initial": MIGRATION.format(OWN_TABLES),
         "tasks": TASKS + MORE_TASKS,
         "views": VIEWS,
-        "relay": RELAY,
     }
     (tmp_path / "shop/migrations").mkdir(parents=True)
     for name, text in files.items():
@@ -191,6 +203,7 @@ def python(project: Application, *words: str, **environment: str) -> str:
     return done.stdout
 
 
+@pytest.mark.needs("django")
 @pytest.mark.timeout(600)
 def test_each_committed_task_has_its_effect_once(
     project: Application, temporary: TemporaryBroker, database: Database
@@ -201,7 +214,7 @@ def test_each_committed_task_has_its_effect_once(
     words = ["worker", "-l", "info", "-c", "2", "--without-mingle"]
     project.start("worker", "celery", "-A", "shop.tasks", *words)
     project.wait_for("worker", " ready.")
-    project.start("relay", "shop.relay")
+    project.start("relay", "django", "ciphermq_relay")
     admin = temporary.connect_sync("admin")
 
     def invoices() -> list[int]:
@@ -217,7 +230,7 @@ def test_each_committed_task_has_its_effect_once(
         (queue,) = [row for row in admin.rows("queues", "celery") if row["name"] == "celery"]
         return not waiting and not any(queue[name] for name in queue if name.startswith("messages"))
 
-    expected = [order, *range(101, 111)]
+    expected = [order, *range(101, 115)]
     for number in expected:
         wait_until(lambda number=number: number in invoices(), logs, pause=0.2)
     wait_until(idle, logs, pause=0.2)
@@ -227,6 +240,7 @@ def test_each_committed_task_has_its_effect_once(
     assert len(admin.peek("dead.celery")) == 1
 
 
+@pytest.mark.needs("django")
 @pytest.mark.timeout(600)
 def test_with_receipts_a_task_that_the_broker_loses_is_sent_again(
     project: Application, temporary: TemporaryBroker, database: Database
@@ -239,7 +253,7 @@ def test_with_receipts_a_task_that_the_broker_loses_is_sent_again(
     python(project, "-c", REQUESTS.partition("request =")[0] + CALLS_WITH_RECEIPTS)
     admin = temporary.connect_sync("admin")
     temporary.connect_sync("shop").declare_queue("receipted")
-    project.start("relay", "shop.relay")
+    project.start("relay", "django", "ciphermq_relay")
     wait_until(lambda: admin.purge("receipted"), lambda: project.log("relay"), pause=0.2)
     words = ["worker", "-P", "solo", "-Q", "receipted", "--without-mingle"]
     project.start("worker", "celery", "-A", "shop.tasks", *words)

@@ -21,6 +21,7 @@ PACKAGE = Path(find_spec("ciphermq").origin).parent
 BUILDS_ON = {
     "amqp": (),
     "cluster": (),
+    "django": (),
     "kombu": (),
     "proxy": ("amqp", "tables"),
     "tables": (),

@@ -16,6 +16,7 @@ from ciphermq import deployment
 from ciphermq._common.clock import now_ms
 from ciphermq.client.connecting import connect
 from ciphermq.client.identity import enrol
+from ciphermq.client.outbox.postgres_outbox import OUTBOXES
 from ciphermq.client.sync.loop import running_loop
 from ciphermq.errors import ConfigError, ConnectionLost
 from ciphermq.server.assembly import assemble
@@ -71,6 +72,8 @@ class InProcessDeployment:
             self._server: Server | None = None
             self._registered: dict[str, bool] = {}
             """The identities asked for, and whether the server has the key of each."""
+            _reset_outboxes()
+            stack.callback(_reset_outboxes)
             self._resources = stack.pop_all()
 
     def identity(self, name: str) -> Path:
@@ -129,6 +132,13 @@ class InProcessDeployment:
         if self._server is not None:
             for connection in self._server.acceptor.established:
                 connection.abort(ConnectionLost("the test dropped the connection"))
+
+
+def _reset_outboxes() -> None:
+    """An Outbox at the top of a module outlives a test. Have it look for its identity again, which
+    each deployment has under another CA."""
+    for outbox in list(OUTBOXES):
+        outbox.close()
 
 
 def _settings(

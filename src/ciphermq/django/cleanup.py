@@ -1,0 +1,59 @@
+"""Lets Django empty, copy and drop a database that has an Outbox or an Inbox.
+
+`flush`, which also ends each `TransactionTestCase`, knows only tables with models. And PostgreSQL
+neither copies nor drops a test database while one of CipherMQ's own connections is open. Django has
+no signal before any of these steps, so its methods are wrapped for each connection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final
+
+from ciphermq.client.database.connection import close_all
+from ciphermq.django.tables import belong_in
+
+_OUR_TABLES: Final = (
+    "SELECT tablename FROM pg_catalog.pg_tables WHERE schemaname = current_schema()"
+    " AND tablename ~ '^ciphermq_(in|out)box_' AND tablename !~ '_schema$'"
+)
+"""Tables in a later schema of the search_path may have another application's messages."""
+
+
+def install(connection: Any, **_: object) -> None:
+    """Wrap the methods of one of Django's connections. Idempotent."""
+    if connection.vendor != "postgresql" or "sql_flush" in vars(connection.ops):
+        return
+    connection.ops.sql_flush = partial(_sql_flush, connection, connection.ops.sql_flush)
+    creation = connection.creation
+    for name in ("clone_test_db", "destroy_test_db"):
+        setattr(creation, name, partial(_after_disconnecting, getattr(creation, name)))
+
+
+def disconnect(**_: object) -> None:
+    """Close CipherMQ's own connections. Each reads Django's settings again when it is next used."""
+    close_all()
+
+
+def _after_disconnecting(method: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
+    disconnect()
+    return method(*args, **kwargs)
+
+
+def _sql_flush(
+    connection: Any,
+    sql_flush: Callable[..., object],
+    /,
+    style: object,
+    tables: Sequence[str],
+    **options: Any,
+) -> object:
+    # An application may call this method to empty some of its tables, and must keep its messages.
+    introspection = connection.introspection
+    everything = introspection.django_table_names(only_existing=True, include_views=False)
+    if belong_in(connection) and set(tables) == set(everything):
+        with connection.cursor() as cursor:
+            cursor.execute(_OUR_TABLES)
+            tables = [*tables, *(name for (name,) in cursor.fetchall())]
+    return sql_flush(style, tables, **options)

@@ -1,0 +1,66 @@
+"""``manage.py ciphermq_relay``: the relay of the project's Outbox."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from importlib import import_module
+from pkgutil import resolve_name
+from typing import Any, Final
+
+from django.conf import settings
+from django.core.management.base import BaseCommand, CommandError
+from django.utils.module_loading import autodiscover_modules
+
+from ciphermq.client.outbox.postgres_outbox import OUTBOXES, PostgresOutbox
+from ciphermq.client.outbox.program import run_relay
+from ciphermq.errors import CipherMQError
+
+_EXAMPLE: Final = "shop.tasks.ShopTask.outbox"
+
+
+class RelayCommand(BaseCommand):
+    help = "Send the messages of the project's Outbox, until SIGTERM or Ctrl-C."
+    requires_system_checks = ()  # some need the database, for which a relay waits
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument(
+            "outbox",
+            nargs="?",
+            help=f"The dotted path of a PostgresOutbox, such as {_EXAMPLE}. Default: the only one.",
+        )
+        parser.add_argument("--url", help="The broker. Default: CIPHERMQ_URL, or the identity's.")
+        parser.add_argument("--http", metavar="HOST:PORT", help="Serve health checks and metrics.")
+
+    def handle(self, *, outbox: str | None, url: str | None, http: str | None, **_: Any) -> None:
+        try:
+            run_relay(_named(outbox) if outbox else _only_outbox(), url=url, http=http)
+        except CipherMQError as error:
+            raise CommandError(str(error)) from error
+
+
+Command = RelayCommand
+"""The name that Django looks for."""
+
+
+def _named(path: str) -> PostgresOutbox:
+    try:
+        found = resolve_name(path)
+    except (ImportError, AttributeError, ValueError) as error:
+        raise CommandError(f"{path} can't be imported: {error}") from error
+    if not isinstance(found, PostgresOutbox):
+        raise CommandError(f"{path} is not a PostgresOutbox: give a path such as {_EXAMPLE}")
+    return found
+
+
+def _only_outbox() -> PostgresOutbox:
+    """The project's own object, since that has the identity and the settings of receipts."""
+    autodiscover_modules("tasks", "outbox")
+    if urls := getattr(settings, "ROOT_URLCONF", None):
+        import_module(urls)
+    found = list(OUTBOXES)
+    if len(found) != 1:
+        raise CommandError(
+            f"the project's models, views and modules `tasks` and `outbox` have {len(found)} "
+            f"PostgresOutbox objects: name the one to relay by a path such as {_EXAMPLE}"
+        )
+    return found[0]

@@ -1,0 +1,10 @@
+"""The tables of 2.0.0b3. Each later change of them needs another migration like this one."""
+
+from django.db.migrations import Migration as BaseMigration
+
+from ciphermq.django.tables import UpdateTables
+
+
+class Migration(BaseMigration):
+    initial = True
+    operations = (UpdateTables(),)

@@ -1,0 +1,77 @@
+"""Creates the tables of Outbox and Inbox, or takes over those that exist."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from django.db import connections, router, transaction
+from django.db.migrations.operations.base import Operation
+
+from ciphermq.client.database.drivers import ApplicationSide
+from ciphermq.client.inbox.postgres_tables import TABLES as INBOX_TABLES
+from ciphermq.client.outbox.postgres_tables import TABLES as OUTBOX_TABLES
+
+APP_LABEL: Final = "ciphermq"
+
+_TABLE_SETS: Final = (OUTBOX_TABLES, INBOX_TABLES)
+
+
+def belong_in(connection: Any) -> bool:
+    """Whether this database gets the tables. The project's routers can exclude it."""
+    return connection.vendor == "postgresql" and router.allow_migrate(connection.alias, APP_LABEL)
+
+
+class UpdateTables(Operation):
+    """Does what `create_tables` does, on the migration's connection."""
+
+    def describe(self) -> str:
+        return "Create or upgrade the tables of Outbox and Inbox"
+
+    def state_forwards(self, app_label: str, state: object) -> None:
+        """There are no models to change."""
+
+    def database_forwards(self, app_label: str, schema_editor: Any, *states: object) -> None:
+        connection = schema_editor.connection
+        if not belong_in(connection):
+            return
+        if schema_editor.collect_sql:  # `sqlmigrate`
+            schema_editor.collected_sql += [tables.sql() for tables in _TABLE_SETS]
+        else:
+            _update(connection, _migrations(connection))
+
+    def database_backwards(self, app_label: str, schema_editor: Any, *states: object) -> None:
+        """Keep the tables: without them, messages would be lost or have their effect again."""
+
+
+def after_migrate(using: str, plan: object = None, **_: object) -> None:
+    """Upgrade the tables that the project's own migration has just created, and create them in a
+    test database without migrations. `flush` sends the same signal without a `plan`."""
+    connection = connections[using]
+    if plan is None or not belong_in(connection):
+        return
+    migrations = _migrations(connection)
+    applied = any(app == APP_LABEL for app, _name in migrations.applied_migrations)
+    if applied or APP_LABEL in migrations.unmigrated_apps:
+        _update(connection, migrations)
+
+
+def _migrations(connection: Any) -> Any:
+    from django.db.migrations.loader import MigrationLoader
+
+    return MigrationLoader(connection)
+
+
+def _update(connection: Any, migrations: Any) -> None:
+    pending = [
+        str(getattr(operation, "sql", ""))
+        for key, migration in migrations.graph.nodes.items()
+        if key not in migrations.applied_migrations
+        for outer in migration.operations
+        for operation in getattr(outer, "database_operations", [outer])
+    ]
+    for tables in _TABLE_SETS:
+        # A project that is older than this app has `schema_sql()` in a migration of its own. In a
+        # new database, such as that of its tests, that would fail if the tables were there.
+        if not any(f"CREATE TABLE ciphermq_{tables.name}_schema" in sql for sql in pending):
+            with transaction.atomic(connection.alias):
+                ApplicationSide(tables).create_tables(connection)
