@@ -6,12 +6,14 @@ No error quotes any of it: in a malformed address, the password may be anywhere.
 
 from __future__ import annotations
 
+import copy
 import re
 from collections.abc import Mapping
-from difflib import get_close_matches
 from typing import Any, Final
 from urllib.parse import quote, unquote, urlencode
 
+from ciphermq.client.database import engines, environment
+from ciphermq.client.database import settings as rules
 from ciphermq.errors import UsageError
 
 _URL: Final = re.compile(
@@ -27,49 +29,53 @@ _RUN_TOGETHER: Final = re.compile(r"(?:password|pwd)\s*=|://", re.IGNORECASE)
 """In a name, this shows that a wrong separator has put the rest of the address there."""
 
 _FILES: Final = ("sslcert", "sslcrl", "sslkey", "sslrootcert")
-_USED: Final = frozenset(
-    {
-        "application_name", "dbname", "gsslib", "host", "krbsrvname", "options", "passfile",
-        "password", "port", "service", "ssl_max_protocol_version", "ssl_min_protocol_version",
-        "sslcert", "sslcrl", "sslkey", "sslmode", "sslnegotiation", "sslpassword", "sslrootcert",
-        "user",
-    }
-)  # fmt: skip
-_IGNORED: Final = frozenset(
-    {
-        # libpq's, of which none protects the connection
-        "client_encoding", "connect_timeout", "fallback_application_name", "keepalives",
-        "keepalives_count", "keepalives_idle", "keepalives_interval", "load_balance_hosts",
-        "target_session_attrs", "tcp_user_timeout",
-        # Django's and SQLAlchemy's
-        "cursor_factory", "isolation_level", "pool", "prepare_threshold",
-        "prepared_statement_cache_size", "server_side_binding",
-    }
-)  # fmt: skip
-_DEMANDS: Final = ("channel_binding", "gssencmode")
-"""Settings that are harmless to ignore, unless they say ``require``."""
-_UNSUPPORTED: Final = ("assume_role", "hostaddr", "require_auth", "requirepeer", "sslsni")
+_PLACE: Final = ("dbname", "host", "port", "user")
 
 
 class DatabaseAddress:
     """The hosts of a database, and how to log in. Its text has no password."""
 
     def __init__(self, where: object) -> None:
-        settings = {name: value for name, value in _settings(where).items() if value}
-        for name in _DEMANDS:
-            if settings.get(name) != "require":
-                settings.pop(name, None)
-        if "ssl" in settings:  # SQLAlchemy's word for asyncpg
-            settings.setdefault("sslmode", settings.pop("ssl"))
-        # A setting that is dropped silently might be the one that protects the connection.
-        if unknown := sorted(settings.keys() - _USED - _IGNORED):
-            # Any other name may be a part of a password that was not escaped.
-            known = get_close_matches(unknown[0], [*_USED, *_DEMANDS, *_UNSUPPORTED], cutoff=0.8)
-            raise UsageError(
-                "CipherMQ's own connection to PostgreSQL can't apply "
-                f"{repr(unknown[0]) if known else 'a setting'} of the database's address: give it "
-                f"an address with no others than {', '.join(sorted(_USED))}"
-            )
+        """Check what `where` itself says. That reads no file and no variable."""
+        self.engine = engines.engine_of(where)
+        self.arguments: dict[str, Any] = {}
+        """Keyword arguments for asyncpg, which no URL can hold."""
+        self.inherits_options = False
+        """Whether server options, such as a search path, come from outside the address."""
+        self._given = _with_libpq_names(_settings(where))
+        self._libpq = "+asyncpg:" not in str(getattr(where, "url", where)).partition("//")[0]
+        for name, value in self._given.items():
+            rules.check(name, value, "the database's address")
+        self.has_password = bool(self._given.get("password"))
+        self._use({name: value for name, value in self._given.items() if value})
+
+    def completed(self) -> DatabaseAddress:
+        """The address with all that the application's library would add to it now."""
+        full, given = copy.copy(self), dict(self._given)
+        if self.engine is not None:
+            more, full.arguments = _of_arguments(engines.arguments(self.engine))
+            given |= more
+        full.has_password = bool(given.get("password")) or "password" in full.arguments
+        defaults = environment.defaults(given.get("service"), libpq=self._libpq)
+        for name, (value, source) in defaults.items():
+            if name not in given:
+                rules.check(name, value, source)
+                given[name] = value
+            elif not given[name] and value and name in _PLACE:
+                # libpq would take its built-in default, and asyncpg the variable.
+                raise UsageError(
+                    f"`{name}` is empty in the database's address, and {source} sets it: remove one"
+                )
+        full.inherits_options = (
+            given.get("options") != self._given.get("options")
+            or "server_settings" in full.arguments
+        )
+        settings = {name: value for name, value in given.items() if value}
+        rules.translate(settings)
+        full._use(settings)  # noqa: SLF001
+        return full
+
+    def _use(self, settings: dict[str, str]) -> None:
         # Errors quote these names, ours and the server's.
         if any(_RUN_TOGETHER.search(settings.get(name, "")) for name in ("host", "dbname", "user")):
             raise UsageError(
@@ -78,13 +84,13 @@ class DatabaseAddress:
             )
         self.files = {name: settings[name] for name in _FILES if name in settings}
         """The settings that name a file."""
-        self.hosts = _hosts(settings.pop("host", ""), settings.pop("port", ""))
-        """Names and ports. None leaves them to the environment, as libpq does."""
-        used = {name: value for name, value in settings.items() if name in _USED}
+        self.hosts = _hosts(settings.get("host", ""), settings.get("port", ""))
+        """Names and ports. None: the default."""
+        used = {name: value for name, value in settings.items() if name in rules.FOR_ASYNCPG}
         used.setdefault("application_name", "ciphermq")
         self.login = "postgresql://?" + urlencode(used, quote_via=quote)
         """All other settings, the password among them, as asyncpg reads them."""
-        self.has_password = "password" in settings
+        self.role = settings.get("assume_role")
         self._database = settings.get("dbname", "")
 
     def __str__(self) -> str:
@@ -105,7 +111,7 @@ def _settings(where: Any) -> dict[str, str]:
         return _of_django(where.settings_dict)
     url = getattr(where, "url", where)
     if hasattr(url, "render_as_string"):
-        return _of_url(url.render_as_string(hide_password=False))
+        return _of_url(url.render_as_string(hide_password=False), alchemy=True)
     raise UsageError(
         f"a {type(where).__name__} doesn't say where the database is: give a URL such as "
         "postgresql://user@host/name, an SQLAlchemy engine, or Django's connection"
@@ -119,7 +125,7 @@ def _malformed() -> UsageError:
     )
 
 
-def _of_url(text: str) -> dict[str, str]:
+def _of_url(text: str, *, alchemy: bool = False) -> dict[str, str]:
     url = _URL.fullmatch(text)
     if url is None:
         raise _malformed()
@@ -127,7 +133,7 @@ def _of_url(text: str) -> dict[str, str]:
     hosts = url["hosts"].split(",")
     pairs = [pair.partition("=") for pair in (url["query"] or "").split("&") if pair]
     # SQLAlchemy repeats `host=name:port`, and writes a space as a plus.
-    spaces = "+" in text.partition(":")[0]
+    spaces = alchemy or "+" in text.partition(":")[0]
     given = [(name, unquote(raw.replace("+", " ") if spaces else raw)) for name, _, raw in pairs]
     if named := [value for name, value in given if name == "host"]:
         port = "".join(re.findall(r":\d+$", hosts[0]))
@@ -140,7 +146,8 @@ def _of_url(text: str) -> dict[str, str]:
     settings["port"] = ",".join(host["port"] or "" for host in found)
     settings |= given
     settings["host"] = ",".join(unquote(host["six"] or host["name"]) for host in found)
-    return settings
+    # A part that the URL leaves out is not set, unlike an empty value after its `?`.
+    return {name: value for name, value in settings.items() if value or name in dict(given)}
 
 
 def _of_pairs(text: str) -> dict[str, str]:
@@ -156,18 +163,48 @@ def _of_pairs(text: str) -> dict[str, str]:
 def _of_django(database: Mapping[str, Any]) -> dict[str, str]:
     if database["ENGINE"].endswith(("sqlite3", "spatialite", "mysql", "oracle", "dummy")):
         raise UsageError(f"Django's database is not PostgreSQL, but {database['ENGINE']}")
-    names = {"NAME": "dbname", "USER": "user", "PASSWORD": "password", "HOST": "host"}
+    names = {"USER": "user", "PASSWORD": "password", "HOST": "host"}
     settings = dict(database.get("OPTIONS", {}))
+    if (name := database.get("NAME", "")) != "":
+        settings.setdefault("dbname", name or "postgres")
     for theirs, ours in (names | {"PORT": "port"}).items():
         if database.get(theirs):
             settings[ours] = database[theirs]
     return {name: str(value) for name, value in settings.items() if value is not None}
 
 
+def _with_libpq_names(settings: dict[str, str]) -> dict[str, str]:
+    if mode := settings.pop("ssl", None):  # asyncpg's word, and with `true` that of JDBC
+        settings.setdefault("sslmode", "require" if mode == "true" else mode)
+    if settings.get("requiressl") == "1":
+        settings["sslmode"] = settings.get("sslmode") or "require"
+    if "database" in settings:
+        settings["dbname"] = settings.pop("database")
+    return settings
+
+
+def _of_arguments(arguments: Mapping[str, Any]) -> tuple[dict[str, str], dict[str, Any]]:
+    """Split a driver's keyword arguments into settings, and objects for asyncpg."""
+    settings, objects = {}, {}
+    for name, value in arguments.items():
+        if name in ("direct_tls", "password", "server_settings", "ssl") and type(value) is not str:
+            objects[name] = value
+        elif value is not None:
+            values = value if isinstance(value, list | tuple) else [value]
+            settings[name] = ",".join(map(str, values))
+    for name, value in _with_libpq_names(settings).items():
+        rules.check(name, value, "the engine's connect_args")
+    return settings, objects
+
+
 def _hosts(names: str, ports: str) -> list[tuple[str | None, int | None]]:
     hosts, numbers = names.split(","), [port.strip() for port in ports.split(",")]
     if len(numbers) == 1:
         numbers *= len(hosts)
+    for at, host in enumerate(hosts[: len(numbers)]):
+        # asyncpg allows a port and brackets in $PGHOST.
+        if not host.startswith("/") and (parts := _HOST.fullmatch(host)):
+            hosts[at], numbers[at] = parts["six"] or parts["name"], parts["port"] or numbers[at]
     if len(numbers) != len(hosts) or not all(map(_is_port, filter(None, numbers))):
         raise UsageError(
             "the database's address needs one port, or one for each host, from 1 to 65535"

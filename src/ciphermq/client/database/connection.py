@@ -23,11 +23,11 @@ from typing import Any, Final, TypeVar, cast
 import asyncpg
 
 from ciphermq._common import clock, greenlets, key_service, limits, threads
-from ciphermq.client.database import failures
+from ciphermq.client.database import engines, failures
 from ciphermq.client.database.address import DatabaseAddress, host_text
 from ciphermq.client.database.operations import Operation, Rows, Sql, perform_async, query
 from ciphermq.client.database.schema import TableSet
-from ciphermq.errors import KeyServiceFailed, UsageError
+from ciphermq.errors import CipherMQError, KeyServiceFailed, UsageError
 
 DATABASE_CONNECT: Final = 10.0  # limit
 """How long an Inbox or Outbox waits for a host of PostgreSQL to connect, before it tries the
@@ -137,8 +137,10 @@ class _DatabaseSession:
 
     def __init__(self, owner: OwnConnection, address: DatabaseAddress, tables: TableSet) -> None:
         self.interrupted_at = -math.inf
-        self._address = address
-        self._hosts = list(address.hosts)
+        self._given = self._address = address
+        self._last_host: tuple[str | None, int | None] | None = None
+        self._local: dict[str, str] = {}
+        """The role and the search path that each transaction sets, if the login doesn't."""
         self._tables = tables
         self._connection: Any = None
         self._password: str | None = None
@@ -199,6 +201,10 @@ class _DatabaseSession:
         async with self._lock:
             try:
                 await self._begin(timeout)
+                for setting in self._local.items():
+                    await execute(Sql("SELECT set_config($1::text, $2::text, true)", *setting))
+                if creating and (self._address.inherits_options or "search_path" in self._local):
+                    await perform_async(self._tables.check_not_left_behind(), execute)
                 if not self._checked and not creating:
                     await perform_async(self._tables.check(), execute)
                     self._checked = True
@@ -236,9 +242,10 @@ class _DatabaseSession:
 
     async def _connect(self) -> None:
         """Connect to the first host that takes writes, beginning with the last one that did."""
+        await self._complete_address()
         fetched = await self._fetch_password()
         reasons, temporary, refused = [], False, False
-        for host in self._hosts:
+        for host in sorted(self._address.hosts, key=lambda each: each != self._last_host):
             try:
                 async with asyncio.timeout(DATABASE_CONNECT):
                     await self._connect_to(*host)
@@ -252,7 +259,7 @@ class _DatabaseSession:
                     f"a setting in the address of {self._address} has a value that is not allowed"
                 ) from None
             else:
-                self._hosts.sort(key=lambda each: each != host)
+                self._last_host = host
                 return
         if refused and self._password is not None:
             self._password = None
@@ -264,6 +271,22 @@ class _DatabaseSession:
             f"the {self._tables.name} can't connect to {self._address} ({'; '.join(reasons)})",
             temporary=temporary,
         )
+
+    async def _complete_address(self) -> None:
+        """Read the service file and ask the engine again: either may have a new password."""
+        if (engine := self._given.engine) is None:
+            self._address = self._given.completed()
+            self._local = {"role": self._address.role} if self._address.role else {}
+            return
+        try:
+            async with asyncio.timeout(DATABASE_CONNECT):
+                self._address = await threads.in_thread(self._given.completed)
+                self._local = await engines.session_settings(engine)
+        except CipherMQError:
+            raise
+        except Exception as error:  # of the application's listeners, or its driver
+            self.interrupted_at = clock.source.monotonic()
+            raise failures.explained(error, self._tables, "SQLAlchemy's engine") from error
 
     def _reason(self, error: BaseException) -> str:
         if isinstance(error, FileNotFoundError | PermissionError):  # that of `ssl` names no file
@@ -290,8 +313,8 @@ class _DatabaseSession:
             self._address.login,
             host=host,
             port=port,
-            password=self._password,
             statement_cache_size=0,  # a pooler would not keep named statements
+            **{"password": self._password} | self._address.arguments,
         )
         if await self._connection.execute(_READ_ONLY) != "SELECT 0":
             raise asyncpg.ReadOnlySQLTransactionError("it is a standby, or read-only")

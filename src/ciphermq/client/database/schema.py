@@ -34,6 +34,9 @@ END IF"""
 class TableOwner(Protocol):
     """The identity for which tables are used."""
 
+    entries: str
+    """The table whose rows would be lost if the identity got new tables."""
+
     def is_foreign(self, schema: str) -> Operation[bool]:
         """Whether the tables in `schema`, a quoted name, are another identity's."""
 
@@ -115,6 +118,29 @@ class TableSet:
             yield Sql("SELECT set_config('search_path', $1::text, true)", path)
         if not found and self._owner is not None:
             yield from self._owner.created()
+
+    def check_not_left_behind(self) -> Operation[None]:
+        """Raise if new tables would replace some that are in use outside the search path.
+
+        2.0.0b2 ignored a search path from outside the address, and used the default one.
+        """
+        table = self._entries if self._owner is None else self._owner.entries
+        if (yield from self._schema())[0]:
+            return
+        rows = yield Sql(
+            "SELECT quote_ident(n.nspname)"
+            " FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace"
+            " WHERE c.relname = $1::name AND n.nspname IN (session_user, 'public')"
+            " AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')",
+            table,
+        )
+        for (schema,) in rows:
+            used = yield Sql(f"SELECT 1 FROM {schema}.{table} LIMIT 1")  # noqa: S608
+            if used and not (yield from self._is_foreign(schema)):
+                raise self.error(
+                    f"the schema {schema} has an {self.name} in use, and the search_path leaves it "
+                    f"out: add {schema} to the path, or run `schema_sql()` for a second {self.name}"
+                )
 
     def check(self) -> Operation[None]:
         """Raise unless the tables have the present version. The transaction stays usable."""

@@ -20,6 +20,7 @@ from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.base import OutboxBase, RelayDatabase
 from ciphermq.client.outbox.capacity import OutboxCapacity
+from ciphermq.client.outbox.ownership import OutboxOwner
 from ciphermq.client.outbox.postgres_tables import TABLES, PostgresRelayDatabase
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.sqlite_outbox import adding_key
@@ -73,7 +74,8 @@ class PostgresOutbox(OutboxBase):
         self._identity = identity
         self._database = database
         self._timeout = to_seconds(timeout)
-        self._application = ApplicationSide(TABLES)
+        self._tables = TABLES.owned_by(OutboxOwner(identity))
+        self._application = ApplicationSide(self._tables)
         self._own = self._connection()
         OUTBOXES.add(self)
 
@@ -101,7 +103,7 @@ class PostgresOutbox(OutboxBase):
             since: The version that the tables have; 0 if there are none yet.
 
         Returns:
-            The statements, as one script.
+            One statement, which every driver can run.
 
         Raises:
             UsageError: There is no such version.
@@ -370,7 +372,7 @@ class PostgresOutbox(OutboxBase):
     # --- the database -----------------------------------------------------------------------
 
     def _connection(self) -> OwnConnection:
-        return OwnConnection(self._database, TABLES, timeout=self._timeout)
+        return OwnConnection(self._database, self._tables, timeout=self._timeout)
 
     def _place(self) -> str:
         return self._own.place

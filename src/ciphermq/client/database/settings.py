@@ -1,0 +1,91 @@
+"""Which connection settings our own connection applies, ignores and refuses.
+
+A setting that chooses the server, the role, the schema or the protection is never ignored.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Mapping
+from difflib import get_close_matches
+from typing import Final
+
+from ciphermq.errors import UsageError
+
+FOR_ASYNCPG: Final = frozenset(
+    {
+        "application_name", "dbname", "gsslib", "krbsrvname", "options", "passfile", "password",
+        "ssl_max_protocol_version", "ssl_min_protocol_version", "sslcert", "sslcrl", "sslkey",
+        "sslmode", "sslnegotiation", "sslpassword", "sslrootcert", "user",
+    }
+)  # fmt: skip
+"""Settings that asyncpg takes in a URL."""
+
+_APPLIED: Final = FOR_ASYNCPG | {"assume_role", "host", "hostaddr", "port", "service"}
+_IGNORED: Final = frozenset(
+    {
+        # libpq's
+        "client_encoding", "connect_timeout", "fallback_application_name", "keepalives",
+        "keepalives_count", "keepalives_idle", "keepalives_interval", "load_balance_hosts",
+        "max_protocol_version", "sslcompression", "sslkeylogfile", "tcp_user_timeout",
+        # psycopg's and Django's
+        "autocommit", "connection_factory", "context", "cursor_factory", "isolation_level", "pool",
+        "prepare_threshold", "row_factory", "server_side_binding",
+        # asyncpg's and SQLAlchemy's
+        "async_fallback", "command_timeout", "connection_class", "loop",
+        "max_cacheable_statement_size", "max_cached_statement_lifetime",
+        "prepared_statement_cache_size", "prepared_statement_name_func", "record_class",
+        "statement_cache_size", "timeout",
+    }
+)  # fmt: skip
+_MET: Final[Mapping[str, tuple[str, ...]]] = {
+    "channel_binding": ("disable", "prefer"),
+    "gssdelegation": ("0",),
+    "gssencmode": ("disable", "prefer"),
+    "min_protocol_version": ("3.0",),
+    "require_auth": (),
+    "requirepeer": (),
+    "requiressl": ("0", "1"),
+    "sslcertmode": ("allow",),
+    "sslcrldir": (),
+    "sslsni": ("1",),
+    "target_session_attrs": ("any", "prefer-standby", "primary", "read-write"),
+}
+"""Settings with the only values that our connection satisfies."""
+
+_UNSUPPORTED: Final = ("dsn", "oauth_issuer", "replication", "scram_client_key", "servicefile")
+
+
+def check(name: str, value: str, source: str) -> None:
+    """Raise `UsageError` for a setting that can be neither applied nor ignored."""
+    if not value or name in _APPLIED or name in _IGNORED or value in _MET.get(name, ()):
+        return
+    # Any other name may be a part of a password that was not escaped.
+    known = get_close_matches(name, [*_APPLIED, *_MET, *_UNSUPPORTED], cutoff=0.8)
+    remedy = f"it applies only {', '.join(sorted(_APPLIED))}"
+    if values := _MET.get(name):
+        remedy = f"it supports only {' or '.join(values)}"
+    raise UsageError(
+        f"CipherMQ's own connection to PostgreSQL can't apply "
+        f"{repr(name) if known else 'a setting'} of {source}: {remedy}"
+    )
+
+
+def translate(settings: dict[str, str]) -> None:
+    """Replace what only libpq understands, in a connection's complete settings."""
+    if settings.get("requiressl") == "1":
+        settings.setdefault("sslmode", "require")
+    if settings.get("sslrootcert") == "system":
+        # Anybody can get a certificate from a public CA, for a name of their own.
+        if settings.setdefault("sslmode", "verify-full") != "verify-full":
+            raise UsageError("the database's sslrootcert=system needs sslmode=verify-full")
+        settings["sslrootcert"] = ssl.get_default_verify_paths().cafile
+        if not settings["sslrootcert"]:
+            raise UsageError("sslrootcert=system finds no file of CAs: name it in $SSL_CERT_FILE")
+    if address := settings.get("hostaddr"):
+        if settings.get("host", address) != address and settings.get("sslmode") == "verify-full":
+            raise UsageError(
+                "CipherMQ's own connection to PostgreSQL can't verify the name in `host` at "
+                "another `hostaddr`: give it an address with `host` alone"
+            )
+        settings["host"] = address

@@ -1,0 +1,69 @@
+"""Whose Outbox a schema of PostgreSQL has, if it is not the first of the search path.
+
+With the path ``stock, public``, the Outbox in ``public`` may be another service's, whose relay
+would never send our messages. Or it is ours, and new tables would hide the messages that wait
+there. The names in the tables are not verified: this only prevents a mistake.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.outbox.sqlite_outbox import adding_key
+from ciphermq.errors import BatchError, CipherMQError
+from ciphermq.protocol.envelope import read_header
+
+# ruff: noqa: S608 - PostgreSQL has quoted the schema's name
+
+_log = get_logger("client")
+
+
+class OutboxOwner:
+    """The identity of a `PostgresOutbox` (a `schema.TableOwner`)."""
+
+    entries = "ciphermq_outbox_waiting"
+
+    def __init__(self, identity: Identity | str | Path) -> None:
+        """The identity is opened only when its name matters."""
+        self._keys = adding_key(identity)
+        self._warned = False
+
+    def is_foreign(self, schema: str) -> Operation[bool]:
+        """Whether only other identities have used the Outbox in `schema`."""
+        ((usable,),) = yield Sql(
+            "SELECT has_table_privilege($1::text, 'SELECT, INSERT')",
+            f"{schema}.{self.entries}",
+        )
+        if not usable:
+            return True
+        users = {row[0] for row in (yield Sql(f"SELECT name FROM {schema}.ciphermq_outbox_sender"))}
+        name = self._known_name()
+        if name not in users:
+            for (sealed,) in (yield Sql(f"SELECT sealed FROM {schema}.ciphermq_outbox_key")):
+                with suppress(BatchError):
+                    users.add(read_header(sealed).sender)
+        if name and users and name not in users:
+            return True
+        if users != {name} and not self._warned:
+            self._warned = True
+            _log.warning(
+                "the outbox is in a later schema of the search_path, and may be another "
+                "identity's: for one of your own, run `schema_sql()`",
+                schema=schema,
+            )
+        return False
+
+    def created(self) -> Operation[None]:
+        """Record the identity, as its first relay will."""
+        if name := self._known_name():
+            yield Sql("INSERT INTO ciphermq_outbox_sender VALUES ($1::text)", name)
+
+    def _known_name(self) -> str | None:
+        try:
+            return self._keys.identity.name
+        except CipherMQError:  # a job that only migrates or monitors has no keys
+            return None
