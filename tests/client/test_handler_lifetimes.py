@@ -15,6 +15,7 @@ import psycopg
 import pytest
 
 from ciphermq import Client, Inbox, Message, PostgresInbox, Requeue, sync
+from ciphermq.cli.messages.grouping import run_until_idle
 from ciphermq.errors import UsageError, WaitTimeout
 from support.broker import Broker
 from support.deployment import Deployment
@@ -339,3 +340,32 @@ async def test_wrong_arguments_fail_at_the_start(bob: Client) -> None:
     with pytest.raises(UsageError, match="async def"):
         await receiver.run(print, handler_timeout=5)
     assert not receiver.closed
+
+
+@client_only
+async def test_acks_are_flushed_when_the_broker_stops(
+    broker: Broker, bob: Client, worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ciphermq._common.limits.ACK_INTERVAL", 3600)
+    await send(bob, "ab")
+
+    async def handle(message: Message) -> None:
+        if message.text == "b":
+            await worker.hang()
+
+    worker.start(handle)
+    await broker.until(lambda _: len(worker.seen) == 2)
+    await broker.restart()
+    assert sum(broker.queue("bob")) == 1
+
+
+@client_only
+async def test_the_handler_of_receive_exec_is_renewed(broker: Broker, bob: Client) -> None:
+    await bob.update_queue("bob", ack_timeout_ms=300)
+    await send(bob, "ab")
+
+    async def handle(message: Message) -> None:
+        await broker.until(lambda broker: broker.counter("acks") >= 4)
+
+    await run_until_idle(bob.receiver(limit=2), handle, asyncio.Event(), idle=None)
+    await broker.reaches("bob", 0, 0)
