@@ -17,6 +17,8 @@ import pytest
 from ciphermq import Client, Inbox, Message, PostgresInbox, Requeue, sync
 from ciphermq.cli.messages.grouping import run_until_idle
 from ciphermq.errors import UsageError, WaitTimeout
+from ciphermq.protocol.cmq2.frames import Ok
+from ciphermq.server.consuming import ConsumerHandler
 from support.broker import Broker
 from support.deployment import Deployment
 from support.engines import client_only
@@ -369,3 +371,23 @@ async def test_the_handler_of_receive_exec_is_renewed(broker: Broker, bob: Clien
 
     await run_until_idle(bob.receiver(limit=2), handle, asyncio.Event(), idle=None)
     await broker.reaches("bob", 0, 0)
+
+
+@client_only
+async def test_an_old_broker_gets_no_unstarted_messages_back(
+    bob: Client, worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """2.0.0a1, whose answer to CONSUME has no settings, would count an attempt for each."""
+    monkeypatch.setattr(
+        ConsumerHandler, "answer", lambda _, frame, number: Ok(request=frame.request, result=number)
+    )
+    await send(bob, "ab")
+    redelivered = {}
+
+    async def handle(message: Message) -> None:
+        redelivered[message.text] = message.redelivered
+        if worker.seen == ["a"]:
+            raise Requeue("down")
+
+    await worker.start(handle, limit=3)
+    assert redelivered == {"a": True, "b": False}

@@ -148,6 +148,11 @@ class QueueSubscription:
     def _allowed(self) -> int:
         return 0 if self._suspended else self._prefetch
 
+    @property
+    def counts_every_nack(self) -> bool:
+        """Whether the broker is of 2.0.0a1, where any requeue costs a delivery attempt."""
+        return any(each.max_tries is None for each in self._consumers[-1:])
+
     def suspend(self, *, final: bool) -> None:
         """Ask for no deliveries until `resume`. Those that have arrived can still be settled.
 

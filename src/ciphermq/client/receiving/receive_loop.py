@@ -161,6 +161,8 @@ class ReceiveLoop:
 
     async def _requeue(self) -> None:
         feed, lock = self.source.feed, self.buffer.lock
+        if feed.counts_every_nack:
+            return  # an outage would make dead letters of all prefetched messages
         if self.source.stopping:
             await asyncio.sleep(_CLOSE_LINGER)
         # The broker first: it would deliver the requeued messages here again.
