@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any
 
-from ciphermq._common import limits
+from ciphermq._common import arguments, limits
 from ciphermq.client import dead_letters, queue_properties
 from ciphermq.client.context import ClientContext
 from ciphermq.errors import UsageError
@@ -47,6 +47,7 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
+        name = arguments.name("name", name)
         queue = {"name": name, **queue_properties.in_milliseconds(properties)}
         await self._context.request(frames.Declare, again=True, queue=queue)
         self._context.store.declared(frames.Declare, queue=queue)
@@ -74,6 +75,7 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
+        name = arguments.name("name", name)
         await queue_properties.update_queue(self._context, name, properties)
 
     async def pause_queue(self, name: str) -> None:
@@ -97,6 +99,7 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
+        name = arguments.name("name", name)
         await queue_properties.set_paused(self._context, name, paused=True)
 
     async def resume_queue(self, name: str) -> None:
@@ -116,6 +119,7 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
+        name = arguments.name("name", name)
         await queue_properties.set_paused(self._context, name, paused=False)
 
     async def queue_info(self, name: str) -> dict[str, Any]:
@@ -138,6 +142,7 @@ class Administration:
         Cancellation:
             Has no effect on the broker.
         """
+        name = arguments.name("name", name)
         return await queue_properties.queue_info(self.rows, name)
 
     async def declare_exchange(
@@ -161,6 +166,8 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
+        name = arguments.name("name", name)
+        kind = arguments.name("kind", kind)
         if kind not in {each.value for each in ExchangeType}:
             raise UsageError(f"no exchange type {kind!r}: use {', '.join(ExchangeType)}")
         exchange = {"name": name, "type": ExchangeType(kind).value}
@@ -191,6 +198,9 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
+        name = arguments.name("name", name)
+        if_empty = arguments.flag("if_empty", if_empty)
+        if_unused = arguments.flag("if_unused", if_unused)
         with self._context.store.removing(queue=name):
             lost: int = await self._context.request(
                 frames.Delete, queue=name, if_empty=if_empty, if_unused=if_unused
@@ -215,6 +225,8 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
+        name = arguments.name("name", name)
+        if_unused = arguments.flag("if_unused", if_unused)
         with self._context.store.removing(exchange=name):
             await self._context.request(frames.Delete, exchange=name, if_unused=if_unused)
 
@@ -239,6 +251,9 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
+        exchange = arguments.name("exchange", exchange)
+        queue = arguments.name("queue", queue)
+        routing_key = arguments.name("routing_key", routing_key)
         binding: dict[str, Any] = {"exchange": exchange, "queue": queue, "routing_key": routing_key}
         await self._context.request(frames.Bind, again=True, **binding)
         self._context.store.declared(frames.Bind, **binding)
@@ -261,6 +276,9 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
+        exchange = arguments.name("exchange", exchange)
+        queue = arguments.name("queue", queue)
+        routing_key = arguments.name("routing_key", routing_key)
         binding: dict[str, Any] = {"exchange": exchange, "queue": queue, "routing_key": routing_key}
         with self._context.store.removing(**binding):
             await self._context.request(frames.Unbind, again=True, **binding)
@@ -286,6 +304,7 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
+        queue = arguments.name("queue", queue)
         removed: int = await self._context.request(frames.Purge, queue=queue)
         return removed
 
@@ -319,6 +338,8 @@ class Administration:
         Cancellation:
             Has no effect on the broker.
         """
+        queue = arguments.name("queue", queue)
+        batches = arguments.count("batches", batches)
         rows: list[dict[str, Any]] = await self._context.request(
             frames.Peek, again=True, queue=queue, batches=batches
         )
@@ -349,6 +370,8 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
+        queue = arguments.name("queue", queue)
+        messages = None if messages is None else arguments.count("messages", messages)
         moved: int = await self._context.request(frames.Redrive, queue=queue, messages=messages)
         return moved
 
@@ -380,6 +403,7 @@ class Administration:
         Cancellation:
             Has no effect on the broker.
         """
+        queue = arguments.name("queue", queue)
         return await dead_letters.open_dead_letters(self._context, queue, broker_id, messages)
 
     async def redrive_dead_letter(self, queue: str, broker_id: str) -> None:
@@ -402,6 +426,7 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
+        queue = arguments.name("queue", queue)
         await dead_letters.ask_about(self._context, frames.DeadRedrive, queue, broker_id)
 
     async def drop_dead_letter(self, queue: str, broker_id: str) -> None:
@@ -423,6 +448,7 @@ class Administration:
         Cancellation:
             The broker may still carry out the request.
         """
+        queue = arguments.name("queue", queue)
         await dead_letters.ask_about(self._context, frames.DeadDrop, queue, broker_id)
 
     async def rows(self, what: str, prefix: str = "") -> AsyncIterator[dict[str, Any]]:
@@ -442,6 +468,8 @@ class Administration:
         Cancellation:
             Has no effect on the broker.
         """
+        what = arguments.name("what", what)
+        prefix = arguments.name("prefix", prefix)
         offset = 0
         while True:
             page = await self._context.request(
@@ -488,6 +516,7 @@ class Administration:
         Cancellation:
             Has no effect on the broker.
         """
+        message_id = arguments.name("message_id", message_id)
         row: dict[str, Any] | None = None
         batch_id = ids.batch_of(message_id)
         if batch_id is not None:

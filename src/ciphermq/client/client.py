@@ -17,12 +17,12 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary, proxy
 
-from ciphermq._common import limits
+from ciphermq._common import arguments, limits
 from ciphermq._common.clock import now_ms
-from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.quantities import Seconds
 from ciphermq._common.threads import in_thread
 from ciphermq.client.administration import Administration
 from ciphermq.client.connection.key_cache import KeyCache
@@ -38,6 +38,7 @@ from ciphermq.client.receiving.acceptance import Acceptance, Routes, Senders
 from ciphermq.client.receiving.fetching import fetch, messages_of
 from ciphermq.client.receiving.gaps import GAP_TIMEOUT, GapOptions, MessageGap
 from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.options import receiver_options
 from ciphermq.client.receiving.receipts import ReceiptSender
 from ciphermq.client.receiving.receiver import Receiver
 from ciphermq.client.receiving.siblings import Siblings, SubscribedRoute
@@ -50,7 +51,6 @@ from ciphermq.client.sending.sealing import Route, Sealer
 from ciphermq.client.sending.sender import Sender, close_all
 from ciphermq.client.v1_peers import V1_PEERS, V1Peers
 from ciphermq.crypto.key_records import VerifiedRecord
-from ciphermq.errors import UsageError
 from ciphermq.protocol.message import Payload
 
 if TYPE_CHECKING:
@@ -186,16 +186,20 @@ class Client(Administration):
         route = Route.of(
             to, queue=queue, exchange=exchange, routing_key=routing_key, sender=self.name
         )
-        timeout = self._context.timeouts.send if timeout is None else to_seconds(timeout)
-        window = self._window if window is None else window
+        timeout = (
+            self._context.timeouts.send
+            if timeout is None
+            else arguments.seconds("timeout", timeout)
+        )
+        window = self._window if window is None else arguments.size("window", window, 1)
         sender = Sender(
             self._publisher,
             self._sealer,
             route,
             timeout=timeout,
-            ttl=to_seconds(ttl),
+            ttl=arguments.optional_seconds("ttl", ttl),
             window=window,
-            batch_bytes=batch_bytes,
+            batch_bytes=arguments.size("batch_bytes", batch_bytes),
             payloads=PayloadSender(
                 self._context, self._publisher, self._sealer, route, timeout=timeout, window=window
             ),
@@ -271,20 +275,27 @@ class Client(Administration):
             UsageError: `prefetch` or `limit` is below 1, or another argument is invalid.
         """
         self._context.connection.affinity.check()
-        if prefetch < 1 or (limit is not None and limit < 1):
-            raise UsageError("prefetch and limit must be at least 1")
+        options = receiver_options(
+            self.name if queue is None else queue,
+            name,
+            inbox,
+            prefetch,
+            limit,
+            timeout,
+            max_payload,
+        )
         receiver = Receiver(
             self._context,
             self._unsealer,
-            self.name if queue is None else queue,
-            name=name,
-            prefetch=min(prefetch, limits.MAX_CREDIT if limit is None else limit),
+            options.queue,
+            name=options.name,
+            prefetch=options.prefetch,
             inbox=inbox,
-            limit=limit,
-            timeout=to_seconds(timeout),
+            limit=options.limit,
+            timeout=options.timeout,
             acceptance=Acceptance.of(routes, senders, max_size),
             answer=self.requests.reply if queue == self.requests.queue else self._reply,
-            max_payload=max_payload,
+            max_payload=options.max_payload,
             directory=self._directory(directory),
             gaps=GapOptions.of(whole_stream, on_gap, gap_timeout),
         )
@@ -293,7 +304,11 @@ class Client(Administration):
 
     def _directory(self, given: str | Path | None) -> Path:
         """Where large payloads go."""
-        return self.identity.state / "payloads" if given is None else Path(given)
+        return (
+            self.identity.state / "payloads"
+            if given is None
+            else arguments.path("directory", given)
+        )
 
     def arrivals(
         self, source: Subscription, max_payload: int, directory: str | Path | None
@@ -439,8 +454,8 @@ class Client(Administration):
         return await fetch(
             self._context,
             self._unsealer,
-            queue or self.name,
-            messages,
+            arguments.name("queue", queue or self.name),
+            arguments.count("messages", messages),
             self._directory(None),
             Acceptance.of(routes, senders, max_size),
         )
@@ -473,9 +488,13 @@ class Client(Administration):
             UsageError: The Outbox is in memory only.
         """
         self._context.connection.affinity.check()
+        from ciphermq.client.outbox.base import OutboxBase
         from ciphermq.client.outbox.relay import Relay
         from ciphermq.client.outbox.relay_receipts import RelayClient
 
+        if not isinstance(cast("object", outbox), OutboxBase):
+            raise arguments.wrong("outbox", "an `Outbox` or a `PostgresOutbox`", outbox)
+        arguments.callback("progress", progress)
         relay = Relay(
             self._publisher,
             self._sealer,
@@ -483,7 +502,7 @@ class Client(Administration):
             outbox,
             standby=standby,
             patient=patient,
-            window=self._window if window is None else window,
+            window=self._window if window is None else arguments.size("window", window, 1),
             close_timeout=self._context.timeouts.close,
             progress=progress,
         )
@@ -515,8 +534,9 @@ class Client(Administration):
             Waits up to `close_timeout` for the batches in flight. Unconfirmed messages stay in the
             Outbox, as they do after an error.
         """
+        limit = arguments.optional_seconds("limit", limit)
         async with self.relay(outbox, patient=False, progress=progress) as relay:
-            await relay.drained(to_seconds(limit))
+            await relay.drained(limit)
             return relay.confirmed
 
     # --- requests and replies -------------------------------------------------------------------
@@ -564,11 +584,12 @@ class Client(Administration):
         Cancellation:
             A request that was already sent may still be carried out. Its reply is dropped.
         """
+        to = arguments.name("to", to)
         self._context.connection.affinity.check()
         return await self.requests.send(
             to,
             payload,
-            limit=to_seconds(timeout),
+            limit=arguments.seconds("timeout", timeout),
             headers=headers,
             content_type=content_type,
             durable=durable,
@@ -635,6 +656,7 @@ class Client(Administration):
         Cancellation:
             Has no effect on the broker.
         """
+        client = arguments.name("client", client)
         self._key_cache.discard(client)
         return await self._key_cache.record(client)
 
@@ -670,6 +692,8 @@ class Client(Administration):
         Cancellation:
             The broker may still make the binding.
         """
+        exchange = arguments.name("exchange", exchange)
+        routing_key = arguments.name("routing_key", routing_key)
         receiver = self.receiver(queue, **options)
         await self.bind_source(receiver.source, exchange, routing_key)
         return receiver

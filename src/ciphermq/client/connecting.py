@@ -12,7 +12,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from ciphermq._common import limits
+from ciphermq._common import arguments, limits
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.threads import in_thread
 from ciphermq.errors import UsageError
@@ -116,8 +116,13 @@ def connect(
     Cancellation:
         Abandons the attempt.
     """
-    if send_window < 1:
-        raise UsageError("send_window must be at least 1")
+    url = arguments.text("url", url) if url else None
+    send_window = arguments.size("send_window", send_window, 1)
+    wait = arguments.seconds("wait", wait)
+    arguments.seconds("request_timeout", request_timeout)
+    arguments.seconds("send_timeout", send_timeout)
+    arguments.optional_seconds("connect_timeout", connect_timeout)
+    arguments.optional_seconds("close_timeout", close_timeout)
 
     async def open_client() -> Client:
         who = await in_thread(_identity_of, identity, passphrase)
@@ -139,7 +144,7 @@ def connect(
         )
         context = ClientContext(who, where, timeouts, link)
         client = Client(context, send_window)
-        await context.start(to_seconds(wait))
+        await context.start(wait)
         return client
 
     return ConnectContext(open_client)

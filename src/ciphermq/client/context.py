@@ -149,12 +149,14 @@ class ClientContext:
         """The result of `work`, which is repeated as `request` repeats a request."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + limit
+        self.connection.check_open()
 
         async def attempt() -> T:
-            while True:
+            while not self.connection.closed:
                 connection = await self.connection.wait_connected(max(0.0, deadline - loop.time()))
                 with suppress(ConnectionLost):
                     return await work(connection)
+            raise ConnectionLost("the client was closed before the answer came")
 
         return await while_unavailable(attempt, limit if retry else 0.0)
 

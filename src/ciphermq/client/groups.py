@@ -24,7 +24,7 @@ from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from ciphermq._common import limits
+from ciphermq._common import arguments, limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
@@ -170,6 +170,7 @@ class Groups:
         Cancellation:
             Has no effect on the broker.
         """
+        name = arguments.name("name", name)
         ids.check_group(name)
         record = await group_record(self._context, name)
         self._discard_key(name)
@@ -219,7 +220,7 @@ class Groups:
             A change that was already signed still counts.
         """
         self._check_owned(name)
-        wanted = {*members, self._context.name}
+        wanted = {*arguments.names("members", members), self._context.name}
 
         def first(basis: _Basis) -> set[str]:
             repeated = basis.state.creating and basis.clients == wanted and not basis.registered
@@ -249,6 +250,7 @@ class Groups:
         Cancellation:
             A change that was already signed still counts.
         """
+        members = tuple(arguments.names("members", members))
         return await self._change(name, lambda basis: {*_clients(name, basis), *members})
 
     async def remove(self, name: str, *members: str) -> VerifiedGroup:
@@ -274,6 +276,7 @@ class Groups:
         Cancellation:
             A change that was already signed still counts.
         """
+        members = tuple(arguments.names("members", members))
 
         def less(basis: _Basis) -> set[str]:
             clients = _clients(name, basis)
@@ -390,6 +393,7 @@ class Groups:
     # --- changes --------------------------------------------------------------------------------
 
     def _check_owned(self, name: str) -> None:
+        arguments.name("name", name)
         owner = ids.check_group(name)
         if owner != self._context.name:
             raise UsageError(
@@ -417,6 +421,7 @@ class Groups:
             if days != timedelta(days.days):
                 raise UsageError(f"a group's record is valid for whole days, not for {days}")
             days = days.days
+        days = None if days is None else arguments.count("days", days, 1)
         if days is not None and not 0 < days * limits.DAY <= limits.MAX_KEY_RECORD_LIFETIME:
             raise UsageError(f"a group's record is valid for 1 to 365 days, not {days}")
         async with self._changing(name):

@@ -7,6 +7,9 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
+import msgspec
+
+from ciphermq._common import arguments
 from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.client.context import ClientContext
 from ciphermq.errors import NotFound, Unavailable
@@ -19,12 +22,22 @@ Rows = Callable[[str, str], AsyncIterator[dict[str, Any]]]
 
 def in_milliseconds(properties: Mapping[str, Any]) -> dict[str, Any]:
     """Return the properties with a number of milliseconds for each `timedelta` that is a time."""
-    return {
-        name: -(-value // timedelta(milliseconds=1))  # rounded up: 0 would mean "no limit"
-        if isinstance(value, timedelta) and name.endswith("_ms")
-        else value
-        for name, value in properties.items()
-    }
+    return {name: _for_the_broker(name, value) for name, value in properties.items()}
+
+
+def _for_the_broker(name: str, value: object) -> object:
+    """A value that fits a frame. The broker knows its properties, and checks the rest."""
+    if isinstance(value, timedelta) and name.endswith("_ms"):
+        return -(-value // timedelta(milliseconds=1))  # rounded up: 0 would mean "no limit"
+    if isinstance(value, float):
+        return arguments.count(name, value)
+    if isinstance(value, str):
+        return arguments.name(name, value)
+    try:
+        msgspec.msgpack.encode(value)
+    except (TypeError, ValueError, OverflowError):
+        raise arguments.wrong(name, "a number of 64 bits, text, True or False", value) from None
+    return value
 
 
 async def update_queue(context: ClientContext, name: str, properties: Mapping[str, Any]) -> None:

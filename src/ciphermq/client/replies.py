@@ -37,7 +37,7 @@ from ciphermq.client.inbox.sqlite_inbox import UnsealedBatch
 from ciphermq.client.payloads.headers import PAYLOAD_HEADER, manifest_in
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.receiver import Receiver
-from ciphermq.client.sending.outgoing import as_bytes
+from ciphermq.client.sending.outgoing import as_bytes, as_headers
 from ciphermq.client.sending.sender import Sender
 from ciphermq.client.transient_requests import TransientRequest, TransientRequests
 from ciphermq.errors import (
@@ -59,6 +59,9 @@ MAX_TRANSIENT_PAYLOAD: Final = 512 * limits.KIB  # limit
 """The largest request or reply that skips the broker's disk. With any headers it fits one batch."""
 
 _NUMBER: Final = re.compile(r"([0-9a-f]{24})\.([0-9]{1,20})")
+_LONGEST_TIMEOUT: Final = 1000 * 365 * limits.DAY
+"""The timeout becomes the request's expiry, which must be a date."""
+
 _POLL: Final = 0.005
 """Seconds between looks at the receiver of replies, in the rare cases that wait for it."""
 
@@ -119,7 +122,7 @@ class Requests:
     ) -> Message:
         """See `Client.request`; `limit`: the seconds to wait."""
         ids.check_receiver(to)
-        if not 0 < limit < float("inf"):
+        if not 0 < limit < _LONGEST_TIMEOUT:
             raise UsageError(
                 f"a request's timeout must be a number of seconds above 0, not {limit}"
             )
@@ -139,7 +142,7 @@ class Requests:
                 with self._transient.watching(on) if on else nullcontext() as watched:
                     sent = await sender.post(
                         payload,
-                        headers={**(headers or {}), REQUEST_HEADER: number},
+                        headers={**as_headers(headers), REQUEST_HEADER: number},
                         content_type=content_type,
                         # Inexact clocks must not make it expire too early.
                         ttl=limit + limits.CLOCK_SKEW,
@@ -207,7 +210,7 @@ class Requests:
         found = _NUMBER.fullmatch(number)
         if found is None:
             raise UsageError(f"the request of {client!r} has no valid number: {number[:80]!r}")
-        headers, payload = {**(headers or {}), REPLY_HEADER: number}, as_bytes(payload)
+        headers, payload = {**as_headers(headers), REPLY_HEADER: number}, as_bytes(payload)
         transient = found[2].startswith("0") and len(payload) <= MAX_TRANSIENT_PAYLOAD
         sender = self._sender_to(client, ids.reply_queue(client, found[1]), transient=transient)
         try:

@@ -420,8 +420,10 @@ def encode_properties(content_type: str | None, headers: Mapping[str, str]) -> b
 
     Raises `BatchTooLarge` if they exceed a limit, and `UsageError` if one is not text.
     """
-    if not headers:
-        return _encode_content_type(content_type) if content_type else b""
+    if not headers and not content_type:
+        return b""
+    if not headers and isinstance(content_type, str):
+        return _encode_content_type(content_type)
     return _encode_properties(content_type or "", headers)
 
 
@@ -451,16 +453,34 @@ def _encode_properties(content_type: str, headers: Mapping[str, str]) -> bytes:
     try:
         texts = [text.encode() for item in headers.items() for text in item]
         texts.insert(0, content_type.encode())
-    except (AttributeError, UnicodeEncodeError) as error:
-        raise UsageError(f"a message's content type and headers are text: {error}") from error
+    except (AttributeError, UnicodeEncodeError):
+        raise _not_text(content_type, headers) from None
     size = sum(map(len, texts)) + 2 * len(texts) + 2
     if size > limits.MAX_PROPERTIES:
         raise BatchTooLarge(
-            f"a message's headers take {size} bytes; {limits.MAX_PROPERTIES} at most"
+            f"a message's content_type and headers take {size} bytes; "
+            f"{limits.MAX_PROPERTIES} at most"
         )
     parts = [part for text in texts for part in (_U16.pack(len(text)), text)]
     parts.insert(2, _U16.pack(len(headers)))
     return b"".join(parts)
+
+
+def _not_text(content_type: object, headers: Mapping[str, str]) -> UsageError:
+    """The error that names the first property which is not text."""
+
+    def is_text(value: object) -> bool:
+        return isinstance(value, str) and value.encode(errors="ignore").decode() == value
+
+    for name, value in headers.items():
+        if not is_text(name):
+            return UsageError(f"the names in `headers` must be valid text, and {name!r} is not")
+        if not is_text(value):
+            return UsageError(
+                f"the value of {name!r} in `headers` must be valid text, not this "
+                f"{type(value).__name__}: convert it, with `str` or `json.dumps`"
+            )
+    return UsageError(f"`content_type` must be valid text, not this {type(content_type).__name__}")
 
 
 def decode_properties(data: bytes) -> Properties:

@@ -24,6 +24,7 @@ from ciphermq.errors import (
     refusal,
 )
 from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.cmq2.codec import check_members
 from ciphermq.protocol.cmq2.frames import (
     AckFrame,
     Cancelled,
@@ -205,7 +206,9 @@ class BrokerConnection:
             raise self._error or ConnectionLost("the connection is closing")
         self._last_request += 1
         number = self._last_request
-        self.transport.send(kind(request=number, **members))
+        frame = kind(request=number, **members)
+        check_members(frame)
+        self.transport.send(frame)
         self._requests[number] = self._loop.create_future()
         self._kinds[number] = kind
         return number

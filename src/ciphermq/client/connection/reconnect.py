@@ -112,6 +112,11 @@ class ReconnectingConnection:
             return None if is_unreachable(error) else error
         return None
 
+    @property
+    def closed(self) -> bool:
+        """Whether no further connection will be made."""
+        return self._closed
+
     def check_open(self) -> None:
         """Raise `UsageError` after `close`, and in another process or event loop."""
         self.affinity.check()
@@ -185,7 +190,7 @@ class ReconnectingConnection:
             await self._loop_end.aclose()
         finally:  # also if this is cancelled: the broker would keep the unacked messages
             connections = [each for each in (self._current, *self._retiring) if each is not None]
-            self._fail_waiting(UsageError("this client is closed"))
+            self._fail_waiting(ConnectionLost("the client was closed while the call waited"))
             for connection in connections:
                 connection.close("done")
         for connection in connections:

@@ -34,7 +34,8 @@ async def client_record(
     """
     unknown = (
         f"no client {client!r} has registered a key: a client does so when it first receives "
-        "(`ciphermq receive` there, or `ciphermq keys renew`)"
+        "(`ciphermq receive` there, or `ciphermq keys renew`). To send to a queue of that name, "
+        f"name the client or group that reads it, with queue={client!r} (`--queue`)"
     )
     accept = context.identity.accept
     return await _fetch(

@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, overload
+from typing import Any, Final, overload
 
-from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common import arguments
+from ciphermq._common.quantities import Seconds
 from ciphermq.client.receiving.acks import BatchAcks, DeliveryInfo
 from ciphermq.errors import UsageError
 from ciphermq.protocol import bitmap, ids
@@ -19,6 +20,16 @@ from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.body import Messages
 from ciphermq.protocol.message import REQUEST_HEADER, Payload
 from ciphermq.protocol.topology import DeadInfo
+
+_LONGEST_TEXT: Final = 1024
+"""Characters of a reason or a detail that are sent. The broker keeps fewer, and a whole traceback
+might not fit a frame."""
+
+
+def _reject(settling: BatchAcks, bits: Bitmap, reason: str, detail: str) -> None:
+    reason = arguments.text("reason", reason)[:_LONGEST_TEXT]
+    detail = arguments.text("detail", detail)[:_LONGEST_TEXT]
+    settling.nack(bits, requeue=False, reason=reason, detail=detail)
 
 
 class Message:
@@ -244,7 +255,9 @@ class Message:
         Raises:
             UsageError: `delay` is out of bounds.
         """
-        self._settling.requeue_later(1 << self.index, delay=to_seconds(delay), tried=True)
+        self._settling.requeue_later(
+            1 << self.index, delay=arguments.optional_seconds("delay", delay), tried=True
+        )
 
     def release(self, delay: Seconds = 0) -> None:
         """Requeue the message without counting a delivery attempt.
@@ -255,7 +268,9 @@ class Message:
         Raises:
             UsageError: `delay` is out of bounds.
         """
-        self._settling.requeue_later(1 << self.index, delay=to_seconds(delay), tried=False)
+        self._settling.requeue_later(
+            1 << self.index, delay=arguments.optional_seconds("delay", delay), tried=False
+        )
 
     def reject(self, reason: str = "rejected", detail: str = "") -> None:
         """Make the message a dead letter.
@@ -265,9 +280,12 @@ class Message:
 
         Args:
             reason: A short code for the cause.
-            detail: An explanation.
+            detail: An explanation. The broker keeps its first 512 characters.
+
+        Raises:
+            UsageError: `reason` or `detail` is not text. Nothing is settled.
         """
-        self._settling.nack(1 << self.index, requeue=False, reason=reason, detail=detail)
+        _reject(self._settling, 1 << self.index, reason, detail)
 
     def __repr__(self) -> str:
         return f"<Message {self.id} from {self.sender or 'an unknown sender'}>"
@@ -376,7 +394,9 @@ class Batch(Sequence[Message]):
         Raises:
             UsageError: `delay` is out of bounds.
         """
-        self._settling.requeue_later(self.bits, delay=to_seconds(delay), tried=True)
+        self._settling.requeue_later(
+            self.bits, delay=arguments.optional_seconds("delay", delay), tried=True
+        )
 
     def release(self, delay: Seconds = 0) -> None:
         """Requeue all unsettled messages without counting a delivery attempt.
@@ -387,7 +407,9 @@ class Batch(Sequence[Message]):
         Raises:
             UsageError: `delay` is out of bounds.
         """
-        self._settling.requeue_later(self.bits, delay=to_seconds(delay), tried=False)
+        self._settling.requeue_later(
+            self.bits, delay=arguments.optional_seconds("delay", delay), tried=False
+        )
 
     def reject(self, reason: str = "rejected", detail: str = "") -> None:
         """Make all unsettled messages dead letters.
@@ -396,9 +418,12 @@ class Batch(Sequence[Message]):
 
         Args:
             reason: A short code for the cause.
-            detail: An explanation.
+            detail: An explanation. The broker keeps its first 512 characters.
+
+        Raises:
+            UsageError: `reason` or `detail` is not text. Nothing is settled.
         """
-        self._settling.nack(self.bits, requeue=False, reason=reason, detail=detail)
+        _reject(self._settling, self.bits, reason, detail)
 
     def __repr__(self) -> str:
         return f"<Batch {self.id} of {len(self)} from {self.sender or 'an unknown sender'}>"

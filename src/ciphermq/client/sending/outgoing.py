@@ -7,11 +7,12 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Final
 
-from ciphermq._common import limits
+from ciphermq._common import arguments, limits
 from ciphermq._common.clock import now_ms
-from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.quantities import Seconds
 from ciphermq.client import tracing
 from ciphermq.errors import UsageError
+from ciphermq.protocol.envelope import MAX_TIME_MS
 from ciphermq.protocol.message import NO_HEADERS, OutgoingMessage, Payload
 
 _MAX_DELAY_MS: Final = limits.MAX_DELAY * 1000
@@ -23,21 +24,45 @@ def as_bytes(payload: Payload) -> bytes:
     if isinstance(payload, bytes):
         return payload
     if isinstance(payload, str):
-        return payload.encode()
+        try:
+            return payload.encode()
+        except UnicodeEncodeError:
+            raise UsageError("a payload has a lone surrogate, which UTF-8 can't encode") from None
     if isinstance(payload, bytearray | memoryview):
         return bytes(payload)
     raise UsageError(f"a payload is bytes or text, not {type(payload).__name__}")
+
+
+def as_headers(headers: Mapping[str, str] | None) -> dict[str, str]:
+    """A copy of the headers. Their names and values are checked when they are encoded."""
+    try:
+        return dict(headers or ())
+    except (TypeError, ValueError):
+        raise arguments.wrong("headers", "a mapping of names to text", headers) from None
+
+
+def checked_message(message: OutgoingMessage) -> OutgoingMessage:
+    """A message that the application has built, whose fields nothing has checked so far."""
+    return OutgoingMessage(
+        as_bytes(message.payload),
+        as_headers(message.headers),
+        message.content_type,
+        message.sent_ms
+        if type(message.sent_ms) is int
+        else arguments.count("sent_ms", message.sent_ms),
+    )
 
 
 def outgoing_message(
     payload: Payload, headers: Mapping[str, str] | None = None, content_type: str | None = None
 ) -> OutgoingMessage:
     """A message that the application sends now."""
+    headers = as_headers(headers) if headers else NO_HEADERS
     if tracing.API in sys.modules:  # the application uses OpenTelemetry
         headers = tracing.traced(headers)
     return OutgoingMessage(
         payload if type(payload) is bytes else as_bytes(payload),
-        dict(headers) if headers else NO_HEADERS,
+        headers or NO_HEADERS,
         content_type,
         now_ms(),
     )
@@ -47,13 +72,9 @@ def expiry_ms(sent_ms: int, ttl: Seconds | None) -> int:
     """When a message that lives `ttl` seconds expires; 0: never."""
     if ttl is None:
         return 0
-    ttl = to_seconds(ttl)
-    try:
-        valid = 0 < ttl < float("inf")
-    except TypeError:
-        valid = False
-    if not valid:
-        raise UsageError(f"a time to live is a number of seconds above 0, not {ttl!r}")
+    ttl = arguments.seconds("ttl", ttl)
+    if not 0 < ttl * 1000 < MAX_TIME_MS - sent_ms:
+        raise arguments.wrong("ttl", "a time to live above 0 that ends before the year 10000", ttl)
     return sent_ms + max(1, round(ttl * 1000))
 
 
@@ -69,7 +90,9 @@ def due_ms(sent_ms: int, delay: Seconds | None, at: datetime | None, expires_ms:
     if delay is not None and at is not None:
         raise UsageError("a message has a delay or a time at which it is delivered, not both")
     wait_ms = (
-        max(0, _timestamp(at) - sent_ms) if at is not None else _milliseconds(to_seconds(delay))
+        max(0, _timestamp(at) - sent_ms)
+        if at is not None
+        else _milliseconds(arguments.seconds("delay", delay))
     )
     if wait_ms > _MAX_DELAY_MS:
         raise UsageError(
@@ -87,14 +110,14 @@ def due_ms(sent_ms: int, delay: Seconds | None, at: datetime | None, expires_ms:
 
 def _timestamp(at: object) -> int:
     if not isinstance(at, datetime):
-        raise UsageError(f"the time of a delivery is a datetime, not {at!r}")
+        raise arguments.wrong("at", "a datetime", at)
     try:
         return round(at.timestamp() * 1000)
     except (ValueError, OverflowError, OSError) as error:
         raise UsageError(f"no message can be delivered at {at}: {error}") from error
 
 
-def _milliseconds(delay: object) -> int:
-    if isinstance(delay, int | float) and 0 <= delay < float("inf"):
+def _milliseconds(delay: float) -> int:
+    if 0 <= delay * 1000 < float("inf"):
         return round(delay * 1000)
     raise UsageError(f"a delay is a number of seconds from 0 on, not {delay!r}")

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final, NamedTuple
 
-from ciphermq._common import limits
+from ciphermq._common import arguments, limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
@@ -69,9 +69,14 @@ class Route:
     ) -> Route:
         """The route for the arguments of `Client.sender`: to inboxes, to a queue, or through an
         exchange. Raises `BatchTooLarge` when its names don't fit a batch's header."""
+        to = arguments.names("to", to)
         if queue is not None and (exchange or routing_key):
             raise UsageError("messages go to a queue, or to an exchange with a key, not to both")
-        route = cls(to, exchange, routing_key) if queue is None else cls(to, "", queue)
+        if queue is None:
+            exchange = arguments.name("exchange", exchange)
+            route = cls(to, exchange, arguments.name("routing_key", routing_key))
+        else:
+            route = cls(to, "", arguments.name("queue", queue))
         # Not in the constructor: an Outbox that contains such a route must still open.
         check_header_size(
             route.to, sender=sender, exchange=route.exchange, routing_key=route.routing_key

@@ -11,7 +11,7 @@ from datetime import datetime
 from functools import partial
 from typing import Final, Self
 
-from ciphermq._common import limits
+from ciphermq._common import arguments, limits
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.threads import in_thread
 from ciphermq.client.affinity import Affinity
@@ -418,6 +418,9 @@ class Sender:
         Cancellation:
             Stops the upload. Receivers get nothing, unless the broker had all of it already.
         """
+        arguments.callback("progress", progress)
+        if not hasattr(file, "read"):
+            arguments.path("file", file)
         self._check_open()
         message = outgoing_message(b"", headers, content_type)
         ttl = self._ttl if ttl is None else ttl
@@ -486,6 +489,7 @@ class Sender:
         Cancellation:
             Takes no more messages. Batches in flight may still be stored.
         """
+        arguments.messages("messages", messages, asynchronous=True)
         return await self.send_chunks(
             chunks_of(messages), ttl=ttl, progress=progress, delay=delay, at=at
         )
@@ -530,6 +534,7 @@ class Sender:
         Cancellation:
             Takes no more messages. Batches in flight may still be stored.
         """
+        arguments.callback("progress", progress)
         self._check_open()
         bulk = BulkSend(
             self._publisher,

@@ -9,12 +9,13 @@ from typing import Final, cast
 
 import msgspec
 
-from ciphermq._common import limits
+from ciphermq._common import arguments, limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client import tracing
 from ciphermq.client.sending.outgoing import (
     _SURELY_FITS,
     as_bytes,
+    checked_message,
 )
 from ciphermq.errors import BatchTooLarge
 from ciphermq.protocol.body import HEAD_SIZE, MESSAGE_OVERHEAD, Body, encoded_size
@@ -92,7 +93,10 @@ class BatchSplitter:
             sizes = list(map(len, cast("list[bytes]", messages)))
             if max(sizes) < _SURELY_FITS:
                 return payloads, sizes, True
-        kept = [each if isinstance(each, OutgoingMessage) else as_bytes(each) for each in messages]
+        kept = [
+            checked_message(each) if isinstance(each, OutgoingMessage) else as_bytes(each)
+            for each in messages
+        ]
         sizes = []
         for index, message in enumerate(kept):
             try:
@@ -116,6 +120,7 @@ def bodies(
     most: int = limits.MAX_PLAINTEXT,
 ) -> Iterator[Body]:
     """All of `messages`, as the plaintexts of batches; see `BatchSplitter`."""
+    arguments.messages("messages", messages)
     splitter = BatchSplitter(batch_bytes, most)
     iterator = iter(messages)
     while chunk := list(islice(iterator, CHUNK)):

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from ciphermq._common import limits
+from ciphermq._common import arguments, limits
 from ciphermq._common.quantities import Seconds
 from ciphermq.client import client as connection
 from ciphermq.client import connecting
@@ -18,6 +18,7 @@ from ciphermq.client.receiving.acceptance import Routes, Senders
 from ciphermq.client.receiving.fetching import messages_of
 from ciphermq.client.receiving.gaps import GAP_TIMEOUT, GapOptions, MessageGap
 from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.options import receiver_options
 from ciphermq.client.sending.bulk import Progress
 from ciphermq.client.sync.administration import BlockingAdministration
 from ciphermq.client.sync.groups import Groups
@@ -26,7 +27,6 @@ from ciphermq.client.sync.receiver import Receiver, elsewhere
 from ciphermq.client.sync.sender import Relay, Sender
 from ciphermq.client.sync.v1_peers import V1Peers
 from ciphermq.crypto.key_records import VerifiedRecord
-from ciphermq.errors import UsageError
 from ciphermq.protocol.message import Payload
 
 if TYPE_CHECKING:
@@ -165,14 +165,21 @@ class Client(BlockingAdministration):
         Raises:
             UsageError: `prefetch` or `limit` is below 1, or another argument is invalid.
         """
-        if prefetch < 1 or (limit is not None and limit < 1):
-            raise UsageError("prefetch and limit must be at least 1")
+        options = receiver_options(
+            self.name if queue is None else queue,
+            name,
+            inbox,
+            prefetch,
+            limit,
+            timeout,
+            max_payload,
+        )
         source = self._loop.run(
             called(
                 self._client.source,
-                queue,
-                prefetch=min(prefetch, limits.MAX_CREDIT if limit is None else limit),
-                name=name,
+                options.queue,
+                prefetch=options.prefetch,
+                name=options.name,
                 senders=senders,
                 routes=routes,
                 max_size=max_size,
@@ -181,12 +188,12 @@ class Client(BlockingAdministration):
         receiver = Receiver(
             self._loop,
             source,
-            self.name if queue is None else queue,
+            options.queue,
             inbox=inbox,
-            limit=limit,
-            timeout=timeout,
+            limit=options.limit,
+            timeout=options.timeout,
             answer=self._answer,
-            arrivals=self._client.arrivals(source, max_payload, directory),
+            arrivals=self._client.arrivals(source, options.max_payload, directory),
             gaps=GapOptions.of(whole_stream, on_gap, gap_timeout),
         )
         self._receivers = [each for each in self._receivers if not each.closed] + [receiver]
@@ -300,6 +307,7 @@ class Client(BlockingAdministration):
             Waits up to `close_timeout` for the batches in flight. Unconfirmed messages stay in the
             Outbox, as they do after an error.
         """
+        limit = arguments.optional_seconds("limit", limit)
         with self.relay(outbox, patient=False, progress=progress) as relay:
             relay.drained(limit)
             return relay.confirmed
@@ -458,6 +466,8 @@ class Client(BlockingAdministration):
         Cancellation:
             The broker may still make the binding.
         """
+        exchange = arguments.name("exchange", exchange)
+        routing_key = arguments.name("routing_key", routing_key)
         receiver = self.receiver(queue, **options)
         self._loop.run(self._client.bind_source(receiver.source, exchange, routing_key))
         return receiver

@@ -10,6 +10,7 @@ from datetime import datetime
 from itertools import islice
 from typing import Any, Self, TypeVar
 
+from ciphermq._common import arguments
 from ciphermq._common.quantities import Seconds
 from ciphermq._common.signals import stopping_on_signals
 from ciphermq.client.outbox import relay as relaying
@@ -245,6 +246,7 @@ class Sender:
         Cancellation:
             Takes no more messages. Batches in flight may still be stored.
         """
+        arguments.messages("messages", messages)
         queue: asyncio.Queue[Chunk | None] = asyncio.Queue(1)
         outcome = self._loop.start(
             self._sender.send_chunks(

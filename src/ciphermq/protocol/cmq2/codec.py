@@ -207,3 +207,12 @@ def decode(kind: int, body: memoryview) -> Frame:
         name = FrameType(kind).name
         raise MalformedFrame(f"a malformed {name} frame of {len(body)} bytes: {error}") from error
     return frame
+
+
+def check_members(frame: Frame) -> None:
+    """Raise `LocalProtocolError` if a member has the wrong type. Encoding checks no types, and the
+    peer would end the connection over such a frame, with everything that is in flight."""
+    try:
+        decode(frame.TYPE, memoryview(b"".join(encode(frame)))[HEAD.size :])
+    except MalformedFrame as error:
+        raise LocalProtocolError(f"refused to send {error}") from None

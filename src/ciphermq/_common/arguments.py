@@ -1,0 +1,131 @@
+"""Checks the arguments of public calls, before the call changes any state.
+
+Each function takes the argument's name and its value. It returns the value to use, or raises a
+`UsageError` that names the argument. An error shows no text or bytes, which may be a payload that
+was given in the wrong place.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import AsyncIterable, Iterable, Mapping
+from datetime import timedelta
+from enum import Enum
+from pathlib import Path
+from typing import Any, Final, SupportsFloat, SupportsIndex
+from uuid import UUID
+
+from ciphermq.errors import UsageError
+
+_LONGEST_NAME: Final = 1024
+"""Characters. The broker has lower limits, and explains them. This one keeps a request, and a
+refusal that quotes its names, within a frame."""
+
+_LARGEST: Final = (1 << 63) - 1
+"""The largest integer that frames and databases hold."""
+
+
+def wrong(argument: str, expected: str, value: object) -> UsageError:
+    """The error for an argument that is not what is `expected`."""
+    is_small = isinstance(value, int) and abs(value) <= _LARGEST
+    is_shown = value is None or is_small or isinstance(value, float)
+    given = repr(value) if is_shown else f"this {type(value).__name__}"
+    return UsageError(f"`{argument}` must be {expected}, not {given}")
+
+
+def text(argument: str, value: object) -> str:
+    """Text that UTF-8 can encode. A UUID, or an enumeration's member with text, stands for it."""
+    if type(value) is not str:
+        value = value.value if isinstance(value, Enum) else value
+        if not isinstance(value, str | UUID):
+            raise wrong(argument, "text", value)
+        value = "".join(str(value))  # msgspec encodes no subclass of str
+    try:
+        value.encode()
+    except UnicodeEncodeError:
+        raise UsageError(f"`{argument}` has a lone surrogate, which UTF-8 can't encode") from None
+    return value
+
+
+def name(argument: str, value: object) -> str:
+    """The name of a client, queue, exchange or consumer, or a routing key."""
+    checked = text(argument, value)
+    if len(checked) > _LONGEST_NAME:
+        raise UsageError(f"`{argument}` has {len(checked)} characters, too many for a name")
+    return checked
+
+
+def names(argument: str, value: Any) -> list[str]:
+    """One name, or several."""
+    if isinstance(value, str):
+        return [name(argument, value)]
+    if not isinstance(value, Iterable) or isinstance(value, bytes):
+        raise wrong(argument, "a name or a list of names", value)
+    return [name(argument, each) for each in value]
+
+
+def count(argument: str, value: object, least: int = 0) -> int:
+    """A whole number from `least` on. ``1e6`` is one, and infinity stands for the largest."""
+    if isinstance(value, float) and (value.is_integer() or value == math.inf):
+        value = int(min(value, _LARGEST))
+    if not isinstance(value, SupportsIndex) or int(value) < least:
+        raise wrong(argument, f"a whole number of at least {least}", value)
+    return min(int(value), _LARGEST)
+
+
+def size(argument: str, value: object, least: int = 0) -> int:
+    """A bound in bytes. A fraction, as in ``0.1 * 2**20``, is rounded down."""
+    if isinstance(value, float) and math.isfinite(value):
+        value = math.floor(value)
+    return count(argument, value, least)
+
+
+def seconds(argument: str, value: object) -> float:
+    """A duration in seconds. The caller checks the bounds, since a timeout may have none."""
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    try:
+        if isinstance(value, (int, float, SupportsFloat)) and not math.isnan(value):
+            return float(value)
+    except (OverflowError, ValueError, TypeError):
+        pass
+    raise wrong(argument, "a number of seconds or a timedelta", value)
+
+
+def optional_seconds(argument: str, value: object) -> float | None:
+    """A duration in seconds, or None."""
+    return None if value is None else seconds(argument, value)
+
+
+def flag(argument: str, value: object) -> bool:
+    """True or False. Text is refused, since ``"false"`` would count as true."""
+    if not isinstance(value, int):
+        raise wrong(argument, "True or False", value)
+    return bool(value)
+
+
+def path(argument: str, value: Any) -> Path:
+    """The path of a file or a directory."""
+    try:
+        if b"\0" not in os.fsencode(checked := Path(value)):
+            return checked
+    except (TypeError, ValueError):
+        pass
+    raise wrong(argument, "a path", value)
+
+
+def callback(argument: str, value: object) -> None:
+    """A function, or None."""
+    if value is not None and not callable(value):
+        raise wrong(argument, "a function", value)
+
+
+def messages(argument: str, value: object, *, asynchronous: bool = False) -> None:
+    """Several messages. Text and mappings are iterable too, but as letters and as keys."""
+    is_iterable = isinstance(value, Iterable) or hasattr(value, "__getitem__")
+    if isinstance(value, str | bytes | bytearray | memoryview | Mapping):
+        error = wrong(argument, "a list or an iterator of payloads", value)
+        raise UsageError(f"{error}: put a single payload, as bytes or text, into a list")
+    if not (is_iterable or (asynchronous and isinstance(value, AsyncIterable))):
+        raise wrong(argument, "a list or an iterator of payloads", value)
