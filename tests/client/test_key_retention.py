@@ -19,14 +19,16 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from ciphermq._common import disk
+from ciphermq._common import disk, limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client import Client, Identity, connect
+from ciphermq.client.context import ClientContext
 from ciphermq.client.group_log import GroupLog
 from ciphermq.client.identity import enrol
 from ciphermq.client.rotation.retention import KeyRetention
 from ciphermq.client.rotation.waiting import oldest_waiting
 from ciphermq.crypto.keystore.keyring import Keyring
+from ciphermq.crypto.pki import dates
 from ciphermq.crypto.sealing.groups import open_keys
 from ciphermq.errors import (
     IdentityError,
@@ -37,6 +39,7 @@ from ciphermq.errors import (
     WaitTimeout,
 )
 from ciphermq.protocol import keyrecord
+from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.grouprecord import GroupRecord
 from support.adversary_kit import SECRET, intercept, opens, received
 from support.broker import TIMEOUT, Broker
@@ -302,6 +305,85 @@ async def test_a_waiting_message_puts_the_deletion_off(
     assert await scene.receive(queue="dead.bob" if how == "dead" else None) == ARRIVED
     await scene.run_on(61)
     assert not scene.thief_opens(first)
+
+
+def answers_of(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make listings those of a "released" broker, or "incomplete" as a cluster's can be."""
+    request = ClientContext.request
+
+    async def changed(self: ClientContext, frame: Any, **members: Any) -> Any:
+        if kind == "released":
+            members.pop("sealed_since_ms", None)
+        result = await request(self, frame, **members)
+        if kind == "incomplete" and frame is frames.List:
+            return [row | {"sealed_complete": False} for row in result]
+        return result
+
+    monkeypatch.setattr(ClientContext, "request", changed)
+
+
+@pytest.mark.parametrize("kind", ["present", "released"])
+async def test_an_old_message_behind_a_backlog_keeps_its_key(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    answers_of(kind, monkeypatch)
+    monkeypatch.setattr(limits, "MAX_PEEK", 2)
+    first = await scene.recorded()
+    await scene.send()
+    async with scene.client("bob") as bob:
+        (message,) = await bob.fetch()
+        message.reject()
+    await scene.run_on(40)
+    for _ in range(3):
+        await scene.send()
+    async with scene.client("bob") as bob:
+        await bob.redrive("dead.bob")
+    await scene.run_on(41)
+    assert scene.thief_opens(first)
+
+
+@pytest.mark.parametrize("kind", ["present", "released"])
+async def test_a_refused_sender_and_anothers_message_keep_no_key(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    answers_of(kind, monkeypatch)
+    first = await scene.recorded()
+    await scene.send()
+    await scene.calendar.visit([scene.deployment.identity("alice")])
+    async with scene.client("bob") as bob:
+        assert not await bob.fetch(senders=["carol"])
+        await bob.declare_queue("jobs")
+        await bob.sender("alice", routing_key="jobs").send(SECRET)
+    await scene.broker.reaches("dead.bob", 1, 0)
+    await scene.run_on(33)
+    assert not scene.thief_opens(first)
+
+
+async def test_an_incomplete_answer_keeps_a_key_until_the_announced_hard_limit(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, caplog: Logs
+) -> None:
+    answers_of("incomplete", monkeypatch)
+    first = await scene.recorded()
+    await scene.run_on(4, 28)
+    assert not levels(caplog, ""), "no key that was ever in use is due"
+    for day in (31, 89):
+        caplog.clear()
+        await scene.run_on(day)
+        limit = dates.to_text((scene.calendar.first_day + 90) * dates.DAY_MS)
+        assert levels(caplog, "incomplete") == levels(caplog, limit) == {logging.WARNING}
+        assert scene.thief_opens(first)
+    await scene.run_on(90)
+    assert logging.ERROR in levels(caplog, "incomplete")
+    assert not scene.thief_opens(first)
+
+
+async def test_a_new_identity_that_only_sends_hears_of_no_hard_limit(
+    deployment: Deployment, calendar: Calendar, monkeypatch: pytest.MonkeyPatch, caplog: Logs
+) -> None:
+    answers_of("incomplete", monkeypatch)
+    await calendar.visit([deployment.identity("bob")])
+    await calendar.run(schedule(deployment.identity("admin")), receives=False)
+    assert not levels(caplog, "")
 
 
 async def test_the_hard_limit_ends_that_with_an_error_in_the_log(

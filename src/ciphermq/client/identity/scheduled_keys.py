@@ -137,13 +137,16 @@ class ScheduledKeys(SealingKeys):
                 self._derive(held, today + 1, step)
             self._walked = seeds.held, today + 1, step
         self._forget_deleted(seeds.held)
-        ends_ms = self._state().ends_ms if self._in_files else {}
-        self._file_days = [end // DAY_MS for end in ends_ms.values()]
+        self._read_file_days()
         try:
             seed = present.advanced_to(self.schedule.period_of(today))
             self._current = self._key_of(seed, seeds.held[-1].made_ms)
         except AlgorithmNotApproved as error:
             self._current = UnapprovedKey(bytes.fromhex(self._state().current), error)
+
+    def _read_file_days(self) -> None:
+        ends_ms = self._state().ends_ms if self._in_files else {}
+        self._file_days = [end // DAY_MS for end in ends_ms.values()]
 
     def _derive(self, held: HeldSeed, last_day: int, step: int) -> None:
         seed = held.seed
@@ -188,7 +191,7 @@ class ScheduledKeys(SealingKeys):
         self._load()
         end_ms = self._record_end(self._current, now_ms, not_after_ms)
         try:
-            return super().record(signer, client, now_ms, end_ms)
+            record = super().record(signer, client, now_ms, end_ms)
         except IdentityError as error:
             # A full disk must not stop receivers at the next period: they derive its key anyway.
             last = self.last_record()
@@ -196,6 +199,8 @@ class ScheduledKeys(SealingKeys):
                 raise
             _log.error("the sealing key can't be rotated: the last record stays", error=str(error))
             return last
+        self._read_file_days()  # the first record of a derived key ends the use of the key files
+        return record
 
     def _still_serves(self, record: KeyRecord, now_ms: int) -> bool:
         key = self._find(record.key_id)
@@ -275,6 +280,11 @@ class ScheduledKeys(SealingKeys):
         """`first_day`, or the last day of an older key file. The first seed follows from such a
         key, and with it all derived keys, also the deleted ones."""
         return min([self.first_day, *self._file_days])
+
+    @property
+    def file_days(self) -> list[int]:
+        """For each used key from before the schedule, the last day that senders sealed to it."""
+        return [day for day in self._file_days if day]
 
     @property
     def has_key_files(self) -> bool:

@@ -86,8 +86,12 @@ class GroupSchedule:
                 reason=reason,
             )
         elif is_held:
+            oldest_ms = min(each for each in replaced.values() if each >= needed_ms)
             _log.warning(
-                "keys of a group are kept beyond their retention", group=group, reason=reason
+                "keys of a group are kept beyond their retention",
+                group=group,
+                reason=reason,
+                hard_limit=dates.to_text(oldest_ms + checked_ms - limit_ms),
             )
         return max(limit_ms, min(due_ms, needed_ms))
 

@@ -8,7 +8,8 @@ A key can't be brought back, so three things must agree that its time is over:
 2. Two checks. Each acts on the time of the one before, which is an hour ago at least. So after an
    absence, receivers have an hour for what waits, and an Outbox's relay for its rows.
 3. The broker, which must have a newer record and report no waiting message that may need the key.
-   It can put the deletion off only until the hard limit, and so can an Outbox (`outbox_holds`).
+   An incomplete answer keeps the key, and so can an Outbox (`outbox_holds`), but only until the
+   hard limit. That follows from the key's day and the schedule alone.
 """
 
 from __future__ import annotations
@@ -59,6 +60,8 @@ class KeyRetention:
         """By message, the day on which it was last logged."""
         self._overdue_ms: int | None = None
         """Since when this process has found keys that are due, by the steady clock."""
+        self._sealed_day: int | None = None
+        """The day of the oldest message that waited at the last check."""
 
     async def check(self) -> None:
         """Delete the keys that are due. Errors are logged."""
@@ -72,11 +75,29 @@ class KeyRetention:
     def _is_overdue(self) -> bool:
         """Whether keys have been due for longer than deleting takes, for whatever reason."""
         keys, steady_ms = self._keys, self._steady()
-        if keys.oldest_day >= _first_retained(clock.now_ms(), keys.schedule.retention_days):
+        if self._oldest_used_day() >= _first_retained(clock.now_ms(), keys.schedule.retention_days):
             self._overdue_ms = None
         elif self._overdue_ms is None:
             self._overdue_ms = steady_ms
         return self._overdue_ms is not None and steady_ms - self._overdue_ms >= _EARLY_MS
+
+    def _first_used_day(self) -> int:
+        """The day of the oldest derived key that senders may have had.
+
+        The first seed begins a hard limit before the schedule, in case another copy began earlier.
+        Those keys are held and deleted like others, but are no cause for an alert.
+        """
+        keys = self._keys
+        begun = max(keys.file_days, default=None)
+        if begun is None or begun > clock.now_ms() // DAY_MS + 1:
+            return keys.first_day
+        if self._sealed_day is not None:
+            begun = min(begun, self._sealed_day)
+        return max(keys.first_day, keys.schedule.period_of(begun))
+
+    def _oldest_used_day(self) -> int:
+        """`_first_used_day`, or the last day of an older key file."""
+        return min([self._first_used_day(), *self._keys.file_days])
 
     async def _check(self) -> None:
         keys, schedule = self._keys, self._keys.schedule
@@ -91,22 +112,23 @@ class KeyRetention:
         holds = await self._holds(checked_ms)
         day = max(limit_day, min([due_day, *(hold.day for hold in holds)]))
         file_day = limit_day if any(hold.holds_files for hold in holds) else day
+        used_day = self._oldest_used_day()
         await in_thread(keys.delete_before, day, file_day)
         if day > first_day:
             _log.info("deleted old sealing keys", before=dates.to_text(day * DAY_MS))
         hold = min(holds, default=None)
-        if hold is not None and hold.day < limit_day > first_day:
+        if hold is not None and hold.day < limit_day > used_day:
             _log.error(
                 "sealing keys have reached the hard limit of their retention, and were deleted: "
                 "messages may be lost",
                 reason=hold.reason,
                 before=dates.to_text(day * DAY_MS),
             )
-        elif hold is not None and keys.oldest_day < due_day:
+        elif hold is not None and (kept_day := self._oldest_used_day()) < due_day:
             self._alert(
                 "sealing keys are kept beyond their retention",
                 reason=hold.reason,
-                hard_limit=dates.to_text((keys.oldest_day + schedule.limit_days) * DAY_MS),
+                hard_limit=dates.to_text((kept_day + schedule.limit_days) * DAY_MS),
             )
 
     def _confirmed_ms(self) -> int:
@@ -136,6 +158,7 @@ class KeyRetention:
 
     async def _holds(self, checked_ms: int) -> list[_KeyHold]:
         context, keys = self._context, self._keys
+        self._sealed_day = None
         outboxes = await in_thread(outbox_holds, keys)
         holds = [_KeyHold(first, reason, first == 0) for first, reason in outboxes]
         wrapped_for = await in_thread(context.identity.groups.own_keys)
@@ -149,7 +172,8 @@ class KeyRetention:
             return [*holds, _KeyHold(0, f"the broker has not said what waits: {error}")]
         if waiting is not None:
             created_ms = min(max(0, waiting.created_ms), clock.now_ms())
-            day = created_ms // DAY_MS - keys.schedule.record_days - 1
+            self._sealed_day = created_ms // DAY_MS
+            day = self._sealed_day - keys.schedule.record_days - 1
             reason = f"messages wait in {waiting.queue!r} since {dates.to_text(created_ms)}"
             holds.append(_KeyHold(day, reason, created_ms < checked_ms))
         return holds

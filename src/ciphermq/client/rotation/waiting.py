@@ -1,5 +1,8 @@
 """Asks the broker for the oldest message that waits, whose key must not be deleted yet.
 
+A deleted key can't be brought back, so an incomplete answer counts as a message that needs every
+key.
+
 A hostile broker gains little by a lie. It can lose messages anyway, and the hard limit of the
 retention bounds how long it can keep a key alive.
 """
@@ -14,12 +17,21 @@ import msgspec
 
 from ciphermq._common import limits
 from ciphermq.client.context import ClientContext
-from ciphermq.errors import AccessRefused, MalformedFrame, NotFound, WaitTimeout
+from ciphermq.errors import (
+    AccessRefused,
+    MalformedFrame,
+    NotFound,
+    SenderNotAllowed,
+    Unavailable,
+    WaitTimeout,
+)
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 
 _SURVEY_TIMEOUT: Final = 300.0
 """Seconds for all requests together, so that endless answers can't delay the hard limit."""
+_OVERLAP: Final = 20
+"""Queues that two pages of the listing share. Without them, deleting one would hide another."""
 
 
 class OldestWaiting(NamedTuple):
@@ -32,13 +44,27 @@ class OldestWaiting(NamedTuple):
 class _ListedQueue(msgspec.Struct):
     name: str
     batches: int = 0
-    oldest_ms: int = 0
+    messages_ready: int = 0
+    messages_unacked: int = 0
     messages_delayed: int = 0
+    oldest_sealed_ms: int | None = None
+    """0: nothing waits. None: the broker is of a release that doesn't report it."""
+    sealed_complete: bool = False
+
+    @property
+    def messages(self) -> int:
+        return self.messages_ready + self.messages_unacked + self.messages_delayed
+
+
+class _PeekedDeadLetter(msgspec.Struct):
+    reason: str = ""
 
 
 class _PeekedBatch(msgspec.Struct):
     receivers: list[str]
     created_ms: int
+    messages: int
+    dead: _PeekedDeadLetter | None = None
 
 
 async def oldest_waiting(
@@ -47,15 +73,16 @@ async def oldest_waiting(
     """The oldest message, in the queues that this client may see, for a receiver that `concerns`
     accepts. Those from before `since_ms` don't count: their keys are gone.
 
-    Raises a `CipherMQError` when the broker doesn't say.
+    Raises a `CipherMQError` when the broker doesn't say, or its answer is incomplete.
     """
-    found = []
+    since_ms = max(0, since_ms - limits.CLOCK_SKEW * 1000)  # a sender's clock may be behind
     try:
         async with asyncio.timeout(_SURVEY_TIMEOUT):
-            async for queue in _queues(context):
-                if queue.batches or queue.messages_delayed:
-                    times = await _times_in(context, queue, concerns, since_ms)
-                    found += [OldestWaiting(min(times), queue.name)] if times else []
+            found = [
+                OldestWaiting(created_ms, queue.name)
+                async for queue in _queues(context, since_ms)
+                if (created_ms := await _oldest_in(context, queue, concerns, since_ms))
+            ]
     except TimeoutError as error:
         raise WaitTimeout(
             f"the broker has not listed its queues in {_SURVEY_TIMEOUT:g} s"
@@ -65,40 +92,67 @@ async def oldest_waiting(
     return min(found, default=None)
 
 
-async def _queues(context: ClientContext) -> AsyncIterator[_ListedQueue]:
+async def _queues(context: ClientContext, since_ms: int) -> AsyncIterator[_ListedQueue]:
     offset = 0
+    previous: set[str] = set()
     while True:
-        rows = await context.request(frames.List, again=True, what="queues", offset=offset)
+        rows = await context.request(
+            frames.List, again=True, what="queues", offset=offset, sealed_since_ms=since_ms
+        )
         page = msgspec.convert(rows, list[_ListedQueue])
+        names = {queue.name for queue in page}
+        if previous and previous.isdisjoint(names):
+            raise Unavailable("the queues have changed while they were listed")
         for queue in page:
             yield queue
-        offset += len(page)
         if len(page) < limits.MAX_LISTING:
             return
+        offset, previous = offset + len(page) - _OVERLAP, names
 
 
-async def _times_in(
+async def _oldest_in(
     context: ClientContext, queue: _ListedQueue, concerns: Callable[[str], bool], since_ms: int
-) -> list[int]:
-    """When the oldest messages of a queue were sealed, or a guess that errs on the early side."""
-    # Without a right to peek, only the time of the first ready message is known.
-    entered = [max(queue.oldest_ms, since_ms)] if queue.oldest_ms else []
-    if ids.group_owner(queue.name) not in (None, context.name):
-        return entered if concerns(queue.name) else []
-    try:
-        rows = await context.request(
-            frames.Peek, again=True, queue=queue.name, batches=limits.MAX_PEEK
-        )
-    except AccessRefused:
-        return [since_ms] if queue.messages_delayed else entered
-    except NotFound:
-        return []
-    batches = msgspec.convert(rows, list[_PeekedBatch])
+) -> int:
+    """When the oldest message of a queue that counts was sealed, at the earliest; 0: none waits."""
+    if ids.group_owner(queue.name) not in (None, context.name) and not concerns(queue.name):
+        return 0
+    reported_ms = queue.oldest_sealed_ms
+    if reported_ms is not None and not queue.sealed_complete:
+        raise _incomplete(queue)
+    if reported_ms == 0 or (reported_ms is None and not (queue.batches or queue.messages)):
+        return 0
+    # The broker's time is that of all receivers, so only the batches show if none of them counts.
+    batches = await _all_batches(context, queue)
     times = [
         batch.created_ms
         for batch in batches
         if batch.created_ms >= since_ms and any(map(concerns, batch.receivers))
+        # Otherwise any client of the CA could keep a key until its hard limit.
+        if batch.dead is None or batch.dead.reason != SenderNotAllowed.code
     ]
-    if len(batches) >= limits.MAX_PEEK:
-        times.append(max(batches[-1].created_ms, since_ms))  # stands for those behind it
-    return times
+    if reported_ms is None:
+        if not batches:
+            raise _incomplete(queue)
+        return min(times, default=0)
+    has_oldest = any(batch.created_ms == reported_ms for batch in batches)
+    return 0 if has_oldest and not times else reported_ms
+
+
+async def _all_batches(context: ClientContext, queue: _ListedQueue) -> list[_PeekedBatch]:
+    """The batches of a queue if this client can see every one of them, otherwise none."""
+    if queue.batches >= limits.MAX_PEEK or ids.group_owner(queue.name) not in (None, context.name):
+        return []
+    try:
+        rows = await context.request(
+            frames.Peek, again=True, queue=queue.name, batches=limits.MAX_PEEK
+        )
+    except (AccessRefused, NotFound):
+        return []
+    batches = msgspec.convert(rows, list[_PeekedBatch])
+    # Missing messages may have moved to a queue that was listed as empty.
+    has_all = sum(batch.messages for batch in batches) >= queue.messages
+    return batches if has_all and len(batches) < limits.MAX_PEEK else []
+
+
+def _incomplete(queue: _ListedQueue) -> Unavailable:
+    return Unavailable(f"its answer for the queue {queue.name!r} is incomplete")
