@@ -11,11 +11,13 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from ciphermq._common import disk
+from ciphermq._common import disk, limits
 from ciphermq.cli.main import run
 from ciphermq.client import Client, connect
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.maintenance import scheduler
+from ciphermq.client.identity.mounted_trust import MountedTrust
+from ciphermq.client.identity.trust import TrustFile
+from ciphermq.client.maintenance import jobs, scheduler
 from ciphermq.crypto.pki import names
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
@@ -215,6 +217,74 @@ async def test_a_groups_version_outlasts_the_change_of_the_setting(issuer: Issue
     pay.trust.follows_keys = True
     with pytest.raises(KeyRecordRolledBack):
         pay.accept_group(old, "shop/team", now_ms())
+
+
+@pytest.mark.parametrize("in_mount", [False, True])
+async def test_the_first_confirmation_keeps_the_versions(issuer: Issuer, in_mount: bool) -> None:
+    shop, pay = map(issuer.identity, ("shop", "pay"))
+    async with (
+        running_broker(issuer.deployment(), tls=DEDICATED) as broker,
+        connect(f"cmq://localhost:{broker.port}", identity=shop) as owner,
+    ):
+        await owner.groups.create("shop/team")
+        old_group = await owner.ask(frames.KeyGet, client="shop/team")
+        await owner.groups.renew("shop/team")
+        pay.accept_group(await owner.ask(frames.KeyGet, client="shop/team"), "shop/team", now_ms())
+    old, new = shop.key_record(now_ms()), shop.rotate_key(now_ms())
+    key = pay.accept(new, "shop", now_ms()).certificate_key_sha256
+    if in_mount:
+        TrustFile(mounted := issuer.directory / "mounted.json").trust("shop", key, now_ms())
+        pay.trust = MountedTrust(pay.trust.path, mounted, "pay")
+        pay.trust.follows_keys = True
+    else:
+        words = ["keys", "trust", "shop", "--fingerprint", key.hex(), "--identity", str(pay.path)]
+        assert run(words) == 0
+    with pytest.raises(KeyRecordRolledBack):
+        pay.accept(old, "shop", now_ms())
+    with pytest.raises(KeyRecordRolledBack):
+        pay.accept_group(old_group, "shop/team", now_ms())
+    assert pay.accept(new, "shop", now_ms())
+    with pytest.raises(CertificateKeyChanged):
+        pay.accept(issuer.identity("shop").key_record(now_ms()), "shop", now_ms())
+
+
+async def test_a_connection_ends_with_its_certificate_and_a_renewed_receiver_has_left_it(
+    issuer: Issuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "TRUST_POLL", 0.02)
+    end_ms = now_ms() + odd.DAY_MS
+    for name in ("stolen", "pay"):
+        assert issuer.imports(issuer.issue(name, end_ms=end_ms), "--dedicated-issuer") == 0
+    async with (
+        running_broker(issuer.deployment(), tls=DEDICATED) as broker,
+        connect(f"cmq://localhost:{broker.port}", identity=issuer.directory / "pay") as pay,
+        connect(f"cmq://localhost:{broker.port}", identity=issuer.directory / "stolen") as thief,
+        pay.receiver(),
+    ):
+        assert issuer.imports(issuer.issue("pay")) == 0
+        await pay._context.maintenance.run(scheduler.Trigger.HOURLY)
+        await broker.until(lambda _: pay.connections == 2)
+        renewed, expired = await pay._context.connected(), await thief._context.connected()
+        object.__setattr__(broker.server.context, "now_ms", lambda: end_ms)
+        await broker.until(lambda _: not expired.alive)
+        assert await renewed.request(frames.KeyGet, client="pay")
+
+
+async def test_a_client_leaves_a_broker_whose_certificate_has_expired(
+    issuer: Issuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pay = issuer.identity("pay")
+    async with (
+        running_broker(issuer.deployment(), tls=DEDICATED) as broker,
+        connect(f"cmq://localhost:{broker.port}", identity=pay, close_timeout=0.1) as client,
+    ):
+        connection = await client._context.connected()
+        await client._context.maintenance.run(scheduler.Trigger.HOURLY)
+        assert not connection.replacing
+        broker.server.listener.stop()
+        monkeypatch.setattr(jobs, "now_ms", lambda: now_ms() + 91 * odd.DAY_MS)
+        await client._context.maintenance.run(scheduler.Trigger.HOURLY)
+        await broker.until(lambda _: not connection.alive)
 
 
 def test_the_setting_is_refused_with_our_own_ca(tmp_path: Path) -> None:

@@ -361,8 +361,12 @@ def _own_path(access: ConnectionOptions) -> Any:
 
 def _trust_file(access: ConnectionOptions) -> Any:
     from ciphermq.client.identity.directory import IdentityDirectory
+    from ciphermq.client.identity.files import IdentitySettings
 
-    return IdentityDirectory(_own_path(access)).trust()
+    path = _own_path(access)
+    found = IdentityDirectory(path).trust()
+    found.follows_keys = IdentitySettings.read(path).dedicated_issuer
+    return found
 
 
 def _ask_for(access: ConnectionOptions, identity: Identity, name: str) -> VerifiedRecord:

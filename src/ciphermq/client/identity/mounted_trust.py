@@ -70,7 +70,8 @@ class MountedTrust(TrustFile):
         """See `TrustFile.read`."""
         content, mounted = super().read(), self._read_mounted()
         for name in self._conflicts(content, mounted):
-            del content.clients[name]
+            if not self._carry_versions(content, name, mounted.clients[name].pin):
+                del content.clients[name]
         self._add_versions(content, mounted)
         content.one_x |= mounted.one_x
         if (unsaved := self._unsaved) is not None:

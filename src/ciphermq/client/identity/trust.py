@@ -138,16 +138,29 @@ class TrustFile:
     def trust(self, client: str, certificate_key_sha256: bytes, now_ms: int) -> None:
         """Trust this certificate key as that of `client` from now on: a person confirmed it.
 
-        The record's versions start again: those under another key don't count.
+        Versions that were seen under another pinned key don't count any more. With a dedicated
+        issuer they have risen across all keys, so the first confirmation keeps them.
         """
         pin = certificate_key_sha256.hex()
 
         def change(content: TrustContent) -> None:
+            self._carry_versions(content, client, pin)
             before = content.clients.get(client)
             version = before.version if before is not None and before.pin == pin else 0
             content.clients[client] = KnownClient(pin, version, now_ms, by_hand=True)
 
         self._change(change)
+
+    def _carry_versions(self, content: TrustContent, client: str, pin: str) -> bool:
+        """Move the versions of `client` and its groups to `pin`, if any of its keys has counted so
+        far, and return whether that was so. Otherwise a broker could return to an older record."""
+        before = content.clients.get(client)
+        if before is None or not self.allows(before, bytes.fromhex(ANY_KEY)):
+            return False
+        for name, known in content.clients.items():
+            if client in (name, ids.group_owner(name)):
+                content.clients[name] = msgspec.structs.replace(known, pin=pin)
+        return True
 
     def v1_pin(self, client: str) -> str | None:
         """The fingerprint of the client's 1.x key, if a person confirmed one."""

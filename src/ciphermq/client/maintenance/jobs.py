@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from functools import partial
 from typing import Final
@@ -14,7 +15,7 @@ from ciphermq.client.context import ClientContext
 from ciphermq.client.groups import Groups
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.maintenance.scheduler import Job, Schedule, Trigger
-from ciphermq.crypto.pki import dates
+from ciphermq.crypto.pki import dates, names
 
 _CHECKS_IN_A_LIFETIME: Final = 12
 
@@ -42,6 +43,8 @@ def schedule_of(context: ClientContext, groups: Groups) -> Schedule:
         Job("renew groups", change | hourly, groups.keep),
         Job("present certificate", hourly, partial(_present_renewed, context)),
     ]
+    if identity.settings.dedicated_issuer:
+        jobs.append(Job("check broker's expiry", hourly, partial(_leave_expired_broker, context)))
     if (keys := identity.scheduled_keys) is not None:
         from ciphermq.client.rotation.retention import KeyRetention
 
@@ -97,14 +100,30 @@ async def _renew_due_groups(context: ClientContext, groups: Groups) -> None:
 async def _present_renewed(context: ClientContext) -> None:
     """Replace a connection with a former certificate, of which the broker would warn.
 
-    A key record tells it too, and a receiver's new connection could cause redeliveries.
+    A key record tells it too, and a receiver's new connection could cause redeliveries. With a
+    dedicated issuer that can't be avoided: the broker ends a connection with its certificate.
     """
     identity, connection = context.identity, await context.connected()
     told = context.registration.receives and not identity.settings.signs_on_token
-    by_program = identity.verifier.renews or identity.verifier.dedicated
-    if by_program and identity.certificate != context.presented and not told:
+    needed = identity.verifier.dedicated or (identity.verifier.renews and not told)
+    if needed and identity.certificate != context.presented:
         connection.replacing = True
         context.connection.replace(connection)
+
+
+async def _leave_expired_broker(context: ClientContext) -> None:
+    """Replace a connection whose server certificate has expired: a thief may have its key."""
+    connection = await context.connected()
+    if connection.transport is None:
+        return
+    if now_ms() < dates.validity_ms(names.load(connection.transport.peer_certificate))[1]:
+        return
+    connection.replacing = True
+    context.connection.replace(connection)
+    # The thief would let no replacement succeed.
+    asyncio.get_running_loop().call_later(
+        context.timeouts.close, connection.close, "the broker's certificate has expired"
+    )
 
 
 async def _publish_files(context: ClientContext) -> None:
