@@ -143,8 +143,8 @@ def renew_server(
     """Issue a new certificate for the broker's key, for the same host names unless others are
     given.
 
-    If the key file is missing, for example because nobody can decrypt it any more, a new key is
-    made."""
+    A new key is made if the present one is revoked, or if its file is missing, for example because
+    nobody can decrypt it any more."""
     path = deployment.server / SERVER_CERTIFICATE
     try:
         old = x509.load_pem_x509_certificate(path.read_bytes())
@@ -154,6 +154,9 @@ def renew_server(
     if not key_path.exists():
         keyfile.write_key(key_path, keyfile.new_key(enrol.KEY_CURVE), None)
     key = keyfile.read_key(key_path, None)
+    if authority.revoked_keys().find(None, key.public_key()):
+        key = keyfile.new_key(enrol.KEY_CURVE)
+        keyfile.write_key(key_path, key, None, replace=True)
     new = authority.issue_server(hosts or server_hosts(old), key.public_key(), now_ms=now_ms)
     certificate_file.replace(path, new)
     return new

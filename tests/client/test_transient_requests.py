@@ -25,11 +25,13 @@ from ciphermq.errors import (
     NoConsumer,
     NotFound,
     RemoteProtocolError,
+    Unroutable,
     WaitTimeout,
 )
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.message import REQUEST_HEADER
+from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server import transient
 from ciphermq.server.reply_queues import ReplyQueues
 from ciphermq.testing.processes import free_port
@@ -447,3 +449,15 @@ async def test_a_client_takes_no_reply_queue_of_another(
     monkeypatch.setattr(reusing, "unused", lambda *_: ids.reply_queue("bob", "0" * 24))
     with pytest.raises(RemoteProtocolError):
         await ask(alice)
+
+
+@not_stored
+async def test_a_queue_in_an_inboxs_place_gets_no_request(
+    alice: Client, bob: Client, broker: Broker
+) -> None:
+    await alice.sender("bob").send("so that Alice has the key")
+    await bob.delete_queue("bob")
+    await broker.engine.declare_queue(QueueSpec(name="bob", owner="alice"))
+    async with answering(alice, queue="bob"):
+        with pytest.raises(Unroutable, match="inbox"):
+            await ask(alice)

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import ssl
 import tempfile
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 import msgspec
+from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -20,10 +22,15 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.short_connection import ShortConnection, short_connection
-from ciphermq.crypto.pki import keyfile, renewing
+from ciphermq.crypto.pki import forgotten, keyfile, renewing
 from ciphermq.crypto.pki.authority import CERTIFICATE, Authority
 from ciphermq.crypto.pki.crl import RevocationList
-from ciphermq.crypto.pki.renewal_request import RenewalRequest, encode_answer
+from ciphermq.crypto.pki.renewal_request import (
+    RenewalRequest,
+    encode_answer,
+    holder_of,
+    parse_answer,
+)
 from ciphermq.crypto.pki.renewing import RenewalOutcome, RenewalResult
 from ciphermq.crypto.pki.tls import ignore_dates
 from ciphermq.crypto.pki.verify import ChainVerifier
@@ -47,6 +54,7 @@ MAX_RENEWAL_REQUESTS: Final = 20_000  # limit
 """The requests that one run of `ciphermq ca renew` takes from a server."""
 
 _MAX_PAGES: Final = 1_000
+_MAX_ANSWERS: Final = 100 * _MAX_PAGES
 _MAX_SURPLUS: Final = 20
 """An honest broker passes on no forged request, and one for each holder. After so many others the
 server is left: with its own key it could sign enough to fill the log."""
@@ -63,6 +71,10 @@ class RenewalRun:
     """By request."""
     failures: dict[str, str] = field(default_factory=dict)
     """By URL, why a server could not be served completely."""
+    revoked: list[x509.Certificate] = field(default_factory=list)
+    """The certificates of revoked keys that servers have shown, and that were not revoked yet."""
+    unknown: list[x509.Certificate] = field(default_factory=list)
+    """Other certificates that the CA has forgotten, and that its operator must renew."""
     published: bool = False
     """Whether a server has taken the CRL."""
     refused: bool = False
@@ -149,7 +161,9 @@ async def _serve(authority: Authority, connection: ShortConnection, run: Renewal
             "revocations that you have made since: that CRL lacks them"
         )
     holders: set[str] = set()
-    requests = [each for each in await _requests(connection) if not _is_foreign(each, authority)]
+    listed, answers = await _listing(connection)
+    await _check_shown(authority, connection, run, _certificates(listed, answers))
+    requests = [each for each in listed if not _is_foreign(each, authority)]
     for count, request in enumerate(requests, 1):
         if request not in run.outcomes:  # servers share their catalog
             run.outcomes[request] = _decide(authority, request)
@@ -171,14 +185,40 @@ async def _catch_up(authority: Authority, connection: ShortConnection, run: Rene
         found = RevocationList(der, [authority.certificate])
     except RevocationListStale:
         return  # of another CA that the broker trusts
-    forgotten = found.serials - run.crl.serials
-    if forgotten or (found.number >= run.crl.number and der != run.crl.der):
+    missing = found.serials - run.crl.serials
+    if missing or (found.number >= run.crl.number and der != run.crl.der):
         run.crl = authority.catch_up(found, now_ms())
         _log.warning(
             "the broker has a later CRL of this CA, as after a restore: the next one follows it",
             number=found.number,
-            revocations_taken_over=len(forgotten),
+            revocations_taken_over=len(missing),
         )
+
+
+async def _check_shown(
+    authority: Authority,
+    connection: ShortConnection,
+    run: RenewalRun,
+    shown: list[x509.Certificate],
+) -> None:
+    """Look for renewals that a CA from a backup has forgotten: ``ca revoke`` has missed them."""
+    if revoked := forgotten.revoke_for_revoked_keys(authority, shown, now_ms()):
+        run.revoked += revoked
+        run.crl = authority.revocation_list()
+        await connection.request(frames.CrlPut, crl=run.crl.der)
+    run.unknown += forgotten.needing_renewal_by_hand(authority, shown, now_ms())
+
+
+def _certificates(requests: list[bytes], answers: list[bytes]) -> list[x509.Certificate]:
+    """The readable certificates in a server's listing, unverified."""
+    found: list[x509.Certificate] = []
+    for request in requests:
+        with suppress(CertificateError):
+            found += RenewalRequest.parse(request).certificates
+    for answer in answers:
+        with suppress(CertificateError):
+            found += [each for each in parse_answer(answer) if holder_of(each)]
+    return found
 
 
 def _is_foreign(data: bytes, authority: Authority) -> bool:
@@ -215,7 +255,9 @@ def _age(data: bytes) -> tuple[int, str]:
     return request.made_ms, request.certificate.subject.rfc4514_string()
 
 
-async def _requests(connection: ShortConnection) -> list[bytes]:
+async def _listing(connection: ShortConnection) -> tuple[list[bytes], list[bytes]]:
+    """The requests at a server, and the CA's former answers."""
+    answers: list[bytes] = []
     found: list[bytes] = []
     after, size = "", 0
     for _ in range(_MAX_PAGES):
@@ -225,9 +267,10 @@ async def _requests(connection: ShortConnection) -> list[bytes]:
         except msgspec.ValidationError as error:
             raise MalformedFrame(f"the list of requests is malformed: {error}") from error
         found += page.requests
-        after, size = page.last, size + sum(map(len, page.requests))
-        if len(found) > MAX_RENEWAL_REQUESTS or size > 64 * limits.MIB or len(after) > 64:
+        answers += page.answers[: _MAX_ANSWERS - len(answers)]
+        after, size = page.last, size + sum(map(len, page.requests + page.answers))
+        if len(found) > MAX_RENEWAL_REQUESTS or size > 128 * limits.MIB or len(after) > 64:
             break
         if not after:
-            return sorted(found, key=_age)
+            return sorted(found, key=_age), answers
     raise ResourceLimit(f"this server has more than {MAX_RENEWAL_REQUESTS:,} requests")

@@ -41,7 +41,7 @@ def assemble(settings: ServerSettings, logs: Logging | None, config: Path | None
     check_cluster_extension(settings)
     shares_crls = _shares_crls(settings)
     # A server that shares CRLs checks their dates once it has the database's.
-    check_dates(settings, lists=not shares_crls)
+    check_dates(settings, config, lists=not shares_crls)
     lender = SpaceLender()
     catalog = configured_catalog(settings, free_space=lender)
     _make_directory(settings.storage.directory)
@@ -63,14 +63,16 @@ def assemble(settings: ServerSettings, logs: Logging | None, config: Path | None
     )
 
 
-def check_dates(settings: ServerSettings, *, lists: bool = True) -> None:
+def check_dates(
+    settings: ServerSettings, config: Path | None = None, *, lists: bool = True
+) -> None:
     """Refuse to start with a wrong clock or an expired certificate: no client could connect.
 
     `lists`: whether an expired CRL is refused, too.
     """
     state = tls_state.load(settings.tls, renewed=tls_state.renewed_path(settings))
-    if cache := crl_cache.crl_cache_path(settings, shared=_shares_crls(settings)):
-        crl_cache.use_cached_crls(state.verifier, cache)
+    if cache := crl_cache.crl_cache_path(settings, config, shared=_shares_crls(settings)):
+        crl_cache.use_cached_crls(state.verifier, cache, crl_cache.copy_paths(settings, config))
     state.check_start(settings.tls.cert_path, now_ms(), lists=lists)
 
 

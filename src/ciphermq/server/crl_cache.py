@@ -1,42 +1,88 @@
-"""The file in the data directory that caches the CRLs from other servers and from clients."""
+"""The file in the data directory that caches the CRLs from other servers and from clients.
+
+With self-renewal, every CRL comes that way. So the cache has a copy that outlasts the data
+directory, beside the list of names.
+"""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
-from ciphermq.crypto.pki import crl_file
+from ciphermq.crypto.pki import crl_file, pem
+from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import IdentityError
 from ciphermq.server.settings import ServerSettings
+from ciphermq.server.storage.marker import outer_paths
 
 CRL_CACHE: Final = "revocation-lists.pem"
 
 _log = get_logger("server")
 
 
-def crl_cache_path(settings: ServerSettings, *, shared: bool) -> Path | None:
-    """Return the cache's path if CRLs are `shared` with other servers, or if the cache exists.
+def copy_paths(settings: ServerSettings, config: Path | None) -> list[Path]:
+    """Return where the cache's copy may be, the best place first."""
+    if config is None or settings.tls.crl_path is None:
+        return []
+    return [path.with_suffix(".crls") for path in outer_paths(settings, config)]
+
+
+def crl_cache_path(settings: ServerSettings, config: Path | None, *, shared: bool) -> Path | None:
+    """Return the cache's path if CRLs are `shared` with other servers, or if the cache or its copy
+    exists.
 
     A server that has left a cluster, or has adopted a client's CRL, may have newer CRLs there than
     in its `crl_path`.
     """
     path = settings.storage.directory / CRL_CACHE
-    needed = settings.tls.crl_path is not None and (shared or os.path.exists(path))  # noqa: PTH110
-    return path if needed else None
+    exists = any(map(os.path.exists, [path, *copy_paths(settings, config)]))
+    return path if settings.tls.crl_path is not None and (shared or exists) else None
 
 
-def use_cached_crls(verifier: ChainVerifier, cache: Path) -> None:
+def use_cached_crls(verifier: ChainVerifier, cache: Path, copies: Sequence[Path]) -> None:
     """Use the cached CRLs if they are newer, even expired ones, or the others are postdated.
 
     Older CRLs would accept clients again that were revoked since.
     """
-    try:
-        for crl in crl_file.read(cache, verifier.authorities):
-            if not verifier.use_newer([crl]):
-                verifier.fall_back(crl, now_ms())
-    except IdentityError as error:
-        _log.error("the cached CRLs can't be read", reason=str(error))
+    for path in [cache, *filter(os.path.exists, copies)]:
+        try:
+            for crl in crl_file.read(path, verifier.authorities):
+                if not verifier.use_newer([crl]):
+                    verifier.fall_back(crl, now_ms())
+        except IdentityError as error:
+            _log.error("the cached CRLs can't be read", reason=str(error))
+
+
+def write_copy(copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
+    """Write `crls` to the first of `copies` that allows it.
+
+    If none does, the marker has no copy either, and the broker has warned of that at its start.
+    """
+    for path in copies:
+        try:
+            crl_file.write(path, crls)
+        except IdentityError as error:
+            log = _log.warning if os.path.exists(path) else _log.debug  # noqa: PTH110
+            log("a copy of the cached CRLs can't be written", reason=str(error))
+        else:
+            return
+
+
+def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> None:
+    """Replace the CRLs in the file `target` with the broker's cached ones, where those are newer.
+
+    Raises `IdentityError` or `OSError`.
+    """
+    if (cache := crl_cache_path(settings, config, shared=False)) is None:
+        return
+    verifier = ChainVerifier(pem.blocks("CERTIFICATE", settings.tls.ca_cert_path.read_bytes()))
+    verifier.use_newer(crl_file.read(target, verifier.authorities))
+    before = verifier.revocation_lists
+    use_cached_crls(verifier, cache, copy_paths(settings, config))
+    if verifier.revocation_lists is not before:
+        crl_file.write(target, [crl.postdated or crl for crl in verifier.revocation_lists])

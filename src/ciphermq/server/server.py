@@ -28,10 +28,11 @@ from ciphermq.server.access.policy import Access
 from ciphermq.server.access.reload import AccessReloader, describe
 from ciphermq.server.backpressure import Backpressure
 from ciphermq.server.catalog.interface import Catalog
+from ciphermq.server.certificate_expiry import end_expired_sessions
 from ciphermq.server.client_session import ClientSession
 from ciphermq.server.cluster_parts import ClusterParts
 from ciphermq.server.context import PROTOCOLS, RECHECK_SLICE, ServerContext
-from ciphermq.server.crl_cache import CRL_CACHE, crl_cache_path
+from ciphermq.server.crl_cache import CRL_CACHE, copy_paths, crl_cache_path
 from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
@@ -135,7 +136,8 @@ class Server:
             tls_1_2=settings.one_x.enabled and settings.one_x.tls_1_2,
             now_ms=now_ms,
             audit=self.audit,
-            cache=crl_cache_path(settings, shared=cluster.crl_sharing is not None),
+            cache=crl_cache_path(settings, config, shared=cluster.crl_sharing is not None),
+            copies=copy_paths(settings, config),
             renewed=renewed_path(settings),
         )
         self._sharing = (
@@ -328,6 +330,9 @@ class Server:
                 self.context.reply_queues.watch(self._engine, limits.REPLY_QUEUE_UNUSED)
             ),
         ]
+        if self._settings.tls.dedicated_issuer:
+            expiry = end_expired_sessions(self.context, self._disconnect)
+            self._watchers.append(loop.create_task(expiry))
         if self.context.key_services.commands:
             self._watchers.append(loop.create_task(self.context.key_services.run()))
         if self._sharing is not None:

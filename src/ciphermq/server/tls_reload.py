@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -37,7 +37,7 @@ from ciphermq.errors import (
     IdentityError,
     ReceiverFault,
 )
-from ciphermq.server.crl_cache import CRL_CACHE, use_cached_crls
+from ciphermq.server.crl_cache import CRL_CACHE, use_cached_crls, write_copy
 from ciphermq.server.reloader import Reloader, Stamp, stamp
 from ciphermq.server.settings import TlsSection
 from ciphermq.server.tls_state import (
@@ -66,12 +66,13 @@ class TlsReloader(Reloader):
         now_ms: Callable[[], int],
         audit: AuditTrail | None = None,
         cache: Path | None = None,
+        copies: Sequence[Path] = (),
         renewed: Path | None = None,
     ) -> None:
         """Read the files; raise as `load` does.
 
         `audit`: the audit trail that records changes. `cache`: the file for the CRLs in use; see
-        `crl_cache_path`. `renewed`: see `tls_state.renewed_path`.
+        `crl_cache_path`. `copies`: see `copy_paths`. `renewed`: see `tls_state.renewed_path`.
         """
         super().__init__("the certificate files")
         self._audit = audit or NoTrail()
@@ -87,12 +88,13 @@ class TlsReloader(Reloader):
         self._of_files = state.verifier
         """A verifier with only the CRLs that came from `crl_path`."""
         self._cache = cache
+        self._copies = copies
         self._on_disk: tuple[RevocationList, ...] = ()
         self._cache_failure: str | None = None
         self._changing = asyncio.Lock()
         if cache is not None:
             state = state._replace(verifier=state.verifier.copy())
-            use_cached_crls(state.verifier, cache)
+            use_cached_crls(state.verifier, cache, copies)
         self.current = self.previous = state
         self.counters = Counters("tls_reloads", "tls_reloads_failed", "clients_shut_out")
 
@@ -166,6 +168,7 @@ class TlsReloader(Reloader):
         crls = state.verifier.revocation_lists
         if self._cache is None:
             return state
+        write_copy(self._copies, crls)
         try:
             crl_file.write(self._cache, crls)
             self._on_disk = crls

@@ -120,12 +120,15 @@ class TransientQueues:
 
         Raises:
             BadRequest: Its route is not one queue by its name.
-            Unroutable: There is no such queue.
+            Unroutable: There is no such queue or inbox.
             NoConsumer: Nobody consumes the queue.
             QueueFull: It would exceed a limit of the queue, or of the memory for waiting.
         """
         name = _queue_of(header)
         info = self._engine.queue(name)
+        # After a loss of data, another client may have declared a queue with an inbox's name.
+        if not header.routing_key and (info is None or not info.spec.inbox):
+            raise Unroutable(f"client {name!r} has no inbox here: it has not registered a key yet")
         if info is None:
             raise Unroutable(f"there is no queue {name!r}")
         queue = self._queues.get(name) or _TransientQueue(name)

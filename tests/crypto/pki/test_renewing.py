@@ -218,8 +218,8 @@ def test_a_holder_takes_nothing_but_its_own_newer_certificate(
     key = alice.key.public_key()
     present = ca.issue_client("alice", key, now_ms=day(5))
     revoked = ca.issue_client("alice", key, now_ms=day(6))
-    ca.issue_crl(now_ms=day(6), revoke=[revoked.serial_number])
     good = ca.issue_client("alice", key, now_ms=day(20), lifetime=2 * DAY)  # ends sooner
+    ca.issue_crl(now_ms=day(6), revoke=[revoked.serial_number])
     for offered in (
         [alice.certificate],
         [present],

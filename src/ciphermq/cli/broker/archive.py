@@ -4,7 +4,8 @@ A backup is a directory with these files::
 
     MANIFEST.json    format, time, and the size and SHA-256 of each file
     config.toml      unchanged
-    server.crt  server.key  ca.crt  crl.pem  at-rest.key
+    crl.pem          the newest CRLs that the broker has, also those from the CA's timer
+    server.crt  server.key  ca.crt  at-rest.key
     aes.key  database-password  database-ca.crt  rabbitmq-password  rabbitmq-ca.crt
     catalog.db       one consistent copy; not of PostgreSQL, which has its own tools (pg_dump)
     journal/         segments, up to some moment during the backup, and their bounds
@@ -30,9 +31,10 @@ import msgspec
 
 from ciphermq._common import disk, system
 from ciphermq._common.decoding import UNDECODABLE
-from ciphermq.cli.broker.placement import CATALOG, JOURNAL, Placement, single_files
+from ciphermq.cli.broker.placement import CATALOG, CRL, JOURNAL, Placement, single_files
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.server.catalog.copying import check_catalog, copy_catalog
+from ciphermq.server.crl_cache import add_cached_crls
 from ciphermq.server.journal import OsFiles, tools
 from ciphermq.server.journal.backup import copy as copy_journal
 from ciphermq.server.settings import load_server_settings
@@ -110,6 +112,7 @@ def back_up(config: Path, target: Path, *, progress: Progress | None = None) -> 
         _copy(config, work / CONFIG)
         for name, path in single_files(settings).items():
             _copy(path, work / name)
+        add_cached_crls(work / CRL, settings, config)
         if settings.database is None and settings.storage.catalog_path.exists():
             copy_catalog(settings.storage.catalog_path, work / CATALOG)
         if tools.has_log(OsFiles(), settings.storage.journal_directory):

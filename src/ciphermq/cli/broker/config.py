@@ -48,7 +48,7 @@ def check(
     check_cluster_extension(settings)
     if (zmq := settings.server.zmq_address) is not None:
         TRANSPORTS.get(ZMQ_SCHEME, needed_by="server.zmq_address", extension="zmq")
-    check_dates(settings)
+    check_dates(settings, path)
     policies = None
     if settings.engine.kind == "rabbitmq":
         policies = run(cluster_extension(RABBITMQ_ENGINE).check_config(settings.engine))

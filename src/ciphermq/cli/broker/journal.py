@@ -210,6 +210,7 @@ def start_empty(
     if storage is None:
         raise UsageError(f"{directory} holds a journal, and this command deletes nothing")
     names = acceptance.start_empty(storage)
+    _warn_of_lost_crls(storage)
     count = len(names.inboxes) + len(names.queues) + len(names.exchanges)
     if as_json:
         listed = {"names": count, "complete": names.complete}
@@ -221,6 +222,20 @@ def start_empty(
     else:
         print(
             "there is no complete list of the former names: those in the access rules are reserved"
+        )
+
+
+def _warn_of_lost_crls(storage: BrokerStorage) -> None:
+    from ciphermq.server.crl_cache import crl_cache_path
+
+    settings = storage.settings
+    if settings is None or settings.tls.crl_path is None:
+        return
+    if crl_cache_path(settings, storage.config, shared=False) is None:
+        print(
+            f"warning: the only CRL here is {settings.tls.crl_path}. If the CA has revoked a "
+            "certificate since, copy its crl.pem there before you start the broker",
+            file=sys.stderr,
         )
 
 

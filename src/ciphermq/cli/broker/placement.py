@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from ciphermq._common import disk, textfile
 from ciphermq.errors import StoreError, UsageError
+from ciphermq.server.crl_cache import CRL_CACHE
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.settings.server import ENVIRONMENT_DELIMITER, ENVIRONMENT_PREFIX
 
@@ -16,13 +17,14 @@ if TYPE_CHECKING:
     from ciphermq.server.settings import ServerSettings
 
 CATALOG: Final = "catalog.db"
+CRL: Final = "crl.pem"
 JOURNAL: Final = "journal"
 _DATA: Final = "data"
 _SETTINGS: Final = {
     "server.crt": ("tls", "cert_path"),
     "server.key": ("tls", "key_path"),
     "ca.crt": ("tls", "ca_cert_path"),
-    "crl.pem": ("tls", "crl_path"),
+    CRL: ("tls", "crl_path"),
     "at-rest.key": ("storage", "at_rest_key_path"),
     "aes.key": ("encryption", "aes_key_path"),
     "database-password": ("database", "password_path"),
@@ -74,6 +76,7 @@ class Placement:
         self._paths = {
             name: self._during_restore(path) for name, path in _configured(self.settings).items()
         }
+        self._has_crl = CRL in self._paths and os.path.exists(self._paths[CRL])  # noqa: PTH110
         self.data = self._paths[_DATA]
         self.journal = self.data / self.settings.storage.journal_directory.name
         self.catalog = self.data / self.settings.storage.catalog_path.name
@@ -96,6 +99,8 @@ class Placement:
         """Return the path for the file `name` of a backup."""
         if name == CATALOG:
             return self.catalog
+        if name == CRL and self._has_crl:
+            return self.data / CRL_CACHE  # the broker uses the newer of the two
         if name in self._paths and name != _DATA:
             return self._paths[name]
         directory, _, file = name.partition("/")

@@ -165,15 +165,23 @@ def server(
     passphrase_file: passphrases.CaPassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Give the broker a new certificate; its key stays."""
+    """Give the broker a new certificate. Its key stays, unless that is revoked or missing."""
     from ciphermq import deployment as layout
     from ciphermq.client.identity import view
 
     deployment = layout.Deployment(home_directory(home))
     authority = open_authority(deployment, passphrase_file)
+    key = deployment.server / layout.SERVER_KEY
+    before = key.read_bytes() if key.exists() else None
     with distributing_crl(deployment, authority):
         certificate = layout.renew_server(
             deployment, authority, now_ms=now_ms(), hosts=tuple(host or ())
+        )
+    if key.read_bytes() != before:
+        print(
+            f"The former key is revoked or missing, so {key} is new. A broker on another machine "
+            "needs that file too.",
+            file=sys.stderr,
         )
     hosts = layout.server_hosts(certificate)
     path = deployment.server / layout.SERVER_CERTIFICATE

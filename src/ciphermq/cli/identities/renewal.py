@@ -223,6 +223,7 @@ def renew(
     )
     written = _update_mounts(mounts, authority, done) if mounts else []
     _print_run(done, written, as_json=as_json)
+    _warn_of_forgotten(done)
     if recover:
         warn_of_lapsed(authority, authority.enrolment.clients)
     faults = [f"{where}: {why}" for where, why in done.failures.items()]
@@ -230,6 +231,19 @@ def renew(
         faults.append(f"{counted(refused, 'request')} refused, see {authority.path}/renewal.log")
     if faults:
         raise Unfinished("; ".join(faults))
+
+
+def _warn_of_forgotten(done: RenewalRun) -> None:
+    from ciphermq.crypto.pki.issued import issued_as
+
+    holders = map(issued_as, done.unknown)
+    commands = {f"identity renew {one.name}" if one.is_client else "ca server" for one in holders}
+    for command in sorted(commands):
+        print(
+            "warning: the broker has a certificate that the CA has no record of, as after a "
+            f"restore. If its holder has the same key as in the backup, run `ciphermq {command}`",
+            file=sys.stderr,
+        )
 
 
 def broker_of(deployment: Deployment, url: str | None) -> tuple[str, str]:
@@ -281,13 +295,18 @@ def _update_mounts(top: Path, authority: CaDirectory, done: RenewalRun) -> list[
 
 
 def _print_run(done: RenewalRun, written: list[Path], *, as_json: bool) -> None:
-    from ciphermq.crypto.pki import dates
+    from ciphermq.crypto.pki import dates, names, renewing
 
+    revoked = [
+        {"name": renewing.name_of(each), "serial": names.format_serial(each.serial_number)}
+        for each in done.revoked
+    ]
     if as_json:
         print_json(
             {
                 "requests": [each.fields() for each in done.outcomes.values()],
                 "revocation_list": crl_fields(done.crl),
+                "revoked": revoked,
                 "written": [str(path) for path in written],
                 "failures": done.failures,
             }
@@ -297,5 +316,7 @@ def _print_run(done: RenewalRun, written: list[Path], *, as_json: bool) -> None:
     for each in done.outcomes.values():
         detail = each.reason or f"until {each.certificates[0].not_valid_after_utc:%Y-%m-%d}"
         print(printable(f"{each.result}: {each.name or 'a request'}: {detail}"))
+    for entry in revoked:
+        print(printable(f"Revoked: {entry['name']}, serial {entry['serial']}: its key is revoked."))
     if written:
         print(f"Wrote {counted(len(written), 'file')} for mounts.")

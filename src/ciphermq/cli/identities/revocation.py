@@ -109,14 +109,9 @@ def revoke(
     flag = revoking.reason_named(reason)
     targets = revoking.find(deployment.authority(), what, unknown=unknown)
     authority = open_authority(deployment, passphrase_file)
-    crl = before = authority.revocation_list()
-    # The timer can renew a certificate until the CRL is written, so look again after that.
-    while True:
-        if flag.value != "superseded":
-            targets = _with_renewals(authority, targets)
-        if not (serials := [each.serial for each in targets if each.serial not in crl.serials]):
-            break
-        crl = authority.issue_crl(now_ms=now_ms(), revoke=serials, reason=flag)
+    before = authority.revocation_list()
+    targets = revoking.revoke(authority, targets, flag, now_ms())
+    crl = authority.revocation_list()
     fresh = [target for target in targets if target.serial not in before.serials]
     # Also when nothing new is revoked: an earlier run may have been stopped before this step.
     places, missed = distribute_crl(deployment, authority)
@@ -131,29 +126,9 @@ def revoke(
             _print_revoked(target, already=target not in fresh)
         _print_crl(crl, places, deployment, issued=bool(fresh))
     _warn(deployment, targets, home_option(home))
+    if flag.value != "superseded":
+        _warn_of_renewals(authority, targets, home_option(home))
     check_distributed(missed)
-
-
-def _with_renewals(
-    authority: CaDirectory, targets: list[RevocationTarget]
-) -> list[RevocationTarget]:
-    """Add all certificates of the same keys, if the CA has ever had an enrolment: the operator may
-    name a file that a renewal has replaced long ago."""
-    from ciphermq.crypto.pki import renewing
-    from ciphermq.crypto.pki.enrolment import ENROLMENT
-    from ciphermq.crypto.pki.issued import issued_as
-    from ciphermq.crypto.pki.revoke import RevocationTarget
-
-    found = {target.serial: target for target in targets}
-    if (authority.path / ENROLMENT).exists():
-        seen: set[int] = set()
-        for target in targets:
-            if target.issued is not None and target.serial not in seen:
-                for each in renewing.history_of(authority, target.issued.certificate):
-                    serial = each.serial_number
-                    found.setdefault(serial, RevocationTarget(serial, issued_as(each)))
-                    seen.add(serial)
-    return list(found.values())
 
 
 def crl(
@@ -251,6 +226,22 @@ def _print_crl(
         "its own CRL;\nit reads it within seconds, without a restart. Clients get it from their "
         "broker."
     )
+
+
+def _warn_of_renewals(authority: CaDirectory, targets: list[RevocationTarget], at: str) -> None:
+    from ciphermq.crypto.pki.enrolment import ENROLMENT
+    from ciphermq.crypto.pki.forgotten import may_have_been_renewed
+
+    if not (authority.path / ENROLMENT).exists():
+        return
+    issued = [each.issued for each in targets if each.issued]
+    for name in may_have_been_renewed(authority, issued, now_ms()):
+        print(
+            f"warning: renewals of {printable(name)} may be missing here, if the CA was restored "
+            f"from a backup, and would still connect. Run `ciphermq ca renew{at}` now: it revokes "
+            "those that the broker has",
+            file=sys.stderr,
+        )
 
 
 def _warn(deployment: Deployment, targets: list[RevocationTarget], at: str) -> None:

@@ -12,6 +12,7 @@ kept offline.
     renewal.log     what became of their requests
     issued/         every certificate it has issued, by a rising number and the serial number
     issued.index    whose they are; may be deleted
+    revoked/        revoked certificates that issued/ lacks, so that their keys stay revoked
 
 The newest CRL is valid at least as long as every issued certificate, unless the owner has chosen a
 shorter time. So a deployment that nobody maintains works until its certificates expire.
@@ -41,6 +42,7 @@ from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.enrolment import Enrolment
 from ciphermq.crypto.pki.issued import ISSUED, Issued, IssuedCertificates, issued_as
 from ciphermq.crypto.pki.profiles import CRL_LIFETIME
+from ciphermq.crypto.pki.revoked_keys import RevokedKeys, reason_in
 from ciphermq.crypto.pki.verify import ChainVerifier, key_sha256
 from ciphermq.errors import AuthorityError, CertificateError, RevocationListStale
 
@@ -98,6 +100,7 @@ class CaDirectory:
         self.path = path
         self._issued = IssuedCertificates(path)
         self._crl: tuple[bytes, RevocationList] | None = None
+        self._revoked_keys: tuple[RevocationList, RevokedKeys] | None = None
         try:
             text = (path / CERTIFICATE).read_bytes()
             self.certificate = names.readable(x509.load_pem_x509_certificate(text))
@@ -175,6 +178,17 @@ class CaDirectory:
         """The entries of the newest CRL, with date and reason. Raises the errors of
         `revocation_list`."""
         return list(x509.load_der_x509_crl(self.revocation_list().der))
+
+    def revoked_keys(self) -> RevokedKeys:
+        """The keys that the newest CRL revokes. Raises `AuthorityError` for an unreadable file."""
+        crl = self.revocation_list()
+        if self._revoked_keys is None or self._revoked_keys[0] is not crl:
+            self._revoked_keys = crl, RevokedKeys(self.path, self._issued, self.revocations())
+        return self._revoked_keys[1]
+
+    def issued_serials(self) -> set[int]:
+        """The serial numbers of `issued`."""
+        return self._issued.serials()
 
     def issued(self) -> list[Issued]:
         """Every certificate ever issued, oldest first."""
@@ -339,9 +353,15 @@ class Authority(CaDirectory):
         now_ms: int,
         lifetime: int | None = None,
     ) -> x509.Certificate:
-        """Issue a server's certificate for these host names and addresses."""
+        """Issue a server's certificate for these host names and addresses. Raises `AuthorityError`
+        when `public_key` was revoked."""
         spelt = tuple(map(profiles.spell_host, hosts))
         with self._locked():
+            if found := self.revoked_keys().find(None, public_key):
+                raise AuthorityError(
+                    f"this key is revoked (serial {names.format_serial(found.serial)}), and a "
+                    "thief may have it. Make a new request with a new key"
+                )
             if lifetime is None:
                 enrolment = self.enrolment
                 lifetime = enrolment.lifetime(enrolled=enrolment.has_server(spelt))
@@ -407,8 +427,10 @@ class Authority(CaDirectory):
         """Issue the next CRL: the entries of the last one, and the serial numbers `revoke`.
         `number_in_batches`: see `names.NUMBER_IN_BATCHES`; None: as the last CRL.
 
-        Entries that exist keep their date and reason. The CRL is completely written and synced when
-        this returns. Raises `RevocationListStale` when it would be too long to use.
+        Entries that exist keep their date, and their reason unless the new one is keyCompromise.
+        The CRL is completely written and synced when this returns.
+
+        Raises `RevocationListStale` when it would be too long to use.
         """
         with self._locked():
             return self._next_crl(now_ms, revoke, reason, number_in_batches=number_in_batches)
@@ -435,10 +457,10 @@ class Authority(CaDirectory):
         entries = {entry.serial_number: entry for entry in self.revocations()}
         if found is not None:
             for entry in x509.load_der_x509_crl(found.der):
-                entries.setdefault(entry.serial_number, entry)
+                _add_entry(entries, entry)
             last = max(last, found, key=lambda each: each.number)
         for serial in revoke:
-            entries.setdefault(serial, profiles.revoked_entry(serial, now_ms, reason))
+            _add_entry(entries, profiles.revoked_entry(serial, now_ms, reason))
         enrolment = self.enrolment
         crl = profiles.revocation_list(
             self._issuer,
@@ -463,17 +485,18 @@ class Authority(CaDirectory):
         return max(now_ms + CRL_LIFETIME * 1000, covers_ms, self._issued.last_end_ms())
 
     def _check_key_not_revoked(self, name: str, public_key: _PublicKey) -> None:
-        """Raise `AuthorityError` when every certificate for this key and `name` is revoked."""
+        """Raise `AuthorityError` when this key is revoked, or all its certificates for `name`."""
         serials = {
             item.certificate.serial_number
             for item in self.issued_to(name)
             if item.certificate.public_key() == public_key
         }
-        if serials and serials <= self.revocation_list().serials:
+        found = self.revoked_keys().find(name, public_key)
+        if found or (serials and serials <= self.revocation_list().serials):
+            serial = names.format_serial(found.serial if found else max(serials))
             raise AuthorityError(
-                f"the key of {name!r} is revoked, with every certificate for it (serial "
-                f"{names.format_serial(max(serials))}). Make a new identity, or a new request with "
-                "a new key"
+                f"the key of {name!r} is revoked (serial {serial}). Make a new identity, or a new "
+                "request with a new key"
             )
 
     def keep(self, certificate: x509.Certificate, now_ms: int) -> x509.Certificate:
@@ -489,6 +512,16 @@ class Authority(CaDirectory):
             self._next_crl(now_ms, covers_ms=end_ms)
         self._issued.add(certificate)
         return certificate
+
+
+def _add_entry(entries: dict[int, x509.RevokedCertificate], new: x509.RevokedCertificate) -> None:
+    """A theft may be noticed after the certificate was revoked for another reason."""
+    serial, stolen = new.serial_number, x509.ReasonFlags.key_compromise
+    old = entries.setdefault(serial, new)
+    if reason_in(new) is stolen and reason_in(old) is not stolen:
+        entries[serial] = profiles.revoked_entry(
+            serial, dates.to_ms(old.revocation_date_utc), stolen
+        )
 
 
 def load_request(data: bytes) -> x509.CertificateSigningRequest:

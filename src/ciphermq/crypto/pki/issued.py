@@ -12,6 +12,8 @@ ignored.
 from __future__ import annotations
 
 import os
+import re
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -27,6 +29,7 @@ from ciphermq.errors import AuthorityError, CertificateError
 
 ISSUED: Final = "issued"
 _INDEX: Final = "issued.index"
+_FILE_NAME: Final = re.compile(r"[0-9]{6,}-([0-9a-f]+)\.crt")
 
 
 class Issued(NamedTuple):
@@ -93,6 +96,20 @@ class IssuedCertificates:
         """Every certificate of this client, or with None of all servers, oldest first."""
         self._refresh()
         return [self._read(name) for name in self._of_client.get(client, ())]
+
+    def with_serials(self, serials: Collection[int]) -> list[Issued]:
+        """The certificates with these serial numbers, oldest first."""
+        files = _certificates(self._directory) if serials else []
+        return [self._read(name) for name in files if self._serial(name) in serials]
+
+    def serials(self) -> set[int]:
+        """The serial numbers of all certificates."""
+        return set(map(self._serial, _certificates(self._directory)))
+
+    def _serial(self, name: str) -> int:
+        if found := _FILE_NAME.fullmatch(name):
+            return int(found[1], 16)
+        return self._read(name).certificate.serial_number  # somebody else has put it there
 
     def clients(self) -> list[str]:
         """The names of all clients, sorted."""

@@ -21,7 +21,7 @@ from ciphermq.crypto.pki import dates, names
 from ciphermq.crypto.pki.authority import Authority, CaDirectory
 from ciphermq.crypto.pki.enrolment import Enrolment
 from ciphermq.crypto.pki.issued import issued_as
-from ciphermq.crypto.pki.renewal_request import RenewalRequest, due_ms, holder_of
+from ciphermq.crypto.pki.renewal_request import RenewalRequest, due_ms, holder_of, is_later
 from ciphermq.crypto.pki.revoke import reason_of
 from ciphermq.errors import CertificateError
 
@@ -90,7 +90,7 @@ def decide(authority: Authority, data: bytes, now_ms: int) -> RenewalOutcome:
             return RenewalOutcome(RenewalResult.FORGED, reason=str(error)[:_MAX_REASON])
         asked = request.certificates
         histories = [history_of(authority, each) for each in asked]
-        if any(one not in found for one, found in zip(asked, histories, strict=True)):
+        if not all(map(is_known, asked, histories)):
             reason = "the CA has no record of its certificate, as after a restore: renew it by hand"
             return RenewalOutcome(
                 RenewalResult.UNKNOWN, name_of(asked[0]), reason, holder=holder_of(asked[0])
@@ -108,6 +108,12 @@ def decide(authority: Authority, data: bytes, now_ms: int) -> RenewalOutcome:
             for certificate in reversed(renewed):
                 authority.keep(certificate, now_ms)
         return outcome
+
+
+def is_known(certificate: x509.Certificate, history: Sequence[x509.Certificate]) -> bool:
+    """Whether its `history_of` has a certificate, or one that the CA has issued since. So after a
+    restore, a renewal by hand reaches its holder through the broker."""
+    return any(each == certificate or is_later(each, certificate) for each in history)
 
 
 def _check_genuine(authority: CaDirectory, request: RenewalRequest) -> None:
@@ -167,7 +173,13 @@ def _revoked(
     A thief of a key can ask with any of its certificates, so the revocation of one counts for all,
     unless that one was merely superseded.
     """
-    serials = {each.serial_number for each in history} & authority.revocation_list().serials
+    own = issued_as(asked)
+    if found := authority.revoked_keys().find(
+        own.name if own.is_client else None, asked.public_key()
+    ):
+        return names.format_serial(found.serial)
+    serials = {each.serial_number for each in (asked, *history)}
+    serials &= authority.revocation_list().serials
     in_use = {asked.serial_number, history[-1].serial_number}
     for entry in authority.revocations() if serials else ():
         serial = entry.serial_number

@@ -1,4 +1,4 @@
-"""Finds the certificates that a user wants to revoke, and the state of all that were issued.
+"""Revokes the certificates that a user names, and finds the state of all that were issued.
 
 There are three ways to name a certificate: by its client, which means all certificates of that
 client; by its serial number, as ``ciphermq ca list`` and ``openssl x509`` print it; or by a file
@@ -19,8 +19,10 @@ from cryptography.exceptions import InvalidSignature
 
 from ciphermq._common import limits
 from ciphermq.crypto.pki import dates, names
-from ciphermq.crypto.pki.authority import CaDirectory
+from ciphermq.crypto.pki.authority import Authority, CaDirectory
+from ciphermq.crypto.pki.enrolment import ENROLMENT
 from ciphermq.crypto.pki.issued import Issued, issued_as
+from ciphermq.crypto.pki.revoked_keys import key_bytes, reason_in, store_unrecorded
 from ciphermq.errors import AuthorityError, CertificateError, UsageError
 
 REASONS: Final[Mapping[str, x509.ReasonFlags]] = {
@@ -106,6 +108,44 @@ def find(
     return list(found.values())
 
 
+def revoke(
+    authority: Authority, targets: list[RevocationTarget], reason: x509.ReasonFlags, now_ms: int
+) -> list[RevocationTarget]:
+    """Revoke `targets` and the other certificates that a thief of their keys could use, and return
+    all of them. Issues no CRL if the last one says so already."""
+    recorded = authority.issued_serials()
+    for target in targets:
+        if target.issued is not None and target.serial not in recorded:
+            store_unrecorded(authority.path, target.issued.certificate)
+    is_theft = reason is x509.ReasonFlags.key_compromise
+    # With self-renewal, the operator may name a file that was replaced long ago.
+    renews = reason is not x509.ReasonFlags.superseded and (authority.path / ENROLMENT).exists()
+    # The timer can renew a certificate until the CRL is written, so look again after that.
+    while True:
+        if is_theft or renews:
+            targets = _with_same_keys(authority, targets, any_name=is_theft)
+        entries = authority.revocations()
+        done = {one.serial_number for one in entries if not is_theft or reason_in(one) is reason}
+        if not (serials := [each.serial for each in targets if each.serial not in done]):
+            return targets
+        authority.issue_crl(now_ms=now_ms, revoke=serials, reason=reason)
+
+
+def _with_same_keys(
+    authority: CaDirectory, targets: list[RevocationTarget], *, any_name: bool
+) -> list[RevocationTarget]:
+    def holder(item: Issued) -> tuple[str, bytes]:
+        return "" if any_name else item.name, key_bytes(item.certificate.public_key())
+
+    holders = {holder(each.issued) for each in targets if each.issued}
+    found = {each.serial: each for each in targets}
+    for item in authority.issued():
+        if holder(item) in holders:
+            serial = item.certificate.serial_number
+            found.setdefault(serial, RevocationTarget(serial, item))
+    return list(found.values())
+
+
 def _meant(
     authority: CaDirectory, issued: list[Issued], word: str, unknown: bool
 ) -> list[RevocationTarget]:
@@ -166,8 +206,5 @@ def _standing(
 
 def reason_of(entry: x509.RevokedCertificate) -> str | None:
     """The reason in an entry of a CRL, by its name in `REASONS`; None if it has none."""
-    try:
-        found = entry.extensions.get_extension_for_class(x509.CRLReason)
-    except (x509.ExtensionNotFound, *names.UNREADABLE):
-        return None
-    return found.value.reason.value
+    reason = reason_in(entry)
+    return None if reason is x509.ReasonFlags.unspecified else reason.value

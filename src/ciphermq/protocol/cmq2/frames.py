@@ -544,6 +544,8 @@ class RenewalPage(msgspec.Struct, frozen=True):
     requests: tuple[bytes, ...] = ()
     last: str = ""
     """The next page's `after`; empty: this is the last page."""
+    answers: tuple[bytes, ...] = ()
+    """The CA's last answers to these holders, which it may have forgotten in a restore."""
 
 
 class RenewalPut(Packed, frozen=True):

@@ -96,14 +96,15 @@ class RenewalDesk:
     # --- for the CA -----------------------------------------------------------------------------
 
     async def waiting(self, after: str) -> RenewalPage:
-        """Return the next requests that still count."""
+        """Return the next requests that still count, and the stored answers."""
         rows, found = await self._catalog.renewals.rows(after, _PAGE), []
         for row in rows:
             with suppress(CertificateError):
                 request = RenewalRequest.parse(row.request)
                 if not (request.why_not_current(self._now_ms()) or self._why_revoked(request)):
                     found.append(row.request)
-        return RenewalPage(tuple(found), rows[-1].holder if len(rows) == _PAGE else "")
+        answers = tuple(row.answer for row in rows if row.answer)
+        return RenewalPage(tuple(found), rows[-1].holder if len(rows) == _PAGE else "", answers)
 
     async def answer(self, holder: str, certificates: bytes, refusal: str) -> None:
         """Store the CA's answer or refusal. Raises `BadRequest` if it is not for `holder`."""

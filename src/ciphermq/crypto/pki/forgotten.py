@@ -1,0 +1,68 @@
+"""Certificates that a CA has signed and forgotten, because it was restored from a backup.
+
+The broker shows them, and may choose any. So they can only add revocations: the CA renews none of
+them before its operator has certified that key again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from cryptography import x509
+
+from ciphermq.crypto.pki import dates, names
+from ciphermq.crypto.pki.authority import Authority, CaDirectory
+from ciphermq.crypto.pki.issued import Issued, issued_as
+from ciphermq.crypto.pki.renewal_request import due_ms
+from ciphermq.crypto.pki.renewing import history_of, is_known, name_of
+
+
+def revoke_for_revoked_keys(
+    authority: Authority, shown: Iterable[x509.Certificate], now_ms: int
+) -> list[x509.Certificate]:
+    """Revoke those certificates that this CA has signed for a revoked key, and return them."""
+    keys, revoked = authority.revoked_keys(), authority.revocation_list().serials
+    found: dict[x509.ReasonFlags, list[x509.Certificate]] = {}
+    for each in dict.fromkeys(shown):
+        if each.serial_number in revoked:
+            continue
+        own = issued_as(each)
+        why = keys.find(own.name if own.is_client else None, each.public_key())
+        # Without the signature, a broker could put a revoked key beside anybody's serial number.
+        if why is not None and names.issued_by(each, authority.certificate):
+            found.setdefault(why.reason, []).append(each)
+    for reason, certificates in found.items():
+        serials = [each.serial_number for each in certificates]
+        authority.issue_crl(now_ms=now_ms, revoke=serials, reason=reason)
+    return [each for certificates in found.values() for each in certificates]
+
+
+def needing_renewal_by_hand(
+    authority: CaDirectory, shown: Iterable[x509.Certificate], now_ms: int
+) -> list[x509.Certificate]:
+    """Those valid certificates whose holders' next requests the CA would refuse as unknown."""
+    known = authority.issued_serials() | authority.revocation_list().serials
+    return [
+        each
+        for each in dict.fromkeys(shown)
+        if each.serial_number not in known
+        and now_ms < dates.validity_ms(each)[1]
+        and names.issued_by(each, authority.certificate)
+        and not is_known(each, history_of(authority, each))
+    ]
+
+
+def may_have_been_renewed(
+    authority: CaDirectory, certificates: Iterable[Issued], now_ms: int
+) -> list[str]:
+    """The holders of `certificates` whose last recorded one is due, so the timer may have renewed
+    it. A CA can't tell that it was restored, only that a renewal is absent."""
+    last = {name_of(each.certificate): each for each in certificates}
+    return [
+        name
+        for name, each in sorted(last.items())
+        if now_ms
+        >= due_ms(
+            history_of(authority, each.certificate)[-1:] or [each.certificate], early=each.is_client
+        )
+    ]

@@ -1,0 +1,134 @@
+"""No command, backup or loss of data lets a revoked key in again."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+from ciphermq.cli.broker import archive
+from ciphermq.cli.main import run
+from ciphermq.client.identity import enrol, files
+from ciphermq.client.renewal_agent import run_once
+from ciphermq.crypto.pki import forgotten, keyfile, renewing
+from ciphermq.crypto.pki.authority import Authority
+from ciphermq.errors import AuthorityError, CertificateError
+from ciphermq.server.assembly import assemble
+from ciphermq.server.settings import load_server_settings
+from support import odd_certificates as odd
+from support.broker import running_broker
+from support.deployment import Deployment, make_deployment, now_ms
+from support.self_renewal import (
+    ago,
+    certificate_of,
+    enrolled_deployment,
+    request_of,
+    taking_crls,
+)
+
+
+def ca(made: Deployment, *words: object) -> int:
+    return run(["ca", *map(str, words), "--home", str(made.home)])
+
+
+@pytest.mark.parametrize("whose", ["alice", "server"])
+@pytest.mark.parametrize("reasons", ["keyCompromise", "unspecified", "superseded keyCompromise"])
+def test_a_stolen_key_gets_no_certificate_under_any_name(
+    tmp_path: Path, whose: str, reasons: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    made = make_deployment(tmp_path, ["alice"])
+    file = made.identity(whose) / files.KEY if whose == "alice" else made.server_dir / "server.key"
+    key, request = keyfile.read_key(file, None), tmp_path / "request"
+    serial = f"{certificate_of(made, whose).serial_number:x}"
+    for reason in reasons.split():
+        assert ca(made, "revoke", serial, "--reason", reason) == 0
+    for name, options in [("alice", ["--replace"]), ("other", []), ("host", ["--host", "a.test"])]:
+        request.write_bytes(enrol.certificate_request(name, key, None))
+        assert ca(made, "sign", request, tmp_path / "signed", *options) == 2
+        assert "is revoked" in capsys.readouterr().err
+    assert ca(made, "server") == 0
+    assert [one.certificate.public_key() for one in made.authority.issued()].count(
+        key.public_key()
+    ) == 1
+
+
+@pytest.mark.parametrize("reason", ["keyCompromise", "superseded"])
+def test_a_theft_revokes_the_keys_other_certificates(tmp_path: Path, reason: str) -> None:
+    made = make_deployment(tmp_path)
+    first = certificate_of(made, "server")
+    assert ca(made, "server", "--host", "other.test") == 0
+    assert ca(made, "revoke", f"{first.serial_number:x}", "--reason", reason) == 0
+    assert ca(made, "server") == 0
+    keeps_key = certificate_of(made, "server").public_key() == first.public_key()
+    expected = (1, True) if reason == "superseded" else (2, False)
+    assert (len(made.authority.revocations()), keeps_key) == expected
+
+
+def test_a_key_stays_revoked_that_the_ca_knew_only_from_a_file(tmp_path: Path) -> None:
+    made = make_deployment(tmp_path, ["alice"])
+    certificate = certificate_of(made, "alice")
+    next(made.ca_dir.glob(f"issued/*-{certificate.serial_number:x}.crt")).unlink()
+    assert ca(made, "revoke", made.identity("alice") / files.CERTIFICATE) == 0
+    with pytest.raises(AuthorityError, match="revoked"):
+        enrol.renew(made.identity("alice"), authority=made.authority, now_ms=now_ms())
+
+
+async def test_a_restored_ca_revokes_a_certificate_in_a_request_and_renews_after_its_operator(
+    tmp_path: Path,
+) -> None:
+    made = enrolled_deployment(tmp_path, ["alice", "eve"], days_ago=42)
+    restored = Authority.open(shutil.copytree(made.ca_dir, tmp_path / "backup"), None)
+    restored.issue_crl(now_ms=now_ms(), revoke=[certificate_of(made, "eve").serial_number])
+    async with running_broker(made, on=taking_crls()) as broker:
+        for name in ("alice", "eve"):
+            enrol.renew(made.identity(name), authority=made.authority, now_ms=ago(21))
+            await broker.server.context.renewals.ask(name, request_of(made, name, now_ms()))
+        done = await run_once(restored, broker.url)
+        with pytest.raises(CertificateError):
+            broker.server._tls.verifier().check_not_revoked(certificate_of(made, "eve"))
+    assert done.revoked == [certificate_of(made, "eve")]
+    assert done.unknown == [certificate_of(made, "alice")]
+    request = request_of(made, "alice", now_ms())
+    assert renewing.decide(restored, request, now_ms()).result == "unknown"
+    by_hand = enrol.renew_elsewhere("alice", authority=restored, now_ms=now_ms()).certificate
+    assert renewing.decide(restored, request, now_ms()).certificates == (by_hand,)
+
+
+def test_a_broker_cant_have_a_forged_certificate_revoked(tmp_path: Path) -> None:
+    made = make_deployment(tmp_path, ["eve"])
+    made.revoke("eve")
+    key = certificate_of(made, "eve").public_key()
+    forged = odd.certificate(odd.authority(), name="eve", public_key=key)
+    assert forgotten.revoke_for_revoked_keys(made.authority, [forged], now_ms()) == []
+
+
+@pytest.mark.parametrize("days", [1, 16])
+def test_revoke_warns_only_if_a_renewal_was_due(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], days: int
+) -> None:
+    assert ca(enrolled_deployment(tmp_path, ["eve"], days_ago=days), "revoke", "eve") == 0
+    assert ("ca renew" in capsys.readouterr().err) is (days == 16)
+
+
+@pytest.mark.parametrize("after", ["start-empty", "restore", "restore beside an old CRL"])
+async def test_the_timers_crl_outlasts_the_data(tmp_path: Path, after: str) -> None:
+    made = enrolled_deployment(tmp_path, ["eve"], days_ago=1)
+    if after.endswith("CRL"):
+        outside = shutil.move(made.server_dir / "crl.pem", tmp_path)
+        made.config.write_text(f'[tls]\ncrl_path = "{outside}"\n')
+    eve = certificate_of(made, "eve")
+    made.authority.issue_crl(now_ms=now_ms(), revoke=[eve.serial_number])
+    async with running_broker(made, on=taking_crls(), rereads=True) as broker:
+        assert (await run_once(made.authority, broker.url)).failures == {}
+    if after == "start-empty":
+        shutil.rmtree(made.server_dir / "data")
+        assert run(["journal", "start-empty", str(made.server_dir)]) == 0
+    else:
+        await asyncio.to_thread(archive.back_up, made.config, tmp_path / "backup")
+        shutil.rmtree(made.server_dir)
+        archive.restore(tmp_path / "backup", made.server_dir)
+    server = assemble(load_server_settings(made.config), None, made.config)
+    with pytest.raises(CertificateError, match="revoked"):
+        server._tls.verifier().check_not_revoked(eve)
