@@ -14,7 +14,6 @@ from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity import outbox_holds
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.scheduled_keys import ScheduledKeys
-from ciphermq.client.offline_renewal import check_or_renew
 from ciphermq.client.outbox import retained
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.dates import DAY_MS
@@ -48,8 +47,12 @@ class AddingKey:
     """The data key that new rows are encrypted under. Threads that race make a key each, which
     does no harm."""
 
-    def __init__(self, identity: Identity | Callable[[], Identity]) -> None:
-        """A function that opens the identity is called when the first key is needed."""
+    def __init__(
+        self, identity: Identity | Callable[[], Identity], check: Callable[[Identity], object]
+    ) -> None:
+        """A function that opens the identity is called when the first key is needed. `check`
+        raises unless the identity may sign."""
+        self._check = check
         self._identity = identity
         self._key: RowKey | None = None
         self._made_ms = self._checked_ms = 0
@@ -79,7 +82,7 @@ class AddingKey:
             identity.keys.reload()
         except (CipherMQError, OSError) as error:
             _log.warning("the identity's files can't be read again", reason=str(error))
-        check_or_renew(identity)
+        self._check(identity)
         now = now_ms()
         if (
             key is None
@@ -131,7 +134,7 @@ class OpenedKeys:
         self._identity = identity
         self._keys: dict[bytes, RowKey] = {}
         self._crls: tuple[RevocationList, ...] = ()
-        self.own = AddingKey(identity)
+        self.own = AddingKey(identity, lambda own: own.check(now_ms()))
         """The key under which the relay encrypts rows again."""
 
     def known(self, key_id: bytes) -> RowKey | None:

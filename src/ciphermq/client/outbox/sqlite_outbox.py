@@ -41,6 +41,7 @@ from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.client.connecting import load_identity
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.offline_renewal import check_or_renew
 from ciphermq.client.outbox.base import OutboxBase, RelayDatabase, note_position
 from ciphermq.client.outbox.data_keys import AddingKey
 from ciphermq.client.outbox.outcomes import FailedMessages
@@ -63,8 +64,8 @@ T = TypeVar("T")
 def adding_key(identity: Identity | str | Path) -> AddingKey:
     """The data key for an Outbox's argument `identity`, which is opened when it is needed."""
     if isinstance(identity, Identity):
-        return AddingKey(identity)
-    return AddingKey(lambda: load_identity(identity, None))
+        return AddingKey(identity, check_or_renew)
+    return AddingKey(lambda: load_identity(identity, None), check_or_renew)
 
 
 class Outbox(OutboxBase):
