@@ -188,7 +188,7 @@ def test_a_renewal_keeps_the_key_and_installs_the_newest_crl(
     enrol.renew(alice, authority=deployment.authority, now_ms=now_ms() + 300 * DAY_MS)
     loaded = Identity.load(alice)
     assert certificate_key(alice) == key
-    assert loaded.certificate.not_valid_after_utc > before.not_valid_after_utc
+    assert files.read_certificate(alice).not_valid_after_utc > before.not_valid_after_utc
     assert loaded.verifier.crl_number == 3  # one more, which counts for as long as it
 
 

@@ -48,12 +48,13 @@ class KeyRegistration:
         self._on_registered = on_registered
         self._registered: BrokerConnection | None = None
         self._registering = asyncio.Lock()
+        self._is_wanted = False
         self.receives = False
         """Whether the client has begun to receive, so that others need its record."""
 
     async def renew(self) -> None:
-        """Register the newest record, if this client receives."""
-        if self.receives:
+        """Register the newest record, if this client has registered one before."""
+        if self._is_wanted:
             await self.register_key()
 
     async def register(self, connection: BrokerConnection) -> None:
@@ -74,6 +75,7 @@ class KeyRegistration:
 
         Without a `connection` it retries until the request timeout, also on later connections.
         """
+        self._is_wanted = True
         if connection is None:
             return await self._register_key_on_any()
         for _ in range(_REGISTRATIONS):

@@ -264,8 +264,9 @@ class IdentityDirectory:
 
     def postdated_crls(self) -> list[RevocationList]:
         """The CRLs that were set aside for a date in the future. Their revocations count."""
-        path = self.state / _POSTDATED
-        found = crl_file.read(path, self._authorities()) if path.exists() else []
+        found = []
+        for path in dict.fromkeys((self.path / _POSTDATED, self.state / _POSTDATED)):
+            found += crl_file.read(path, self._authorities()) if path.exists() else []
         if self.mounted:
             mounted = crl_file.signed_by(files.read_crls(self.path), self._authorities())
             found += [crl for crl in mounted if crl.is_postdated(clock.now_ms())]
@@ -274,8 +275,7 @@ class IdentityDirectory:
     def store_postdated_crl(self, crl: RevocationList) -> None:
         """Store a verified CRL for its revocations alone. Raises as `locked` does."""
         with self.locked():
-            ordered = sorted([*self.postdated_crls(), crl], key=lambda each: each.number)
-            crl_file.write(self.state / _POSTDATED, {one.issuer: one for one in ordered}.values())
+            _set_aside(self.state, crl, self._authorities())
 
     def _crls_of_state(self) -> tuple[bytes, ...]:
         if self.mounted:
@@ -418,6 +418,21 @@ def store_crl(path: Path, crl: RevocationList, trust: TrustFile | None = None) -
     # rolled back. A start notes a missing number.
     files.write_crls(path, crl)
     trust.note_crl(crl)
+
+
+def import_crl(path: Path, crl: RevocationList, now_ms: int) -> None:
+    """Like `store_crl`, but a CRL that is dated in the future displaces no valid one."""
+    stored = crl_file.signed_by(files.read_crls(path), [crl.issuer])
+    if crl.is_postdated(now_ms) and any(not each.is_postdated(now_ms) for each in stored):
+        _set_aside(path, crl, [names.load(der) for der in files.read_ca_certificates(path)])
+    else:
+        store_crl(path, crl)
+
+
+def _set_aside(path: Path, crl: RevocationList, authorities: Sequence[x509.Certificate]) -> None:
+    found = [*crl_file.read(path / _POSTDATED, authorities), crl]
+    newest = {each.issuer: each for each in sorted(found, key=lambda each: each.number)}
+    crl_file.write(path / _POSTDATED, newest.values())
 
 
 def _is_mount(path: Path) -> bool:

@@ -21,7 +21,7 @@ from cryptography.x509.oid import NameOID
 from ciphermq._common import disk
 from ciphermq.client.identity import bundle, files
 from ciphermq.client.identity.bundle import Bundle
-from ciphermq.client.identity.directory import IdentityDirectory, store_crl
+from ciphermq.client.identity.directory import IdentityDirectory, import_crl, store_crl
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.identity.identity import read_secret
 from ciphermq.client.identity.scheduled_keys import ScheduledKeys
@@ -328,7 +328,7 @@ def install_certificate(
         if first:
             disk.write_file(known, authority_pem, mode=disk.PUBLIC)
         for der in pem.blocks("X509 CRL", answered.files[files.CRL]):
-            store_crl(path, verifier.use_crl(der))
+            import_crl(path, verifier.use_crl(der), now_ms)
         if not settings.url:
             offered = IdentitySettings.parse(answered.files[files.SETTINGS], "the answer")
             settings = msgspec.structs.replace(

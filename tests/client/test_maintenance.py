@@ -1,0 +1,88 @@
+"""A client's maintenance jobs, and the renewal of programs that run for a moment."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+
+import ciphermq
+from ciphermq.client import connect
+from ciphermq.client.maintenance.scheduler import Job, Trigger
+from ciphermq.client.renewal_agent import run_once
+from ciphermq.crypto.pki import names, renewal_request, renewing
+from ciphermq.errors import CertificateError, IdentityError, Unavailable
+from support.broker import TIMEOUT, Broker, running_broker
+from support.deployment import Deployment
+from support.self_renewal import ago, enrolled_deployment, request_of, taking_crls
+
+Logs = pytest.LogCaptureFixture
+
+
+async def visit(made: Deployment, broker: Broker) -> None:
+    await (await connect(broker.url, identity=made.load("alice"), close_timeout=TIMEOUT)).close()
+
+
+async def test_a_job_that_fails_skips_no_other(deployment: Deployment, broker: Broker) -> None:
+    errors = [IdentityError("newer key"), Unavailable("later"), OSError("full"), KeyError("bug")]
+
+    async def fail() -> None:
+        raise errors.pop()
+
+    async with connect(broker.url, identity=deployment.load("alice")) as alice:
+        maintenance = alice._context.maintenance
+        maintenance.schedule.jobs[:0] = [Job("fail", Trigger.HOURLY, fail)] * len(errors)
+        await maintenance.run(Trigger.HOURLY)
+    assert not errors
+
+
+@pytest.mark.parametrize("announced", [True, False])
+async def test_a_client_asks_early_only_if_its_ca_allows_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, announced: bool
+) -> None:
+    with monkeypatch.context() as patch:
+        if not announced:
+            patch.setattr(names, "EARLY_RENEWAL", x509.ObjectIdentifier("2.999.1"))
+        made = enrolled_deployment(tmp_path, ["alice"], days_ago=16)
+    async with running_broker(made, on=taking_crls()) as broker:
+        await visit(made, broker)
+        run = await run_once(made.authority, broker.url)
+    assert [each.result for each in run.outcomes.values()] == ["renewed"] * announced
+
+
+async def test_only_a_timer_that_has_stopped_is_blamed(tmp_path: Path, caplog: Logs) -> None:
+    made = enrolled_deployment(tmp_path, ["alice"], days_ago=6, crl_days=7)
+    async with running_broker(made, on=taking_crls()) as broker:
+        for has_stopped in (True, False):
+            caplog.clear()
+            await visit(made, broker)
+            said = [each.getMessage() for each in caplog.records if ".client" in each.name]
+            assert any("timer" in each for each in said) == has_stopped
+            await run_once(made.authority, broker.url)
+
+
+@pytest.mark.parametrize("answered", [True, False])
+async def test_an_outbox_fetches_the_certificate_that_waits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answered: bool
+) -> None:
+    made = enrolled_deployment(tmp_path, ["alice"], days_ago=33)
+
+    def job() -> None:
+        with ciphermq.Outbox(tmp_path / "shop.db", identity=made.load("alice")) as outbox:
+            outbox.add("report", to="bob")
+            assert outbox.promised == 1
+
+    async with running_broker(made, on=taking_crls()) as broker:
+        monkeypatch.setenv("CIPHERMQ_URL", broker.url)
+        monkeypatch.setattr("ciphermq.client.offline_renewal._TIMEOUT", TIMEOUT)
+        if answered:
+            outcome = renewing.decide(made.authority, request_of(made, "alice", ago(7)), ago(7))
+            answer = renewal_request.encode_answer(outcome.certificates)
+            await broker.server.context.renewals.answer(outcome.holder, answer, "")
+        else:
+            with pytest.raises(CertificateError, match="--recover"):
+                await asyncio.to_thread(job)
+            await run_once(made.authority, broker.url, recover=True)
+        await asyncio.to_thread(job)
