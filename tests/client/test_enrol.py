@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ciphermq._common import limits
-from ciphermq.client.identity import bundle, enrol, view
+from ciphermq.client.identity import bundle, enrol, files, view
 from ciphermq.client.identity.bundle import MAX_IDENTITY_FILE, MAX_IDENTITY_PARTS
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore import armour
