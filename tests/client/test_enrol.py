@@ -13,8 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ciphermq._common import limits
-from ciphermq.client.identity import bundle, enrol, files, view
+from ciphermq.client.identity import bundle, enrol, view
 from ciphermq.client.identity.bundle import MAX_IDENTITY_FILE, MAX_IDENTITY_PARTS
+from ciphermq.client.identity.files import read_certificate
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore import armour
 from ciphermq.crypto.keystore.passphrase import CHEAP
@@ -188,7 +189,7 @@ def test_a_renewal_keeps_the_key_and_installs_the_newest_crl(
     enrol.renew(alice, authority=deployment.authority, now_ms=now_ms() + 300 * DAY_MS)
     loaded = Identity.load(alice)
     assert certificate_key(alice) == key
-    assert files.read_certificate(alice).not_valid_after_utc > before.not_valid_after_utc
+    assert read_certificate(alice).not_valid_after_utc > before.not_valid_after_utc
     assert loaded.verifier.crl_number == 3  # one more, which counts for as long as it
 
 

@@ -17,6 +17,7 @@ from ciphermq.client import connect
 from ciphermq.client.identity import enrol, files, renewed_mounts
 from ciphermq.client.identity.directory import import_crl
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.maintenance.scheduler import Trigger
 from ciphermq.client.renewal_agent import run_once
 from ciphermq.crypto.pki import crl_file, renewing
 from ciphermq.errors import CertificateError, CipherMQError, ClockWrong, KeyRecordRevoked
@@ -166,3 +167,16 @@ async def test_another_copy_takes_over_after_all_clocks_were_ahead(
     await send()
     async with connect(broker.url, identity=copy) as bob, bob.receiver(limit=2) as messages:
         assert [message.sender async for message in messages] == ["alice"] * 2
+
+
+async def test_a_client_that_connected_while_all_clocks_were_ahead_goes_on(
+    deployment: Deployment, broker: Broker, calendar: Calendar
+) -> None:
+    calendar.set_clocks(clients=2, broker=2)
+    async with connect(broker.url, identity=deployment.identity("bob")) as bob:
+        await bob.register_key()
+        calendar.set_clocks()
+        for _ in range(2):
+            await bob._context.maintenance.run(Trigger.HOURLY)
+        await bob.sender("bob").send(SECRET)
+        assert bob.connections == 2

@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ciphermq.client.identity.identity import Identity
 from simulation.features import available
 from simulation.ledger import Ledger, Route
 from simulation.plan import EXCHANGE, Plan
@@ -70,6 +71,15 @@ class World:
         self.happened("time passes", f"{seconds:.0f} s")
         self.skipped += seconds
         self.scheduler.now_ns += round(seconds * SECOND)
+
+    def identity(self, name: str) -> Identity:
+        """Open a client's identity. Outside of any process, the operator's clock counts."""
+        actor = self.scheduler.actor
+        self.scheduler.actor = actor if isinstance(actor, Process) else self.operator
+        try:
+            return self.deployment.load(name)
+        finally:
+            self.scheduler.actor = actor
 
     def new_process(self, machine: Machine) -> Process:
         """A process that runs nothing yet."""

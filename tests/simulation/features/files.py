@@ -127,7 +127,7 @@ class FailingFiles(Feature):
         names = list(dict.fromkeys(each.identity for each in world.applications.values()))
         for name in names:
             try:
-                identity = world.deployment.load(name)
+                identity = world.identity(name)
                 identity.check(now_ms())
                 found.unusable += [f"{name} has lost a key" for _ in identity.keys.lost()]
             except CipherMQError as error:
@@ -191,7 +191,7 @@ class FileWriter(SendingApplication):
         await idle()
 
     def _replace_key(self) -> None:
-        identity = self.world.deployment.load(self.name)
+        identity = self.world.identity(self.name)
         name = f"{identity.current_key.key_id.hex()}{KEY_SUFFIX}"
         self._keys.add((identity.keys.directory / name).read_bytes())
         identity.rotate_key(now_ms())

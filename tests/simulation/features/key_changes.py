@@ -92,7 +92,7 @@ class KeyChanges(Feature):
         while months.passed == 0:
             await asyncio.sleep(0.25)
         await asyncio.sleep(self.choices.random())
-        identity = self.world.deployment.load(name)
+        identity = self.world.identity(name)
         keys = {key.key_id: key for key in identity.keyring}
         self._pruned_before_ms = now_ms() - DAY * 1000
         for key_id in identity.keys.prune(self._pruned_before_ms, identity.groups.own_keys()):

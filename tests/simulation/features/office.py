@@ -190,7 +190,7 @@ class Office(Feature):
 
     def keys_of(self, name: str) -> list[Opener]:
         """The sealing keys in a client's directory now."""
-        return list(self.world.deployment.load(name).keyring)
+        return list(self.world.identity(name).keyring)
 
     def excuse_batches(self, batch_ids: Iterable[bytes], excuse: Excuse) -> None:
         """Exempt the messages of these batches from a promise."""

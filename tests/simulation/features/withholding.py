@@ -121,7 +121,7 @@ class Withholding(Tricks):
         queue = header.receivers[0].client
         if header.sender != DIRECT_SENDER or header.exchange or len(header.receivers) > 1:
             return []
-        identity = self.world.deployment.load(queue)
+        identity = self.world.identity(queue)
         messages = open_batch(
             sealed,
             receiver=queue,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -11,11 +12,13 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.alerts import key_service_checks
+from ciphermq.client.connection.reconnect import RETIRE_POLL
 from ciphermq.client.context import ClientContext
 from ciphermq.client.groups import Groups
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.maintenance.scheduler import Job, Schedule, Trigger
 from ciphermq.crypto.pki import dates, names
+from ciphermq.errors import ClockWrong
 
 _CHECKS_IN_A_LIFETIME: Final = 12
 
@@ -29,6 +32,7 @@ def schedule_of(context: ClientContext, groups: Groups) -> Schedule:
     start, change, hourly = Trigger.START, Trigger.CHANGE, Trigger.HOURLY
     jobs = [
         Job("reload files", hourly, partial(in_thread, context.refresh), needs_broker=False),
+        Job("compare clocks", hourly, partial(_compare_clocks, context)),
         Job("exchange CRLs", hourly, partial(_exchange_crls, context)),
         Job("renew certificate", start | change | hourly, partial(_renew, context)),
         Job("warn of expiry", Trigger.DAILY, partial(in_thread, context.warn), needs_broker=False),
@@ -64,6 +68,27 @@ def _longest_interval(identity: Identity) -> float:
         return math.inf
     begin_ms, end_ms = dates.validity_ms(identity.certificate)
     return max(1.0, (end_ms - begin_ms) / 1000 / _CHECKS_IN_A_LIFETIME)
+
+
+async def _compare_clocks(context: ClientContext) -> None:
+    """Read the broker's clock again, by a new connection, if this machine's has jumped away.
+
+    Both may have been wrong alike at the last HELLO, and been corrected since.
+    """
+    connection = await context.connected()
+    if connection.replacing:
+        return
+    for time_ms in (now_ms(), now_ms() + connection.skew_ms):
+        with suppress(ClockWrong):
+            connection.clock.check(time_ms)
+            return
+    connection.replacing = True
+    context.connection.replace(connection)
+    # The following jobs need the new reading.
+    with suppress(TimeoutError):
+        async with asyncio.timeout(context.timeouts.request):
+            while context.connection.current is connection:  # noqa: ASYNC110 - rare, and brief
+                await asyncio.sleep(RETIRE_POLL)
 
 
 async def _exchange_crls(context: ClientContext) -> None:
