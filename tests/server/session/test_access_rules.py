@@ -195,6 +195,42 @@ async def test_what_else_is_new_in_the_file_counts_later(
     assert re.search("sections=.*limits", caplog.text)
 
 
+@pytest.mark.parametrize("half", ["", "[server]\n", "[access]\n"])
+async def test_only_a_requested_reload_drops_the_whole_section(live, own, caplog, half):
+    alice, bob = await live.client("alice"), await live.client("bob")
+    await bob.ask(Declare, queue={"name": "jobs"})
+    closed = '\n[access]\ndefault_exchange = "closed"\n'
+    own.config.write_text(own.config.read_text().replace("\n[access]\n", closed))
+    await until(live, "access_reloads", 1)
+    own.config.write_text(half)
+    await until(live, "access_reloads_failed", 1)
+    question = {"client": "alice", "action": "publish", "object": "queue:jobs"}
+    assert not (await alice.ask(CheckAccess, **question))["allowed"]
+    assert "SIGHUP" in caplog.text
+    assert "allow more" not in caplog.text
+    live.broker.server._access_rules.reload_soon()
+    await until(live, "access_reloads", 2)
+    assert (await alice.ask(CheckAccess, **question))["allowed"]
+    assert re.search("allow more.*publish to every queue", caplog.text)
+
+
+async def test_a_suggested_rule_takes_no_right_away(live, own):
+    alice, bob = await live.client("alice"), await live.client("bob")
+    await alice.ask(Declare, queue={"name": "hers"})
+    await bob.ask(Declare, queue={"name": "his"})
+    with pytest.raises(AccessRefused) as refused:
+        await bob.ask(Peek, queue="hers")
+    suggested = re.search(r"\{clients.*\}", str(refused.value))[0]
+    section = f"\n[access]\nrules = [{suggested}]\n"
+    own.config.write_text(own.config.read_text().replace("\n[access]\n", section))
+    await until(live, "access_reloads", 1)
+    assert await bob.ask(Peek, queue="hers") == []
+    await bob.ask(Consume, queue="his")
+    await bob.ask(Declare, queue={"name": "another"})
+    with pytest.raises(AccessRefused):
+        await bob.ask(Consume, queue="hers")
+
+
 # --- asked ----------------------------------------------------------------------------------------
 
 

@@ -218,3 +218,12 @@ def test_config_check_warns_without_connecting(
     for warning, named in zip(warnings, ("mq.invalid", "db.invalid", "HTTP_NAMES"), strict=True):
         assert named in warning
     assert run([*words, "--strict"]) == 2
+
+
+def test_an_empty_value_without_a_meaning_is_named(tmp_path, monkeypatch):
+    assert not load(tmp_path, '[logging]\ndirectory = ""\n[access]\nadministrators = []').left_out
+    (warning,) = load(tmp_path, '[storage]\ndirectory = ""').left_out
+    assert "storage.directory is empty" in warning
+    monkeypatch.setenv("CIPHERMQ_ACCESS__ADMINISTRATORS", "")
+    (warning,) = load(tmp_path, "").left_out
+    assert "CIPHERMQ_ACCESS__ADMINISTRATORS is empty" in warning

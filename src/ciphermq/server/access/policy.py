@@ -8,7 +8,7 @@ may, because acking messages that one can't decrypt destroys them.
 Rules in ``[access]`` replace ownership for the clients that they name: such a client may only do
 with queues and exchanges what a rule grants. It keeps its inbox, its queues for replies and
 receipts, its key, its groups and the batches that it published. No rule restricts administrators,
-and a rule that only grants ``dead-letter`` restricts nobody.
+and a rule that has ``keep_ownership``, or only grants ``dead-letter``, restricts nobody.
 
 The queue of a group is an inbox with several clients: the members in the newest record that the
 group's owner has signed. Rules neither add nor remove members.
@@ -215,6 +215,7 @@ class _Rule(NamedTuple):
     actions: frozenset[str]
     objects: tuple[ObjectPattern, ...]
     text: str
+    replaces_ownership: bool
 
     def grants(self, actions: Iterable[str], kind: str, name: str) -> bool:
         """Whether it grants one of `actions` on that object."""
@@ -243,7 +244,10 @@ class Access:
                 tuple(section.clients_of(rule)),
                 frozenset(rule.actions),
                 tuple(rule.patterns),
-                format_rule(rule.clients, rule.actions, rule.objects),
+                format_rule(
+                    rule.clients, rule.actions, rule.objects, keep_ownership=rule.keep_ownership
+                ),
+                rule.replaces_ownership,
             )
             for number, rule in enumerate(section.rules, 1)
         ]
@@ -268,26 +272,23 @@ class Access:
         right, actions = found
         relation = self._relation(client, resource)
         rules = self._rules_for(client)
-        if action is not Action.DEAD_LETTER:
-            # A rule that only grants dead-letter takes no rights away.
-            rules = tuple(rule for rule in rules if rule.actions != {"dead-letter"})
-        elif Relation.OWNER in relation:
-            rules = ()
-        if (
+        ignores_rules = (
             actions is None
-            or not rules
             or Relation.ADMINISTRATOR in relation
             or Relation.MEMBER in right & relation
+            or (action is Action.DEAD_LETTER and Relation.OWNER in relation)
             or _own(resource, client)
-        ):
-            if allowing := right & relation:
-                return Decision(True, _why(allowing))
-            return Decision(False, _who(right, resource), self._suggest(client, actions, resource))
-        wanted = (*actions, "administer")
-        for rule in rules:
+        )
+        by_ownership = ignores_rules or not self.has_rules(client)
+        if by_ownership and (allowing := right & relation):
+            return Decision(True, _why(allowing))
+        wanted = (*(actions or ()), "administer")
+        for rule in () if ignores_rules else rules:
             if rule.grants(wanted, _OBJECT[resource.kind], _name(resource)):
                 return Decision(True, f"rule {rule.number} grants it: {rule.text}")
-        bound = ", ".join(str(rule.number) for rule in rules)
+        if by_ownership:
+            return Decision(False, _who(right, resource), self._suggest(client, actions, resource))
+        bound = ", ".join(str(rule.number) for rule in rules if rule.replaces_ownership)
         said = (
             f"it may do what its rules grant, and none of them grants this (of [access]: {bound})"
         )
@@ -301,7 +302,12 @@ class Access:
         action = actions[0] if actions else ACTIONS[-1]
         kind = _OBJECT[resource.kind]
         named = f"{kind}:{_name(resource)}" if kind != "broker" else kind
-        return format_rule((client,), (action,), (named,))
+        return self.rule_for(client, action, named)
+
+    def rule_for(self, client: str, action: str, target: str) -> str:
+        """Return a rule that grants `client` that action, and takes none of its rights away."""
+        keep = action != "dead-letter" and not self.has_rules(client)
+        return format_rule((client,), (action,), (target,), keep_ownership=keep)
 
     def _relation(self, client: str, resource: Resource) -> Relation:
         relation = Relation.ANYONE
@@ -319,7 +325,7 @@ class Access:
 
     def has_rules(self, client: str) -> bool:
         """Whether rules replace ownership for `client`."""
-        return any(rule.actions != {"dead-letter"} for rule in self._rules_for(client))
+        return any(rule.replaces_ownership for rule in self._rules_for(client))
 
     def is_named(self, client: str) -> bool:
         """Whether the configuration has this client id, and not just a pattern for it."""
@@ -361,9 +367,21 @@ def queue_to_declare(name: str, client: str) -> Resource:
     return Resource(ResourceKind.QUEUE, name, client)
 
 
-def format_rule(clients: Iterable[str], actions: Iterable[str], objects: Iterable[str]) -> str:
+def format_rule(
+    clients: Iterable[str],
+    actions: Iterable[str],
+    objects: Iterable[str],
+    *,
+    keep_ownership: bool = False,
+) -> str:
     """Format a rule in one line, as in the configuration."""
-    members = {"clients": [*clients], "actions": [*actions], "objects": [*objects]}
+    members: dict[str, object] = {
+        "clients": [*clients],
+        "actions": [*actions],
+        "objects": [*objects],
+    }
+    if keep_ownership:
+        members["keep_ownership"] = True
     return "{" + ", ".join(f"{name} = {json.dumps(each)}" for name, each in members.items()) + "}"
 
 

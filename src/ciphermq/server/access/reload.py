@@ -2,23 +2,34 @@
 
 The configuration is read again when its file has changed. If any part of it is invalid, the present
 rules stay and the log says why. Only the section ``[access]`` takes effect.
+
+A half-saved file can be valid, and the defaults allow more than most rules do. So the server takes
+only a file that is the same at two reads, and drops ``[access]`` only when it is asked to reload.
 """
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
 from ciphermq._common.telemetry import Counters, get_logger
+from ciphermq.errors import ConfigError
 from ciphermq.server.access.policy import Access, format_rule
+from ciphermq.server.access.widening import widenings
 from ciphermq.server.reloader import Reloader, Stamp, stamp
 from ciphermq.server.settings import AccessSection, ServerSettings, load_server_settings
+from ciphermq.server.settings.loader import has_section
 from ciphermq.server.settings.server import sections
 
 _SETTLE: Final = 0.2
-"""Seconds without a change after which a file counts as completely written."""
+"""Seconds between the two reads of a requested reload."""
+_SETTLE_UNASKED: Final = 2.0
+"""Seconds between the two reads of an automatic reload, unless checks are more frequent."""
+_WIDENINGS_LOGGED: Final = 10
 _SECTION: Final = "access"
 
 _log = get_logger("server")
@@ -31,8 +42,20 @@ def describe(section: AccessSection) -> dict[str, object]:
         "everyone_is_administrator": section.allow_all,
         "default_exchange": section.default_exchange,
         "foreign_dead_letters": section.foreign_dead_letters,
-        "rules": [format_rule(each.clients, each.actions, each.objects) for each in section.rules],
+        "rules": [
+            format_rule(
+                each.clients, each.actions, each.objects, keep_ownership=each.keep_ownership
+            )
+            for each in section.rules
+        ],
     }
+
+
+def _content(path: Path) -> bytes | None:
+    try:
+        return path.read_bytes()
+    except OSError:
+        return None  # loading it gives the reason
 
 
 class AccessReloader(Reloader):
@@ -68,15 +91,20 @@ class AccessReloader(Reloader):
         if same and self._refused is None:
             return False
         # Wait, because a half-written file may be valid and grant less, or more.
-        await asyncio.sleep(_SETTLE)
+        unasked = max(_SETTLE, min(_SETTLE_UNASKED, self._settings.tls.reload_seconds))
+        content = await asyncio.to_thread(_content, path)
+        with suppress(TimeoutError):  # SIGHUP doesn't wait for an automatic reload
+            async with asyncio.timeout(_SETTLE if requested else unasked):
+                await self._woken.wait()
+            return False
         try:
-            new = await asyncio.to_thread(load_server_settings, path, secrets=False)
+            new = await asyncio.to_thread(self._load, path, requested=requested)
         except Exception as error:  # noqa: BLE001  (whatever the error is, the old rules work)
             if await asyncio.to_thread(self._stamp) == found:
                 self._refuse(str(error) or repr(error), logged=same)
                 self._seen = found
             return False
-        if await asyncio.to_thread(self._stamp) != found:
+        if await asyncio.to_thread(lambda: (self._stamp(), _content(path))) != (found, content):
             return False  # changed meanwhile: the next check reads it again
         repaired = self._refused is not None
         self._seen, self._refused = found, None
@@ -84,6 +112,19 @@ class AccessReloader(Reloader):
         if repaired and not taken:
             _log.info("the configuration is good again, with the same access rules as before")
         return taken
+
+    def _load(self, path: Path, *, requested: bool) -> ServerSettings:
+        new = load_server_settings(path, secrets=False)
+        if (
+            not requested
+            and new.access != self._settings.access
+            and not has_section(path, _SECTION)
+        ):
+            raise ConfigError(
+                f"{path} has no settings in [access] any more, as if it were half saved. To drop "
+                "them all, send the server SIGHUP or restart it"
+            )
+        return new
 
     def _refuse(self, reason: str, *, logged: bool) -> None:
         if logged and reason == self._refused:
@@ -107,6 +148,8 @@ class AccessReloader(Reloader):
             _log.warning("these sections count from the next start on", sections=", ".join(others))
         if new.access == before.access:
             return False
+        if wider := list(islice(widenings(before.access, new.access), _WIDENINGS_LOGGED)):
+            _log.warning("the new access rules allow more than before", now="; ".join(wider))
         self._access.use(new.access)
         self.counters.add("access_reloads")
         self._audit.note("new access rules", **describe(new.access))

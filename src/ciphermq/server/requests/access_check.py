@@ -16,7 +16,6 @@ from ciphermq.server.access.policy import (
     Decision,
     Resource,
     ResourceKind,
-    format_rule,
 )
 from ciphermq.server.context import ServerContext
 from ciphermq.server.settings.access_rules import ObjectPattern, parse_question
@@ -52,7 +51,7 @@ async def check_access(context: ServerContext, client: str, frame: CheckAccess) 
         raise BadRequest(str(error)) from error
     decision = await _decide(context, frame.client, frame.action, wanted)
     if decision.rule:
-        rule = format_rule((frame.client,), (frame.action,), (str(wanted),))
+        rule = context.access.rule_for(frame.client, frame.action, str(wanted))
         decision = decision._replace(rule=rule)
     return decision._asdict()
 

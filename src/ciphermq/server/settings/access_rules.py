@@ -107,6 +107,11 @@ class AccessRule(Section):
         min_length=1,
         description='"queue:NAME" and "exchange:NAME", with * for any characters, "broker", or "*"',
     )
+    keep_ownership: bool = Field(
+        default=False,
+        description="true or false: the rule adds to the rights that its clients have without "
+        "rules, instead of replacing them",
+    )
 
     @field_validator("clients")
     @classmethod
@@ -133,6 +138,11 @@ class AccessRule(Section):
                 f"{', '.join(sorted(left))}: nobody can do that with {', '.join(self.objects)}"
             )
         return self
+
+    @property
+    def replaces_ownership(self) -> bool:
+        """Whether the rule's clients may do only what rules grant."""
+        return not self.keep_ownership and set(self.actions) != {"dead-letter"}
 
     @property
     def patterns(self) -> Iterator[ObjectPattern]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import Final
+from typing import Any, Final
 
 from ciphermq.server.settings.access_rules import AccessSection
 from ciphermq.server.settings.catalog import DatabaseSection
@@ -46,6 +46,24 @@ def ineffective_settings(settings: ServerSettings, environment: Mapping[str, str
         if not settings.one_x.enabled:
             yield from _unused("one_x", settings.one_x, "one_x.enabled is false")
     yield from _environment(environment)
+
+
+def empty_values(values: Mapping[str, Any], environment: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each empty value without a documented meaning. A template leaves one
+    where a variable is missing. `values` is the parsed file."""
+    variables = {name.upper(): value for name, value in environment.items()}
+    for name, section in sections().items():
+        given = values.get(name)
+        for key, field in section.model_fields.items():
+            variable = f"{ENVIRONMENT_PREFIX}{name}{ENVIRONMENT_DELIMITER}{key}".upper()
+            if variable in variables:
+                place, value = f"the environment variable {variable}", variables[variable]
+            elif field.default and isinstance(given, dict) and key in given:
+                place, value = f"{name}.{key}", given[key]
+            else:
+                continue
+            if not str(value).strip() and '""' not in str(field.description):
+                yield f"{place} is empty: set it or remove it; allowed: {field.description}"
 
 
 def _changed(section: Section) -> list[str]:

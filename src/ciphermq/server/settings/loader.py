@@ -27,6 +27,7 @@ from ciphermq.errors import ConfigError
 from ciphermq.server.settings.catalog import DatabaseSection
 from ciphermq.server.settings.engine import EngineSection
 from ciphermq.server.settings.explanations import explain, locate, no_section, suggestion
+from ciphermq.server.settings.ineffective import empty_values
 from ciphermq.server.settings.section import check_one_source
 from ciphermq.server.settings.server import (
     ENVIRONMENT_DELIMITER,
@@ -69,6 +70,7 @@ def load_server_settings(path: Path, *, secrets: bool = True) -> ServerSettings:
         raise ConfigError(explain(error, path, text)) from None
     except SettingsError as error:
         raise ConfigError(f"the environment's {ENVIRONMENT_PREFIX} settings: {error}") from None
+    left_out += tuple(empty_values(values, os.environ))
     settings = _with_absolute_paths(settings, path.parent, values).with_left_out(left_out)
     if settings.one_x.enabled and "v1" not in CONVERTERS:
         raise missing_extension(f"{path}: one_x.enabled", "v1")
@@ -76,6 +78,12 @@ def load_server_settings(path: Path, *, secrets: bool = True) -> ServerSettings:
     if secrets:
         _check_secrets(settings, path)
     return settings
+
+
+def has_section(path: Path, name: str) -> bool:
+    """Whether the file sets any key in that section. Raises `ConfigError`."""
+    text = _read(path)
+    return bool(_with_lower_case_sections(_parse(path, text), path, text).get(name))
 
 
 def _convert_v1_file(values: dict[str, Any], path: Path) -> tuple[str, ...]:

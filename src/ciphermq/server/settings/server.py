@@ -374,7 +374,7 @@ class ServerSettings(BaseSettings):
 
     @property
     def left_out(self) -> tuple[str, ...]:
-        """The settings of a 1.x file that have no effect here, a sentence for each."""
+        """A warning for each value that was left empty, or is of 1.x and has no effect here."""
         return self._left_out
 
     @property
