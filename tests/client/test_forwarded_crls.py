@@ -22,6 +22,7 @@ from ciphermq.client.sending.crl_forwarding import (
     is_forwarded,
 )
 from ciphermq.client.sending.splitting import bodies
+from ciphermq.crypto.pki import profiles
 from ciphermq.errors import BadRequest, KeyRecordRevoked, TlsFailed
 from ciphermq.protocol.body import MAX_HEADERS, NUMBER_HEADER, Body, decode
 from ciphermq.protocol.cmq2 import frames
@@ -284,3 +285,23 @@ async def test_a_client_warns_of_a_broker_that_doesnt_take_it(
     assert "broker=1 client=2" in caplog.text
     with pytest.raises(BadRequest):
         await alice.ask(frames.CrlPut, crl=alice.identity.crl_ders[0])
+
+
+async def test_a_crl_number_can_have_more_bits_than_a_frame(deployment, join, monkeypatch):
+    issue, numbers = profiles.revocation_list, iter((2**100, 2**100 + 1))
+    monkeypatch.setattr(
+        profiles,
+        "revocation_list",
+        lambda by, _, *rest, **more: issue(by, next(numbers), *rest, **more),
+    )
+    for name in ("bob", "alice"):
+        enrol.install_crl(
+            deployment.identity(name), deployment.authority.issue_crl(now_ms=now_ms())
+        )
+    alice = await join("alice")  # hands the newest CRL to the broker
+    bob = await join("bob")
+    assert bob.identity.verifier.crl_number == 2**100 + 1
+    assert await (await join("admin")).status()
+    await bob.register_key()
+    await alice.sender("bob").send("payload")
+    assert [(each.text, each.headers) for each in await bob.fetch()] == [("payload", {})]

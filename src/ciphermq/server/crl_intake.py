@@ -15,6 +15,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import BadRequest, ReceiverFault
+from ciphermq.protocol.cmq2.frames import LARGEST_NUMBER
 from ciphermq.server.tls_reload import TlsReloader
 
 _log = get_logger("server")
@@ -40,8 +41,11 @@ class CrlIntake:
         """One at a time: a CRL may have megabytes, and clients must not occupy all threads."""
 
     def numbers(self) -> dict[str, int]:
-        """The number of the CRL in use, by CA."""
-        return {crl.issuer_id: crl.number for crl in self._tls.verifier().revocation_lists}
+        """The number of the CRL in use, by CA, as HELLO has it."""
+        return {
+            crl.issuer_id: min(crl.number, LARGEST_NUMBER)
+            for crl in self._tls.verifier().revocation_lists
+        }
 
     async def take(self, client: str, der: bytes) -> bool:
         """Use this CRL if it is newer, and return whether it was. Raises `BadRequest` if it is no

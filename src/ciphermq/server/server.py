@@ -23,6 +23,7 @@ from ciphermq.errors import (
     InternalError,
     Unavailable,
 )
+from ciphermq.protocol.cmq2.frames import LARGEST_NUMBER
 from ciphermq.server.access.dead_letters import DeadLetterPolicy
 from ciphermq.server.access.policy import Access
 from ciphermq.server.access.reload import AccessReloader, describe
@@ -520,7 +521,7 @@ class Server:
             "consumers": sum(len(session.consuming.consumers) for session in context.sessions),
             "batches_held": sum(session.consuming.held for session in context.sessions),
             "publisher_stops": context.backpressure.stops,
-            "crl_number": context.keys.crl_number,
+            "crl_number": min(context.keys.crl_number, LARGEST_NUMBER),
             "store_id": context.lost_names.store_id,
             "names_awaited": context.lost_names.count,
             **self._tls.counters.snapshot(),

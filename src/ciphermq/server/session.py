@@ -18,6 +18,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import AccessRefused, CipherMQError, Refused
 from ciphermq.protocol.cmq2.frames import (
     CLIENT_ALERTS,
+    LARGEST_NUMBER,
     Alerts,
     Close,
     Consume,
@@ -148,7 +149,7 @@ class Session:
                 max_plaintext=limits.MAX_PLAINTEXT,
                 max_publish_window=context.max_publish_window,
                 guarantees=msgspec.structs.asdict(context.engine.guarantees),
-                crl_number=context.keys.crl_number,
+                crl_number=min(context.keys.crl_number, LARGEST_NUMBER),
                 client=self.client,
                 max_payload=context.max_payload,
                 takes_alerts=True,

@@ -25,6 +25,7 @@ from ciphermq.errors import (
     PassphraseError,
     RevocationListStale,
 )
+from ciphermq.protocol.cmq2.frames import LARGEST_NUMBER
 from ciphermq.server.settings import ServerSettings, TlsSection
 from ciphermq.transport import tls
 
@@ -135,7 +136,7 @@ class TlsState(NamedTuple):
         return {
             "certificate_serial": names.format_serial(self.certificate.serial_number),
             "authorities": len(self.verifier.authorities),
-            "revocation_list": self.verifier.crl_number,
+            "revocation_list": min(self.verifier.crl_number, LARGEST_NUMBER),
         }
 
     def how_to_renew(self, now_ms: int) -> str:

@@ -89,11 +89,11 @@ class CrlUpdates:
     async def compare(self, connection: BrokerConnection) -> None:
         """Act on the numbers in a new connection's HELLO."""
         hello, own = connection.hello, self._identity.verifier.crl_number
-        if hello.crl_number > own:
+        if hello.crl_number > own or hello.crl_number == frames.LARGEST_NUMBER:
             await self.fetch(connection)
         if hello.takes_crls:
             await self.hand_over(connection)
-        elif 0 < hello.crl_number < own:
+        elif 0 < hello.crl_number < min(own, frames.LARGEST_NUMBER):
             _log.warning(
                 "the broker has an older CRL than this client, and admits clients that were "
                 "revoked since: give it the CA's crl.pem",

@@ -131,6 +131,10 @@ class Packed(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """Base of all frames whose body is a msgpack map."""
 
 
+LARGEST_NUMBER: Final = (1 << 64) - 1
+"""The largest integer of msgpack. It stands for any larger CRL number, which can have 160 bits."""
+
+
 class Hello(Packed, frozen=True):
     """First frame of each side. The client sends its own first."""
 
@@ -147,7 +151,7 @@ class Hello(Packed, frozen=True):
     guarantees: dict[str, bool] = {}
     """Server only: the engine's guarantees."""
     crl_number: int = 0
-    """Server only: the number of the newest CRL."""
+    """Server only: the number of the newest CRL, up to `LARGEST_NUMBER`."""
     client: str = ""
     """Server only: the client id in the client's certificate."""
     max_payload: int = 0

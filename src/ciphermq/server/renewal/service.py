@@ -12,7 +12,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto.pki import dates, names
 from ciphermq.errors import AccessRefused, CertificateError, CipherMQError, Refused, Unavailable
 from ciphermq.protocol.cmq2 import frames
-from ciphermq.protocol.cmq2.frames import Frame, Hello, Request
+from ciphermq.protocol.cmq2.frames import LARGEST_NUMBER, Frame, Hello, Request
 from ciphermq.server.context import ServerContext
 from ciphermq.server.outcomes import to_refusal
 from ciphermq.server.renewal.admission import why_only_renewal
@@ -143,7 +143,7 @@ class RenewalSession:
         return Hello(
             software=SOFTWARE,
             now_ms=context.now_ms(),
-            crl_number=context.keys.crl_number,
+            crl_number=min(context.keys.crl_number, LARGEST_NUMBER),
             client=self._client,
             takes_crls=context.crls.numbers() if context.crls else {},
             takes_renewals=True,
