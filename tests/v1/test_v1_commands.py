@@ -207,6 +207,9 @@ def test_dead_letters_come_back(deployment: Deployment, capsys: Capture, kind: s
     # Once bob accepts them, it is redriven and received.
     with (deployment.identity("bob") / "identity.toml").open("a") as file:
         file.write('\n[one_x]\nenabled = true\ndialect = "ciphermq-1.4"\n')
+    _, (shown,) = run_json(capsys, "dead", "show", "bob", *bob)
+    assert ([shown["broker_id"]], shown["sender"]) == (dead["broker_ids"], None)
+    assert "from 1.x" in shown["payload"]
     assert run_json(capsys, "dead", "redrive", "bob")[1]["messages"] == 1
     status, row = run_json(capsys, "receive", "--count", "1", "--wait", "30", *bob)
     assert status == 0
