@@ -1,0 +1,225 @@
+"""Each runbook runs as written, on a production set-up whose certificates were renewed once."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+import time
+from collections.abc import Iterator
+from contextlib import chdir, contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from ciphermq import deployment, sync
+from ciphermq._common import clock
+from ciphermq._common.limits import DAY
+from ciphermq.client.identity import files
+from ciphermq.crypto.keystore.passphrase import CHEAP
+from ciphermq.crypto.pki.authority import CaDirectory
+from ciphermq.errors import CertificateError, CertificateKeyChanged, KeyRecordError, TransportError
+from support.machines import SET_UP, Machines, machines
+from support.pages import DOCS
+
+__all__ = ["machines"]
+
+pytestmark = pytest.mark.slow
+
+TIMER = "ciphermq ca renew --passphrase-file ca.passphrase"
+BACK_UP = "ssh queue.example.org ciphermq backup /etc/ciphermq/server /var/backups/broker"
+
+
+class Production:
+    """Runs the pages' commands, and the programs of `shop` and `billing`."""
+
+    def __init__(self, machines: Machines, capsys: pytest.CaptureFixture[str]) -> None:
+        self.machines, self.root, self._capsys = machines, machines.root, capsys
+        self._fingerprint = ""
+
+    def follow(self, page: str, *, without: str | None = None) -> str:
+        """Run a runbook but for one section, and return its warnings."""
+        sections = (DOCS / f"runbooks/{page}.md").read_text().split("\n## ")
+        chosen = [each for each in sections if each.partition("\n")[0] != without]
+        assert len(chosen) == len(sections) - bool(without)
+        commands = re.findall(r"^\$ (.*)$", "\n".join(chosen), re.MULTILINE)
+        assert 0 < len(commands) < 10
+        return "".join(map(self.do, commands))
+
+    def do(self, command: str) -> str:
+        command = command.replace("/var/backups", f"{self.root}/backups").replace("ssh -t", "ssh")
+        command = command.replace("/etc/ciphermq", f"{self.root}/etc")
+        self._capsys.readouterr()
+        match shlex.split(command.replace("FINGERPRINT", self._fingerprint)):
+            case ["ssh", _, *words] if "service" not in words:
+                with chdir(self.root / "app"), pytest.MonkeyPatch.context() as patch:
+                    if "=" in words[0]:
+                        patch.setenv(*words.pop(0).split("="))
+                    return self.do(shlex.join(words))
+            case ["rsync", *words]:
+                *sources, target = [self._path(one) for one in words if not one.startswith("-")]
+                for source in sources:
+                    copy = shutil.copytree if source.is_dir() else shutil.copy
+                    moves = "--remove-source-files" in words
+                    (shutil.move if moves else copy)(source, target / source.name)
+            case ["rm", "-rf", path]:
+                shutil.rmtree(path)
+            case words:
+                self.machines.do(shlex.join(words))
+        said = self._capsys.readouterr()
+        if found := re.search(r"(?s)certificate.key.*?\s((?:[0-9a-fA-F] *){64})", said.out):
+            self._fingerprint = found[1].strip()
+        return said.err
+
+    def _path(self, word: str) -> Path:
+        return self.root / "app" / word.partition(":")[2] if ":" in word else Path(word)
+
+    @contextmanager
+    def client(self, name: str) -> Iterator[sync.Client]:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("CIPHERMQ_STATE_HOME", str(self.root / "app" / name / "state"))
+            with sync.connect(identity=self.root / "app" / name / "identity") as client:
+                client.register_key()
+                yield client
+
+    def start(self, *names: str) -> None:
+        for name in names:
+            with self.client(name):
+                pass
+
+    def send(self, text: str, sender: str = "shop", to: str = "billing") -> None:
+        with self.client(sender) as client:
+            client.sender(to).send(text)
+
+    def receive(self, count: int, name: str = "billing") -> list[str]:
+        with self.client(name) as client, client.receiver(limit=count) as got:
+            return [message.text for message in got]
+
+    def dead_letters(self, name: str) -> list[str]:
+        with self.client(name) as client:
+            return [row["dead"]["reason"] for row in client.peek(f"dead.{name}")]
+
+    def steal(self, name: str) -> None:
+        shutil.copytree(self.root / "app" / name, self.root / "app/thief")
+
+    def check_refused(self, name: str) -> None:
+        with pytest.raises((TransportError, CertificateError), match="revoked"):
+            self.start(name)
+
+    def lose_broker(self) -> None:
+        self.machines.processes[-1].kill()
+        shutil.move(self.root / "etc/server", self.root / "lost")
+        (self.root / "units/ciphermq.service").unlink()
+
+
+@contextmanager
+def earlier(seconds: int) -> Iterator[None]:
+    source = SimpleNamespace(**vars(time))
+    source.time_ns = lambda: time.time_ns() - seconds * 10**9
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(clock, "source", source)
+        yield
+
+
+@pytest.fixture
+def production(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> Production:
+    """One order waits for `billing`. The CA's backup is from before the renewals."""
+    monkeypatch.setitem(deployment.make.__kwdefaults__, "cost", CHEAP)
+    made = Production(machines, capsys)
+    with earlier(21 * DAY):
+        for command in [*SET_UP[:-1], *(one.replace("billing", "shop") for one in SET_UP[-3:-1])]:
+            made.do(command)
+    with earlier(60):
+        made.do(TIMER)
+    shutil.copytree("ciphermq", made.root / "backups/ciphermq")
+    made.start("shop", "billing")
+    with earlier(30):
+        made.do(TIMER)
+    made.start("billing")
+    made.send("waiting")
+    assert len(list(made.root.glob("app/*/state/*/cert.pem"))) == 2
+    return made
+
+
+@pytest.mark.parametrize("has_files", [True, False])
+def test_a_client_is_stolen(production: Production, has_files: bool) -> None:
+    production.steal("billing")
+    production.send("forged", "thief", "shop")
+    shutil.copytree(production.root / "app/shop", production.root / "app/unconfirmed")
+    if not has_files:
+        shutil.rmtree(production.root / "app/billing")
+    other = "If its directories are gone" if has_files else "Make new keys"
+    production.follow("stolen-client-key", without=other)
+    production.check_refused("thief")
+    production.send("genuine", "billing", "shop")
+    assert production.receive(1, "shop") == ["genuine"]
+    assert production.dead_letters("shop") == ["sender-revoked"]
+    with pytest.raises(CertificateKeyChanged):
+        production.send("refused", "unconfirmed")
+    production.send("later")
+    if has_files:
+        assert production.receive(2) == ["waiting", "later"]
+    else:
+        assert production.receive(1) == ["later"]
+        assert production.dead_letters("billing") == ["unknown-key"]
+    with production.client("billing") as billing, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("CIPHERMQ_STATE_HOME", str(production.root / "app/thief/state"))
+        stolen = billing.identity.load(production.root / "app/thief/identity")
+        assert billing.identity.current_key.key_id not in stolen.keyring
+
+
+def test_the_broker_is_stolen(production: Production) -> None:
+    production.do(BACK_UP)
+    production.lose_broker()
+    production.follow("stolen-broker")
+    production.send("later")
+    assert production.receive(2) == ["waiting", "later"]
+    key = files.read_certificate(production.root / "lost", "server.crt").public_key()
+    issued = [each.certificate for each in CaDirectory(Path("ciphermq/ca")).issued()]
+    stolen = {each.serial_number for each in issued if each.public_key() == key}
+    with production.client("shop") as shop:
+        assert stolen == shop.identity.verifier.revocation_lists[0].serials != set()
+
+
+@pytest.mark.parametrize("has_backup", [True, False])
+def test_the_brokers_disk_is_lost(production: Production, has_backup: bool) -> None:
+    production.do(BACK_UP)
+    production.do("ciphermq identity add eve --passphrase-file ca.passphrase")
+    production.do(f"ciphermq identity mount eve {production.root}/app/eve/identity")
+    production.do("ciphermq ca revoke eve --passphrase-file ca.passphrase")
+    production.lose_broker()
+    other = "Without a backup" if has_backup else "With a backup"
+    production.follow("lost-broker-disk", without=other)
+    production.check_refused("eve")
+    production.start("billing")
+    production.send("later")
+    expected = ["waiting", "later"] if has_backup else ["later"]
+    assert production.receive(len(expected)) == expected
+
+
+def test_the_ca_is_restored(production: Production) -> None:
+    production.send("kept", "billing")
+    shutil.rmtree("ciphermq")
+    for unit in production.root.glob("units/ciphermq-renewal.*"):
+        unit.unlink()
+    warnings = production.follow("restore-the-ca")
+    assert "renewals of shop" in warnings
+    assert "identity renew billing" in warnings
+    production.check_refused("shop")
+    assert production.receive(1) == ["kept"]
+    assert "warning" not in production.do(TIMER)
+
+
+def test_a_service_is_retired(production: Production) -> None:
+    with pytest.raises(AssertionError, match="queues delete"):
+        production.follow("retire-a-service")
+    assert production.receive(1) == ["waiting"]
+    production.steal("billing")
+    production.follow("retire-a-service")
+    production.check_refused("thief")
+    with pytest.raises(KeyRecordError):
+        production.send("too late")
+    assert CaDirectory(Path("ciphermq/ca")).enrolment.clients == ("shop",)
