@@ -287,7 +287,9 @@ async def test_a_client_warns_of_a_broker_that_doesnt_take_it(
         await alice.ask(frames.CrlPut, crl=alice.identity.crl_ders[0])
 
 
-async def test_a_crl_number_can_have_more_bits_than_a_frame(deployment, join, monkeypatch):
+async def test_a_crl_number_can_have_more_bits_than_a_frame(deployment, broker, join, monkeypatch):
+    broker.takes_crls = True
+    await broker.restart()
     issue, numbers = profiles.revocation_list, iter((2**100, 2**100 + 1))
     monkeypatch.setattr(
         profiles,
