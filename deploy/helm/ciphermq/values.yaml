@@ -10,6 +10,7 @@ image:
 secretName: ciphermq-server
 
 # Sections of config.toml, which are merged over the chart's own. The ports in the pod are fixed.
+# For IPv6: {server: {address: "[::]:7443"}, http: {address: "[::]:7480"}}
 config: {}
 # Further variables of the broker, such as a password from a Secret.
 env: []
@@ -32,12 +33,20 @@ metrics:
 resources:
   requests: {cpu: 250m, memory: 512Mi}
 serviceAccountName: ""
+# true gives the broker its service account's token, which Vault's Kubernetes login needs.
+automountServiceAccountToken: false
+# The pods' user and group. null: the cluster assigns them, as OpenShift does.
+uid: 7443
 nodeSelector: {}
 tolerations: []
 
 # Workloads to copy. Each secretName is a Secret made of `ciphermq identity mount`.
 examples:
   client:
+    enabled: false
+    secretName: billing-identity
+    sender: shop
+  rotatingClient:
     enabled: false
     secretName: billing-identity
     sender: shop

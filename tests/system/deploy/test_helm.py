@@ -17,6 +17,7 @@ import httpx
 import pytest
 
 import ciphermq
+from ciphermq.cli.main import run
 from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.deployment import Deployment, make_deployment
@@ -28,7 +29,7 @@ __all__ = ["blue"]
 
 CHART = Path(__file__).resolve().parents[3] / "deploy/helm/ciphermq"
 EVERYTHING = {
-    "examples": {"client": {"enabled": True}, "sealingProxy": {"enabled": True}},
+    "examples": {name: {"enabled": True} for name in ("client", "rotatingClient", "sealingProxy")},
     "metrics": {"serviceMonitor": True},
     "storage": {"className": "fast"},
     "env": [{"name": "CIPHERMQ_STORAGE__RESERVE_MB", "value": "0"}],
@@ -98,7 +99,8 @@ class Node:
     def start(self, kind: str, name: str) -> CommandProcess:
         """Start a workload's first container, and wait until its probes succeed."""
         pod = self._manifests[kind, name]["spec"]["template"]["spec"]
-        container = [*pod.get("initContainers", []), *pod["containers"]][0]
+        containers = [*pod.get("initContainers", []), *pod["containers"]]
+        container = next(each for each in containers if each["command"][0] in PROGRAMS)
         root = self._top / container["name"]
 
         def local(text: str) -> str:
@@ -117,7 +119,7 @@ class Node:
                 data = self._manifests["ConfigMap", config["name"]]["data"]
                 project(path, {key: local(text).encode() for key, text in data.items()}, 0o644)
             else:
-                path.mkdir(parents=True)
+                path.mkdir(parents=True, exist_ok=True)
                 path.chmod(0o2777)
         program, *words = map(local, container["command"])
         process = CommandProcess(
@@ -176,7 +178,7 @@ def test_pods_are_restricted_and_services_lead_to_the_broker(manifests: Manifest
         for key, each in manifests.items()
         if key[0] in ("StatefulSet", "Deployment")
     }
-    assert len(pods) == 3
+    assert len(pods) == 4
     for pod in (each["spec"] for each in pods.values()):
         assert pod["securityContext"]["runAsNonRoot"]
         assert pod["securityContext"]["fsGroup"] == pod["securityContext"]["runAsGroup"]
@@ -197,9 +199,46 @@ def test_pods_are_restricted_and_services_lead_to_the_broker(manifests: Manifest
     assert watched == manifests["Service", "queue-metrics"]["metadata"]["labels"]
 
 
-async def test_the_broker_and_the_client_run_from_their_manifests(node: Node) -> None:
+@pytest.mark.parametrize("uid", [None, 1_000_680_000])
+def test_the_chart_fits_a_clusters_own_rules(uid):
+    values = {
+        "image": {"tag": 20270104},
+        "uid": uid,
+        "automountServiceAccountToken": True,
+        "config": {"server": {"address": "[::]:7443"}},
+    }
+    broker = render(values)["StatefulSet", "queue"]["spec"]
+    pod = broker["template"]["spec"]
+    assert broker["podManagementPolicy"] == "Parallel"
+    assert pod["automountServiceAccountToken"]
+    assert {pod["securityContext"].get(key) for key in ("runAsUser", "fsGroup")} == {uid}
+    assert pod["containers"][0]["image"] == "ciphermq-broker:20270104"
+    assert {"name": "CIPHERMQ_SERVER__ADDRESS", "value": "[::]:7443"} in pod["containers"][0]["env"]
+
+
+def copy_rotating_keys(node):
+    """Follow the guide, with a directory in place of the pod's volume."""
+    top, home = node._top, ["--home", str(node.deployment.home)]
+    assert run(["keys", "schedule", "--all", *home]) == 0
+    mount = [f"{top}/billing/identity", "--state", f"{top}/billing/state"]
+    assert run(["identity", "mount", "billing", *mount, *home]) == 0
+    node._secrets["billing-identity"] = {
+        each.name: each.read_bytes() for each in Path(mount[0]).iterdir()
+    }
+    (volume := top / "client/var/lib/ciphermq").mkdir(parents=True)
+    guide = (CHART.parents[2] / "docs/guides/kubernetes.md").read_text()
+    pack, unpack = re.search(r"\$ (tar .*) \| kubectl .* -- (.*)", guide).groups()
+    subprocess.run(f"{pack} | (cd {volume} && {unpack})", shell=True, cwd=top, check=True)
+
+
+@pytest.mark.parametrize("rotates", [False, True])
+async def test_the_broker_and_the_client_run_from_their_manifests(node: Node, rotates) -> None:
+    workload = ("Deployment", "queue-client")
+    if rotates:
+        workload = ("StatefulSet", "queue-rotating-client")
+        copy_rotating_keys(node)
     broker = node.start("StatefulSet", "queue")
-    client = node.start("Deployment", "queue-client")
+    client = node.start(*workload)
     while "ciphermq_consumers 1" not in node.get(client, 7480, "/metrics"):
         time.sleep(0.1)
     async with ciphermq.connect(identity=node.deployment.identity("shop")) as shop:

@@ -8,20 +8,22 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{- define "ciphermq.pod" -}}
 # The links of a Service named ciphermq would be variables that begin with CIPHERMQ_.
 enableServiceLinks: false
-automountServiceAccountToken: false
 imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
 securityContext:
   runAsNonRoot: true
-  runAsUser: 7443
-  runAsGroup: 7443
+  {{- with .Values.uid }}
+  runAsUser: {{ int64 . }}
+  runAsGroup: {{ int64 . }}
   # The files of a Secret belong to root: this group reads them, and writes to the volumes.
-  fsGroup: 7443
+  fsGroup: {{ int64 . }}
+  {{- end }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 {{- end }}
 
 {{- define "ciphermq.container" -}}
-image: {{ printf "%s:%s" .Values.image.repository (toString .Values.image.tag) | quote }}
+{{- /* toString would write the tag 20270104 as 2.0270104e+07. */ -}}
+image: {{ printf "%s:%s" .Values.image.repository (toJson .Values.image.tag | trimAll "\"") | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext:
   allowPrivilegeEscalation: false

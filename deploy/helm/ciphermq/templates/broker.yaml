@@ -6,6 +6,8 @@ metadata:
 spec:
   # Two brokers with journals of their own would each have a part of the messages.
   replicas: 1
+  # OrderedReady would wait for a pod that is not ready, instead of replacing it with its repair.
+  podManagementPolicy: Parallel
   serviceName: {{ .Release.Name }}-metrics
   selector:
     matchLabels: {{- include "ciphermq.labels" (list $ "broker") | nindent 6 }}
@@ -17,6 +19,7 @@ spec:
         checksum/config: {{ include "ciphermq.config" . | sha256sum | quote }}
     spec:
       {{- include "ciphermq.pod" . | nindent 6 }}
+      automountServiceAccountToken: {{ .Values.automountServiceAccountToken | default false }}
       {{- with .Values.serviceAccountName }}
       serviceAccountName: {{ . }}
       {{- end }}
@@ -29,6 +32,8 @@ spec:
           command: [ciphermq, server, --config, /etc/ciphermq/config/config.toml]
           env:
             - {name: XDG_STATE_HOME, value: /var/lib/ciphermq/state}
+            # The image's value of this variable would override the configuration.
+            - {name: CIPHERMQ_SERVER__ADDRESS, value: {{ dig "server" "address" "0.0.0.0:7443" .Values.config | quote }}}
             {{- with .Values.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

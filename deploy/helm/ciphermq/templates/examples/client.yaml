@@ -14,6 +14,7 @@ spec:
       labels: {{- include "ciphermq.labels" (list $ "client") | nindent 8 }}
     spec:
       {{- include "ciphermq.pod" $ | nindent 6 }}
+      automountServiceAccountToken: false
       containers:
         - name: client
           {{- include "ciphermq.container" $ | nindent 10 }}

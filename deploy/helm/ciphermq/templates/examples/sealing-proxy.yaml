@@ -30,6 +30,7 @@ spec:
       labels: {{- include "ciphermq.labels" (list $ "sealing-proxy") | nindent 8 }}
     spec:
       {{- include "ciphermq.pod" $ | nindent 6 }}
+      automountServiceAccountToken: false
       # A sidecar (Kubernetes 1.29) starts before the application, and stops after it.
       initContainers:
         - name: proxy
@@ -39,7 +40,7 @@ spec:
             - ciphermq-proxy
             - --config=/etc/ciphermq/config/proxy.toml
             - --control=/run/ciphermq/control
-            - --metrics=0.0.0.0:7481
+            - "--metrics={{ dig "http" "address" "0.0.0.0" $.Values.config | trimSuffix ":7480" }}:7481"
             - --workers=1
           env:
             - {name: CIPHERMQ_STATE_HOME, value: /var/lib/ciphermq}
