@@ -2,6 +2,7 @@
 entry points of the extensions' programs."""
 
 import gc
+import os
 import sys
 from collections.abc import Callable
 from typing import Final
@@ -22,6 +23,7 @@ def main() -> None:
     # A start makes many objects that stay. Searching them for garbage, again and again while
     # modules load and once more at the exit, would take a fifth of a short command's time.
     _postpone_collection()
+    _end_on_sigterm()
     try:
         with needing("the command line"):
             from ciphermq.cli.main import main as run
@@ -32,6 +34,14 @@ def main() -> None:
         run()
     finally:
         gc.freeze()
+
+
+def _end_on_sigterm() -> None:
+    """The kernel drops a signal for a container's first process, unless that has a handler."""
+    if os.getpid() == 1:
+        import signal
+
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
 
 
 def _postpone_collection() -> None:
@@ -57,6 +67,7 @@ def amqpprox() -> None:
 
 
 def _run_program(name: str, *, extension: str) -> None:
+    _end_on_sigterm()
     try:
         run = PROGRAMS.get(name, needed_by=name, extension=extension)
     except NotInstalled as error:

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from ciphermq._common import system
+from ciphermq._common import ownership, system
 from ciphermq.errors import IdentityError, IdentityNotWritten, StoreNotWritten
 
 PRIVATE: Final = 0o600
@@ -37,14 +37,15 @@ def make_private_directory(path: Path) -> None:
     """Make `path` and its missing parents, accessible to their owner only; keep existing ones as
     they are. New ones are durable, or a power cut would take even their synced files along."""
     for directory in _missing(path):
-        directory.mkdir(mode=_PRIVATE_DIRECTORY, exist_ok=True)
+        ownership.make_directory(directory, _PRIVATE_DIRECTORY)
         sync_name(directory)
 
 
 def make_data_directory(path: Path) -> None:
     """Like `make_private_directory`, but the umask decides who may enter missing parents."""
     missing = _missing(path)
-    path.mkdir(parents=True, exist_ok=True, mode=_PRIVATE_DIRECTORY)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    ownership.make_directory(path, _PRIVATE_DIRECTORY)
     for directory in missing:
         sync_name(directory)
 
@@ -69,7 +70,7 @@ def write_file(path: Path, data: bytes, *, mode: int = PRIVATE, replace: bool = 
     """
     temporary = _temporary_name(path)
     synced = _incomplete.isdisjoint(path.parents)
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    descriptor = ownership.open_file(temporary, os.O_WRONLY | os.O_EXCL, mode)
     try:
         with os.fdopen(descriptor, "wb") as file:
             # The umask must not change the mode that the caller asked for.
@@ -245,7 +246,7 @@ def claim(path: Path) -> int:
     The lock ends when the descriptor is closed or this process ends. Raises `BlockingIOError` if
     another process holds it.
     """
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
+    descriptor = ownership.open_file(path, os.O_RDWR | os.O_CLOEXEC, PRIVATE)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
@@ -263,7 +264,7 @@ def locked(path: Path) -> Iterator[None]:
     """
     try:
         with _no_fork:
-            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
+            descriptor = ownership.open_file(path, os.O_RDWR | os.O_CLOEXEC, PRIVATE)
             _lock_owners[descriptor] = threading.get_ident()
     except OSError as error:
         if error.errno not in {errno.EROFS, errno.EACCES, errno.EPERM}:

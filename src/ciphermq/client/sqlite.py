@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from ciphermq._common import clock, disk, greenlets, limits
+from ciphermq._common import clock, disk, greenlets, limits, ownership
 from ciphermq.errors import CipherMQError, UsageError
 
 _PAGE_SIZE: Final = 32 * limits.KIB
@@ -270,7 +270,7 @@ def _begins_nothing(connection: sqlite3.Connection) -> bool:
 def _connect(path: Path, timeout: float, *, guest: bool) -> sqlite3.Connection:
     # Created here because SQLite would apply the umask only: a process that opened the file before
     # its mode was changed could read it forever.
-    os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, disk.PRIVATE))
+    os.close(ownership.open_file(path, os.O_RDWR | os.O_CLOEXEC, disk.PRIVATE))
     connection = sqlite3.connect(
         path,
         timeout=timeout,

@@ -19,13 +19,14 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import sys
 from logging.handlers import QueueHandler, QueueListener, RotatingFileHandler
 from pathlib import Path
 from queue import Full, Queue
 from typing import Final, TextIO
 
-from ciphermq._common import limits
+from ciphermq._common import limits, ownership
 from ciphermq._common.telemetry.formats import ConsoleFormatter, JsonFormatter
 from ciphermq._common.telemetry.logger import ROOT
 from ciphermq._common.telemetry.message_log import MessageEvent, MessageLog
@@ -238,7 +239,10 @@ def _files(settings: LoggingSection, level: int) -> list[logging.Handler]:
         else:
             continue
         try:
-            path.parent.mkdir(parents=True, exist_ok=True)
+            path.parent.parent.mkdir(parents=True, exist_ok=True)
+            ownership.make_directory(path.parent)
+            if not path.exists():
+                os.close(ownership.open_file(path, os.O_WRONLY, 0o666))
             handler = _QuietRotatingFile(path, settings)
         except OSError as error:
             for opened in handlers:

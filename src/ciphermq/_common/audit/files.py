@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ciphermq._common import disk, limits, system
+from ciphermq._common import disk, limits, ownership, system
 from ciphermq._common.audit.entries import (
     AUDIT_LINE,
     FILE_NAME,
@@ -177,7 +177,7 @@ def _write(end: _End, events: Sequence[Event]) -> _End:
         lines.append(line)
     data = memoryview(b"\n".join((*lines, b"")))
     size = end.size + len(data)
-    descriptor = os.open(end.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    descriptor = ownership.open_file(end.path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC, 0o600)
     try:
         if not end.size:
             disk.sync_directory(end.path.parent)

@@ -51,20 +51,22 @@ def service_unit(
     *,
     user: str | None,
     url: str | None,
+    server_name: str | None,
     passphrase_file: Path | None,
     mounts: Path | None,
-    runs_command: bool,
+    installs: bool,
 ) -> str:
     """Return the service's unit. Its `user` is by default the owner of the CA's directory.
 
-    `runs_command`: whether a command for the passphrase is checked, as a file always is.
+    `installs`: whether to check a command for the passphrase, and the unit's access to its files.
     """
     from ciphermq.cli.common.identities import open_authority
     from ciphermq.cli.identities.renewal import broker_of, check_mounts
     from ciphermq.deployment import Deployment
 
     deployment = Deployment(home.absolute())
-    url, server_name = broker_of(deployment, url)
+    url, known_name = broker_of(deployment, url)
+    server_name = server_name or known_name
     check_mounts(mounts)
     words = [*systemd.executable("ciphermq", "ciphermq"), "ca", "renew"]
     words += ["--home", str(deployment.home), "--url", url]
@@ -81,9 +83,11 @@ def service_unit(
         # Otherwise a wrong passphrase shows only in the journal, at the next full hour.
         if passphrase_file is not None:
             open_authority(deployment, passphrase_file)
-        elif runs_command:
+        elif installs:
             _check_command(deployment)
     user = user or _owner(deployment.ca)
+    if installs and (reason := systemd.unreachable(user, [each / "*" for each in writable])):
+        raise UsageError(reason)
     protection = systemd.hardening([Path(words[0]), *writable])
     if "PrivateTmp" not in protection:
         # The run's own key needs a directory, and all others are read-only.

@@ -122,6 +122,13 @@ def install(
         ),
     ] = None,
     mounts: MountsOption = None,
+    server_name: Annotated[
+        str | None,
+        typer.Option(
+            help="For renewal: the name in the broker's certificate.  [default: the URL's host]",
+            show_default=False,
+        ),
+    ] = None,
 ) -> None:
     """Write a systemd unit, and print the commands that start it.
 
@@ -140,23 +147,28 @@ def install(
             home_directory(home),
             user=user,
             url=url,
+            server_name=server_name,
             passphrase_file=passphrase_file,
             mounts=mounts,
-            runs_command=not show,
+            installs=not show,
         )
         units = {f"{name}.service": text, f"{name}.timer": renewal_timer.TIMER}
         steps = _start(f"{name}.timer")
     else:
-        if (url, passphrase_file, mounts) != (None, None, None):
-            raise UsageError("--url, --passphrase-file and --mounts are only for `renewal`")
+        if {url, server_name, passphrase_file, mounts} != {None}:
+            raise UsageError(
+                "--url, --server-name, --passphrase-file and --mounts are only for `renewal`"
+            )
         user = user or "ciphermq"
         if program is Program.BROKER:
-            text, places = _broker_unit(_broker_config(config), user)
+            text, places, guarded = _broker_unit(_broker_config(config), user)
         else:
             needed_by = f"ciphermq service install {program}"
             make_unit = SERVICE_UNITS.get(program, needed_by=needed_by, extension=program)
-            text, places = make_unit(name=name, user=user, config=config), []
-        units, steps = {f"{name}.service": text}, _steps(user, places, name)
+            text, places, guarded = make_unit(name=name, user=user, config=config), [], None
+        needed = places or ([config.absolute()] if config else [])
+        _check_reach(user, needed, installs=not show and (now or directory == _UNITS))
+        units, steps = {f"{name}.service": text}, _steps(user, places, guarded, name)
     if show:
         print("\n".join(units.values()), end="")
         return
@@ -170,6 +182,15 @@ def install(
         print(f"  {step}", flush=True)
         if now:
             _run(step)
+
+
+def _check_reach(user: str, paths: Iterable[Path], *, installs: bool) -> None:
+    """A unit that is only printed, or written elsewhere, may be meant for another machine."""
+    if (reason := systemd.unreachable(user, paths)) is None:
+        return
+    if installs and sys.platform == "linux":
+        raise UsageError(reason)
+    print(f"warning: {reason}", file=sys.stderr)
 
 
 def _run(step: str) -> None:
@@ -194,8 +215,8 @@ def _broker_config(config: Path | None) -> Path:
     return config.absolute()
 
 
-def _broker_unit(config: Path, user: str) -> tuple[str, list[Path]]:
-    """Return the unit, and the directories that must belong to its user."""
+def _broker_unit(config: Path, user: str) -> tuple[str, list[Path], Path | None]:
+    """Return the unit, the directories that must belong to its user, and a file that must not."""
     from ciphermq.server.settings import load_server_settings
 
     settings = load_server_settings(config, secrets=False)
@@ -212,7 +233,9 @@ def _broker_unit(config: Path, user: str) -> tuple[str, list[Path]]:
     )
     # A directory for logs that exists may be everybody's, such as /var/log.
     broker = {config.parent, settings.storage.directory}
-    return unit, [path for path in outermost if path in broker or not path.exists()]
+    places = [path for path in outermost if path in broker or not path.exists()]
+    # Root's `backup` and `health` run no command from a file that the broker's user can change.
+    return unit, places, config if settings.secret_commands else None
 
 
 def _outermost(paths: Iterable[Path]) -> list[Path]:
@@ -231,9 +254,9 @@ def _write(path: Path, text: str) -> None:
         ) from None
 
 
-def _steps(user: str, places: Sequence[Path], name: str) -> list[str]:
+def _steps(user: str, places: Sequence[Path], guarded: Path | None, name: str) -> list[str]:
     """Commands for a shell, which root runs after the unit was written. `places` are to belong to
-    `user`."""
+    `user`, who may only read `guarded`."""
     import pwd
 
     steps = []
@@ -245,6 +268,10 @@ def _steps(user: str, places: Sequence[Path], name: str) -> list[str]:
         steps.append(f"install -d -m 700 -o {user} {' '.join(new)}")  # systemd makes none of them
     if old := [shlex.quote(str(path)) for path in places if path.exists()]:
         steps.append(f"chown -R {user}: {' '.join(old)}")
+    if guarded is not None:
+        steps += [
+            f"{command} {shlex.quote(str(guarded))}" for command in ("chown root", "chmod 640")
+        ]
     return [*steps, *_start(name)]
 
 

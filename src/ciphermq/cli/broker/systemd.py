@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import stat
 import sys
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -46,6 +49,41 @@ def hardening(paths: Sequence[Path]) -> str:
         *([] if inside(_SHARED_TEMPORARY) else ["PrivateTmp=yes"]),
     ]
     return "\n".join(lines)
+
+
+def unreachable(user: str, paths: Iterable[Path]) -> str | None:
+    """Why a unit that runs as `user` can't reach this installation or one of `paths`; else None.
+
+    A unit has no capabilities, so the modes of directories count for root too.
+    """
+    import pwd
+
+    uid, groups = int(user) if user.isdigit() else None, []
+    with suppress(KeyError):  # a user that is yet to be made owns nothing
+        entry = pwd.getpwnam(user)
+        uid, groups = entry.pw_uid, os.getgrouplist(user, entry.pw_gid)
+    for path in (*paths, Path(sys.executable), Path(__file__)):
+        for directory in sorted({*path.parents, *path.resolve().parents}):
+            if not _may_enter(directory, uid, groups):
+                return (
+                    f"the unit runs as {user} without privileges and can't enter {directory}, so "
+                    f"it can't reach {path}: move that to a place such as /etc, /opt or /var/lib"
+                )
+    return None
+
+
+def _may_enter(directory: Path, uid: int | None, groups: list[int]) -> bool:
+    """True also if the modes don't tell: the directory is yet to be made, or has an ACL."""
+    try:
+        status = directory.stat()
+    except OSError:
+        return True
+    with suppress(OSError):
+        if sys.platform == "linux" and os.getxattr(directory, "system.posix_acl_access"):
+            return True
+    if status.st_uid == uid:
+        return bool(status.st_mode & stat.S_IXUSR)
+    return bool(status.st_mode & (stat.S_IXGRP if status.st_gid in groups else stat.S_IXOTH))
 
 
 def command_line(words: Iterable[str]) -> str:

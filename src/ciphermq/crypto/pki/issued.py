@@ -22,7 +22,7 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq._common import disk
+from ciphermq._common import disk, ownership
 from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.crypto.pki import dates, names, profiles
 from ciphermq.errors import AuthorityError, CertificateError
@@ -131,8 +131,8 @@ class IssuedCertificates:
         # The newline comes first, so that a torn last line spoils no other.
         lines = b"".join(b"\n" + msgspec.json.encode(entry) for entry in self._without_line)
         with suppress(OSError):
-            descriptor = os.open(
-                self._index, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, disk.PRIVATE
+            descriptor = ownership.open_file(
+                self._index, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC, disk.PRIVATE
             )
             with os.fdopen(descriptor, "wb", buffering=0) as file:
                 file.write(lines)

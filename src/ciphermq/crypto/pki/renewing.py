@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import msgspec
 from cryptography import x509
 
-from ciphermq._common import disk, limits, system
+from ciphermq._common import disk, limits, ownership, system
 from ciphermq.crypto.pki import dates, names
 from ciphermq.crypto.pki.authority import Authority, CaDirectory
 from ciphermq.crypto.pki.enrolment import Enrolment
@@ -247,7 +247,7 @@ def log(authority: CaDirectory, outcome: RenewalOutcome, request: bytes, now_ms:
     }
     path = authority.path / LOG
     with disk.writing(path):
-        descriptor = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, disk.PRIVATE)
+        descriptor = ownership.open_file(path, os.O_RDWR | os.O_APPEND, disk.PRIVATE)
         with os.fdopen(descriptor, "ab") as file:
             size = os.fstat(descriptor).st_size
             if size and os.pread(descriptor, 1, size - 1) != b"\n":

@@ -7,6 +7,7 @@ import os
 import sqlite3
 from pathlib import Path
 
+from ciphermq._common import ownership
 from ciphermq.errors import CatalogError
 from ciphermq.server.catalog import sqlite_schema
 
@@ -65,5 +66,5 @@ def _open_read_only(path: Path) -> sqlite3.Connection:
 
 
 def _create(path: Path) -> sqlite3.Connection:
-    os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
+    os.close(ownership.open_file(path, os.O_RDWR | os.O_EXCL, 0o600))
     return sqlite3.connect(path, isolation_level=None)

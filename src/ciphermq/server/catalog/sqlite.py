@@ -21,7 +21,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
-from ciphermq._common import clock, limits, threads
+from ciphermq._common import clock, limits, ownership, threads
 from ciphermq._common.clock import RetentionClock, from_source
 from ciphermq._common.extensions import Seam
 from ciphermq._common.telemetry import Counters, get_logger
@@ -285,7 +285,7 @@ class SqliteCatalog(MetadataNotes):
     def _open(self) -> sqlite3.Connection:
         # Create the file here, because SQLite would use the umask's mode. The write-ahead log gets
         # the same mode.
-        os.close(os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600))
+        os.close(ownership.open_file(self._path, os.O_RDWR, 0o600))
         connection = sqlite3.connect(
             self._path, isolation_level=None, timeout=_BUSY_TIMEOUT_MS / 1000
         )

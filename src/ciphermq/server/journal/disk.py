@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
-from ciphermq._common import system
+from ciphermq._common import ownership, system
 
 Buffer = bytes | bytearray | memoryview
 """Bytes to write. A memoryview has single bytes. Nobody may change them once they are passed on."""
@@ -87,10 +87,10 @@ class OsFiles:
     """The operating system's file operations."""
 
     def open(self, path: Path, *, create: bool = False, write: bool = True) -> int:
-        flags = os.O_RDWR if write else os.O_RDONLY
+        flags = (os.O_RDWR if write else os.O_RDONLY) | os.O_CLOEXEC | os.O_NOFOLLOW
         if create:
-            flags |= os.O_CREAT | os.O_EXCL
-        return os.open(path, flags | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+            return ownership.open_file(path, flags | os.O_EXCL, 0o600)
+        return os.open(path, flags)
 
     def close(self, fd: int) -> None:
         os.close(fd)
@@ -149,7 +149,7 @@ class OsFiles:
     def make_directory(self, directory: Path) -> None:
         missing = [p for p in (directory, *directory.parents) if not p.exists()]
         for path in reversed(missing):
-            path.mkdir(mode=0o700, exist_ok=True)
+            ownership.make_directory(path, 0o700)
             self.sync_directory(path.parent)
 
     def rename(self, source: Path, target: Path) -> None:

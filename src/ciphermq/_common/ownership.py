@@ -1,0 +1,78 @@
+"""Creates files so that a command under sudo leaves a service's directory usable for the service.
+
+What root creates in an identity, a CA or a broker's directories goes to the directory's owner.
+Elsewhere it stays root's, since a backup or an exported key is not for the owner of its place.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+_MARKS: Final = ("identity.toml", "ca.key", "server.key", "catalog.db")
+"""Names by which the directories of an identity, a CA, a broker and its data are known."""
+
+
+def open_file(path: Path, flags: int, mode: int) -> int:
+    """`os.open` with ``O_CREAT``."""
+    with _service_directory(path.parent) as directory:
+        if directory is None:
+            return os.open(path, flags | os.O_CREAT, mode)
+        try:
+            descriptor = os.open(path.name, flags | os.O_CREAT | os.O_EXCL, mode, dir_fd=directory)
+        except FileExistsError:
+            if flags & os.O_EXCL:
+                raise
+            # An existing file keeps its owner: it could be the service's link to a file of root's.
+            return os.open(path, flags & ~os.O_CREAT)
+        _hand_over(descriptor, directory)
+        return descriptor
+
+
+def make_directory(path: Path, mode: int = 0o777) -> None:
+    """Make the directory `path`, unless it exists."""
+    with _service_directory(path.parent) as directory:
+        if directory is None or path.exists():
+            path.mkdir(mode=mode, exist_ok=True)
+            return
+        with suppress(FileExistsError):
+            os.mkdir(path.name, mode, dir_fd=directory)
+        # The service could have put a link, or a directory of root's, in its place meanwhile.
+        made = os.open(path.name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=directory)
+        try:
+            if not os.listdir(made):  # noqa: PTH208 - by its descriptor
+                _hand_over(made, directory)
+        finally:
+            os.close(made)
+
+
+@contextmanager
+def _service_directory(path: Path) -> Iterator[int | None]:
+    """A descriptor of `path` if this is root and `path` is another user's service's; else None."""
+    if os.geteuid() != 0 or not _is_of_a_service(path):
+        yield None
+        return
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def _is_of_a_service(path: Path) -> bool:
+    with suppress(OSError):  # creating the file gives the reason
+        if (owner := path.stat().st_uid) != 0:
+            places = (
+                each for each in (path, *path.resolve().parents) if each.stat().st_uid == owner
+            )
+            return any((place / mark).exists() for place in places for mark in _MARKS)
+    return False
+
+
+def _hand_over(descriptor: int, directory: int) -> None:
+    status = os.fstat(directory)
+    with suppress(OSError):  # root of a container, or on NFS, may not
+        os.fchown(descriptor, status.st_uid, status.st_gid)
