@@ -51,7 +51,7 @@ MODULES = {
 NOT_CONSTRUCTED = {
     "Batch", "Client", "FailedMessages", "Groups", "HashTable", "Message", "MessageGap", "Peer",
     "ReceivedAmqp", "Receiver", "Rejected", "Relay", "SealedMessage", "Sender", "TableReader",
-    "V1Peers", "DeliveryProof", "MessageState",
+    "V1Peers", "DeliveryProof", "MessageState", "OutboxStatus",
 }  # fmt: skip
 """Classes whose objects a program only gets, so that their constructors are not public."""
 
