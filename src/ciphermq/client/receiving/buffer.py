@@ -153,6 +153,12 @@ class ReceiveBuffer:
         """Leave a delivered message to `requeue_unstarted`."""
         self._put_back.append(message)
 
+    def requeue_put_back(self) -> None:
+        """Requeue only the messages that were put back. Any thread may call this."""
+        for message in self._put_back:
+            message.settling.take_away(message.bits, tried=False)
+        self._put_back = []
+
     def requeue_unstarted(self) -> None:
         """Requeue what the application hasn't got, oldest first. Any thread may call this."""
         unstarted: defaultdict[BatchAcks, bitmap.Bitmap] = defaultdict(int)

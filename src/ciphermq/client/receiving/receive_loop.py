@@ -161,18 +161,21 @@ class ReceiveLoop:
 
     async def _requeue(self) -> None:
         feed, lock = self.source.feed, self.buffer.lock
-        if feed.counts_every_nack:
-            return  # an outage would make dead letters of all prefetched messages
         if self.source.stopping:
             await asyncio.sleep(_CLOSE_LINGER)
         # The broker first: it would deliver the requeued messages here again.
-        feed.suspend(final=self.source.stopping)
+        if not feed.counts_every_nack:
+            feed.suspend(final=self.source.stopping)
         while True:
             busy = feed.suspending or self._moving or self._arrivals.fetching
             if not busy and lock.acquire(blocking=False):
                 break
             await asyncio.sleep(RETRY_INTERVAL)
         try:
+            if feed.counts_every_nack:
+                # Otherwise an outage would make dead letters of all prefetched messages.
+                self.buffer.requeue_put_back()
+                return
             # Oldest first, since another consumer may get each message at once.
             self.buffer.requeue_unstarted()
             self._arrivals.requeue()

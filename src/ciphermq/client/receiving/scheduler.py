@@ -154,7 +154,7 @@ class HandlerScheduler:
         return True
 
     def _pause(self, message: Message, error: BaseException) -> None:
-        if self._loop.suspended or self._source.stopping or self._source.feed.counts_every_nack:
+        if self._loop.suspended or self._source.stopping:
             message.release()
         else:
             self._buffer.put_back(message)
