@@ -11,6 +11,8 @@ from ciphermq.django import cleanup, tables
 
 
 class CipherMQConfig(AppConfig):
+    """The app, whose label is ``ciphermq``."""
+
     name = "ciphermq.django"
     label = tables.APP_LABEL
     verbose_name = "CipherMQ"

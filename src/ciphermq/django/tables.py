@@ -18,7 +18,8 @@ _TABLE_SETS: Final = (OUTBOX_TABLES, INBOX_TABLES)
 
 def belong_in(connection: Any) -> bool:
     """Whether this database gets the tables. The project's routers can exclude it."""
-    return connection.vendor == "postgresql" and router.allow_migrate(connection.alias, APP_LABEL)
+    is_postgres = connection.vendor == "postgresql"
+    return bool(is_postgres and router.allow_migrate(connection.alias, APP_LABEL))
 
 
 class UpdateTables(Operation):

@@ -373,7 +373,7 @@ def _guard_run(task: Any, **_: object) -> None:
     overridden = type(task).__call__ is not TransactionalTask.__call__
     if overridden and isinstance(task, TransactionalTask) and "_ciphermq_run" not in vars(task):
         guarded = wraps(task.run)(partial(task._execute, task.run))  # noqa: SLF001
-        vars(task).update(run=guarded, _ciphermq_run=True)
+        task.__dict__.update(run=guarded, _ciphermq_run=True)
 
 
 signals.task_prerun.connect(_guard_run)

@@ -6,5 +6,7 @@ from ciphermq.django.tables import UpdateTables
 
 
 class Migration(BaseMigration):
+    """Creates the tables, or takes over those that exist."""
+
     initial = True
     operations = (UpdateTables(),)

@@ -19,6 +19,8 @@ _EXAMPLE: Final = "shop.tasks.ShopTask.outbox"
 
 
 class RelayCommand(BaseCommand):
+    """Finds the Outbox, and runs its relay."""
+
     help = "Send the messages of the project's Outbox, until SIGTERM or Ctrl-C."
     requires_system_checks = ()  # some need the database, for which a relay waits
 
