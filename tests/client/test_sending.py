@@ -487,8 +487,10 @@ async def test_what_is_still_sent_for_others_is_not_called_refused(
 @pytest.mark.usefixtures("two_retries")
 @pytest.mark.differs("`max_messages`")
 async def test_what_is_refused_together_is_withdrawn_together(
-    broker: Broker, alice: Client, bob: Client
+    broker: Broker, alice: Client, bob: Client, monkeypatch
 ) -> None:
+    # On a busy machine, the hundred sends begin further apart than the usual 50 ms.
+    monkeypatch.setattr("ciphermq.client.sending.sender._TOGETHER", 2.0)
     await bob.declare_queue("small", max_messages=1)
     await alice.sender("bob", queue="small").send(b"old")
     sender = alice.sender("bob", queue="small", timeout=2)

@@ -62,6 +62,8 @@ async def call(method, *positional, **keywords):
         result = await asyncio.to_thread(method, *positional, **keywords)
         return await asyncio.to_thread(list, result) if inspect.isgenerator(result) else result
     result = method(*positional, **keywords)
+    if method.__name__ == "transaction":
+        result.__enter__()
     while inspect.isawaitable(result):
         result = await result
     return [row async for row in result] if inspect.isasyncgen(result) else result
@@ -75,6 +77,8 @@ async def error_of(method, parameter, value, valid):
         for each in inspect.signature(method).parameters.values()
         if each.default is each.empty and each.kind not in (each.VAR_KEYWORD, each.VAR_POSITIONAL)
     }
+    if parameter.name == "position":
+        keywords.update(source="source")
     if method.__name__ == "request":  # nobody replies, so a right call must fail at once too
         keywords.update(durable=False, to="carol")
     try:
@@ -87,9 +91,11 @@ async def error_of(method, parameter, value, valid):
     return None
 
 
-async def faults_of(target, **valid):
+async def faults_of(target, without="", **valid):
     faults = []
     for name, parameter in parameters_of(target):
+        if name == without:
+            continue
         method, where = getattr(target, name), f"{name}({parameter.name}="
         for value in NEVER_RIGHT:
             error = await error_of(method, parameter, value, valid)
@@ -136,6 +142,27 @@ async def test_the_blocking_client_refuses_the_same(bob, broker, tmp_path):
         assert client._client.connections == 1
     finally:
         await asyncio.to_thread(client.close)
+
+
+async def test_outbox_inbox_relay_and_receiver_refuse_the_same(bob, tmp_path):
+    await bob.register_key()
+    with (
+        ciphermq.Outbox(tmp_path / "outbox", identity=bob.identity, receipts=True) as outbox,
+        ciphermq.Inbox(tmp_path / "inbox") as inbox,
+    ):
+        async with bob.relay(outbox) as relay:
+            faults = await faults_of(relay, without="run")
+        with outbox.transaction():
+            faults += await faults_of(outbox)
+        await bob.sender("bob").send("payload")
+        async with bob.receiver(inbox=inbox, timeout=60) as receiver:
+            message = await receiver.next()
+            faults += await faults_of(inbox, work=message, effect=print)
+            assert not message.settled
+            receiver.stop()
+            faults += await faults_of(receiver, handler=asyncio.sleep)
+    assert not faults, "\n".join(faults)
+    assert bob.connections == 1
 
 
 @pytest.mark.both_engines

@@ -15,9 +15,9 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextma
 from functools import partial
 from typing import Any, Generic, Self, TypeVar
 
+from ciphermq._common import arguments, limits
 from ciphermq._common import clock as clocks
-from ciphermq._common import limits
-from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.quantities import Seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.database.connection import OwnConnection
@@ -78,8 +78,8 @@ class PostgresInbox(RemoteInbox):
     ) -> None:
         self.store_payloads = False
         self.duplicates = 0
-        self._timeout = to_seconds(timeout)
-        self._remember = check_remember(to_seconds(remember))
+        self._timeout = arguments.seconds("timeout", timeout)
+        self._remember = check_remember(arguments.optional_seconds("remember", remember))
         self._clock = clocks.from_source(clock)
         self._own = OwnConnection(database, tables.TABLES, timeout=self._timeout)
         self._application = ApplicationSide(tables.TABLES)

@@ -36,9 +36,9 @@ from typing import Self, TypeVar
 
 from msgspec.structs import replace
 
-from ciphermq._common import disk, limits
+from ciphermq._common import arguments, disk, limits
 from ciphermq._common.clock import from_source
-from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.quantities import Seconds
 from ciphermq.client.inbox import sqlite_streams, sqlite_tables
 from ciphermq.client.inbox.pending import PendingDelivery, PendingMessages, Rejected
 from ciphermq.client.inbox.sqlite_tables import InboxTables
@@ -106,7 +106,7 @@ class Inbox(InboxBase):
                 name="inbox",
                 schema=sqlite_tables.SCHEMA,
                 failure=InboxError,
-                timeout=to_seconds(timeout),
+                timeout=arguments.seconds("timeout", timeout),
                 claim=self._claim if store_payloads else None,
             )
         except BaseException:
@@ -117,7 +117,10 @@ class Inbox(InboxBase):
         self._kept = PendingMessages(self._store, self._clock, self._passing, self._mark)
         try:
             self._rows = InboxTables(
-                self._store, self._clock, to_seconds(remember), self._kept.finish
+                self._store,
+                self._clock,
+                arguments.optional_seconds("remember", remember),
+                self._kept.finish,
             )
             if store_payloads:
                 self._kept.restore(self._rows.done)
@@ -195,6 +198,8 @@ class Inbox(InboxBase):
             UsageError: The work came through another Inbox, a transaction is open already, or
                 `effect` has committed or rolled back.
         """
+        if not callable(effect):
+            raise arguments.wrong("effect", "a function", effect)
         try:
             with self.transaction(work) as connection:
                 effect(connection)

@@ -5,12 +5,12 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, MutableSequence
 from datetime import datetime
 from typing import Final, NamedTuple, Protocol, TypeVar
 
-from ciphermq._common import clock, limits
-from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common import arguments, clock, limits
+from ciphermq._common.quantities import Seconds
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import outcomes
 from ciphermq.client.outbox.capacity import IF_SENT, IF_WAITING, OutboxCapacity
@@ -210,6 +210,17 @@ class OutboxBase(ABC):
                 self._held_key = key_id
 
     @staticmethod
+    def _checked_source(
+        source: object, position: object, message_ids: object
+    ) -> tuple[str | None, int]:
+        """Checks the arguments that `add_many` uses only after it has written its rows."""
+        if message_ids is not None and not isinstance(message_ids, MutableSequence):
+            raise arguments.wrong("message_ids", "a list", message_ids)
+        if source is None:
+            return None, 0
+        return arguments.text("source", source), arguments.count("position", position, -(1 << 63))
+
+    @staticmethod
     def _counted(added: list[tuple[bytes, int]], message_ids: list[str] | None) -> int:
         """The result of `add_many`."""
         if message_ids is not None:
@@ -231,6 +242,7 @@ class OutboxBase(ABC):
         Raises:
             StoreError: The Outbox can't be read.
         """
+        source = arguments.text("source", source)
         return self._read(
             _number("SELECT position FROM ciphermq_outbox_source WHERE source = $1::text", source)
         )
@@ -305,7 +317,8 @@ class OutboxBase(ABC):
         Raises:
             StoreError: The Outbox can't be written.
         """
-        self._write(outcomes.forget_failed(int(until_ms)))
+        until_ms = arguments.size("until_ms", until_ms)
+        self._write(outcomes.forget_failed(until_ms))
 
     def state(self, message_id: str) -> MessageState:
         """Look up what has become of a message.
@@ -339,7 +352,7 @@ class OutboxBase(ABC):
             UsageError: The Outbox has no receipts, or this is no message id.
             StoreError: The Outbox can't be read.
         """
-        pauses = _pauses(to_seconds(limit))
+        pauses = _pauses(arguments.optional_seconds("limit", limit))
         while (found := self.state(message_id)).status in _PENDING:
             clock.source.sleep(_next_pause(pauses, found))
         return found
@@ -362,7 +375,7 @@ class OutboxBase(ABC):
         Cancellation:
             Ends only the wait.
         """
-        pauses, read = _pauses(to_seconds(limit)), self._read_async
+        pauses, read = _pauses(arguments.optional_seconds("limit", limit)), self._read_async
         while (found := await read(self._state(message_id))).status in _PENDING:  # noqa: ASYNC110
             await asyncio.sleep(_next_pause(pauses, found))
         return found

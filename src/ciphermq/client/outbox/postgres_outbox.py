@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 from weakref import WeakSet
 
-from ciphermq._common import limits
+from ciphermq._common import arguments, limits
 from ciphermq._common.clock import from_source, now_ms
-from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.quantities import Seconds
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.drivers import ApplicationSide
 from ciphermq.client.database.operations import Operation, Sql
@@ -73,7 +73,7 @@ class PostgresOutbox(OutboxBase):
         super().__init__(self._adding, receipts, from_source(clock))
         self._identity = identity
         self._database = database
-        self._timeout = to_seconds(timeout)
+        self._timeout = arguments.seconds("timeout", timeout)
         self._tables = TABLES.owned_by(OutboxOwner(identity))
         self._application = ApplicationSide(self._tables)
         self._own = self._connection()
@@ -235,6 +235,7 @@ class PostgresOutbox(OutboxBase):
             StoreError: The database is down, or a table or a right is missing.
             IdentityError: The identity can't be opened, or its certificate is not valid.
         """
+        source, position = self._checked_source(source, position, message_ids)
         addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at)
         key = self._adding.get()
         added = self._application.run(
@@ -347,6 +348,7 @@ class PostgresOutbox(OutboxBase):
         Cancellation:
             Messages may have been stored: roll the transaction back.
         """
+        source, position = self._checked_source(source, position, message_ids)
         addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at)
         key = await self._adding.get_async()
         added = await self._application.run_async(

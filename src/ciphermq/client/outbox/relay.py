@@ -23,7 +23,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from typing import Final, ParamSpec, Self, TypeVar
 
-from ciphermq._common import threads
+from ciphermq._common import arguments, threads
 from ciphermq._common.clock import now_ms
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.signals import stopping_on_signals
@@ -219,7 +219,7 @@ class Relay:
         """
         if self._task is None:
             raise UsageError("the relay has not started: use it as `async with`")
-        limit = to_seconds(limit)
+        limit = arguments.optional_seconds("limit", limit)
         empty: asyncio.Future[CipherMQError | None] = self._loop.create_future()
         # The next round, because the current one may have looked before the last message was added.
         self._waiters.append((self._round + 1, empty))

@@ -35,9 +35,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import Self, TypeVar
 
-from ciphermq._common import limits
+from ciphermq._common import arguments, limits
 from ciphermq._common.clock import from_source, now_ms
-from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.quantities import Seconds
 from ciphermq.client.connecting import load_identity
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
@@ -106,7 +106,11 @@ class Outbox(OutboxBase):
         if keys is not None:
             keys.get()  # not later, while the database is locked
         self._store = SqliteStore(
-            where, name="outbox", schema=SCHEMA, failure=StoreError, timeout=to_seconds(timeout)
+            where,
+            name="outbox",
+            schema=SCHEMA,
+            failure=StoreError,
+            timeout=arguments.seconds("timeout", timeout),
         )
 
     def close(self) -> None:
@@ -243,6 +247,7 @@ class Outbox(OutboxBase):
             StoreError: The Outbox can't be written.
             CertificateError: The certificate of the Outbox's `identity` is not valid.
         """
+        source, position = self._checked_source(source, position, message_ids)
         addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at)
         if self._keys is not None:
             rows = self._write(self._add(messages, addition, self._keys.get(), source, position))

@@ -12,10 +12,10 @@ from __future__ import annotations
 import enum
 import inspect
 from collections.abc import Callable
-from datetime import timedelta
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, SupportsIndex
 
+from ciphermq._common import arguments
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.remote import RemoteInbox
 from ciphermq.errors import AlreadyDone, InboxError, ReceiverFault, Requeue, UsageError
@@ -65,17 +65,23 @@ def _database_failed(error: BaseException) -> bool:
     return isinstance(code, int) and code & 0xFF in _DATABASE_FAILED
 
 
+MAX_CONCURRENCY: Final = 1_000_000  # limit
+"""The highest `concurrency` of `run`, which starts a task or a thread for each slot at once."""
+
+
 def check_run(
     handler: Callable[..., object], concurrency: object, timeout: object, *, awaited: bool
 ) -> float | None:
     """Check the arguments of `run`, and return its handler timeout in seconds."""
-    if not isinstance(concurrency, SupportsIndex) or int(concurrency) < 1:
-        raise UsageError(f"concurrency must be a whole number of at least 1, not {concurrency!r}")
+    if not isinstance(concurrency, SupportsIndex) or not 0 < int(concurrency) <= MAX_CONCURRENCY:
+        raise arguments.wrong(
+            "concurrency", f"a whole number from 1 to {MAX_CONCURRENCY:,}", concurrency
+        )
     check_handler(handler, awaited=awaited)
     if timeout is None:
         return None
-    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds > 0:
+    seconds = arguments.seconds("handler_timeout", timeout)
+    if isinstance(timeout, bool) or seconds <= 0:
         raise UsageError(f"handler_timeout must be a number of seconds above 0, not {timeout!r}")
     if awaited and not any(map(inspect.iscoroutinefunction, (handler, type(handler).__call__))):
         raise UsageError(

@@ -199,7 +199,7 @@ class TransactionWork:
         """Raises `UsageError` for work that came through another Inbox."""
         for each in work:
             if not isinstance(each, Message | Batch):
-                raise UsageError(f"a transaction completes messages and batches, not {each!r}")
+                raise UsageError(f"a transaction's `work` is messages and batches, not {each!r}")
             if each.settling.memory not in (None, inbox):
                 raise UsageError("a message was received with another Inbox than this one")
         self._work = work
