@@ -183,7 +183,7 @@ async def test_a_thinned_batch_is_reported(
     monkeypatch.setattr(
         ConsumerDeliveries, "deliver", lambda it, frame: deliver(it, replace(frame, bitmap=b"\x09"))
     )
-    await alice.sender("bob").send_many("abcde")
+    await alice.sender("bob").send_many(list("abcde"))
     async with bob.receiver(inbox=inbox, on_gap=gaps) as receiver:
         assert await take(receiver, 2) == ["a", "d"]
     assert gaps == [[2, 3, 5]]
@@ -193,15 +193,15 @@ async def test_the_last_batch_of_many_vouches_for_the_others(
     alice: Client, bob: Client, gaps: Reports
 ) -> None:
     sender = alice.sender("bob", batch_bytes=25)
-    await sender.send_many("abc")
+    await sender.send_many(list("abc"))
     await receive(bob, 3)
     async with bob.receiver(on_gap=gaps) as receiver:
         await idle(receiver, lambda: receiver.source.consuming)
         await asyncio.sleep(0.05)  # so that the next batch is clearly younger than the receiver
-        await sender.send_many("de")
+        await sender.send_many(list("de"))
         await take(receiver, 2)
         with swallowed(alice, 1):
-            await sender.send_many("fgh")
+            await sender.send_many(list("fgh"))
         assert await take(receiver, 2) == ["f", "h"]
     assert gaps == [[7]]
 
@@ -302,7 +302,7 @@ def test_the_lowest_number_need_not_arrive_first(order: tuple[int, ...]) -> None
 async def test_messages_that_were_opened_and_not_handled_can_still_go_missing(
     alice: Client, bob: Client, inbox: Any, gaps: Reports
 ) -> None:
-    await alice.sender("bob").send_many("abc")
+    await alice.sender("bob").send_many(list("abc"))
     async with bob.receiver(inbox=inbox, on_gap=gaps) as receiver:
         await take(receiver, 1)
     assert gaps == []
@@ -576,7 +576,7 @@ async def test_a_batch_that_is_sealed_again_hides_no_loss_but_its_own(
 async def test_a_message_that_was_left_for_another_consumer_is_no_gap(
     broker: Broker, alice: Client, bob: Client, gaps: Reports, tmp_path: Path
 ) -> None:
-    await alice.sender("bob").send_many("ab")
+    await alice.sender("bob").send_many(list("ab"))
     with Inbox(tmp_path / "inbox") as inbox:
         await receive(bob, 1, inbox=inbox, on_gap=gaps)
         assert await receive(bob, 1) == ["b"]
