@@ -62,7 +62,7 @@ class FleetProgram(Application):
     async def run(self, work: Work) -> list[str]:
         """Have it run once, and return its failure, if any."""
         self.failure, self.work_to_do = "", work
-        while self.work_to_do is not None:
+        while self.work_to_do is work:
             await asyncio.sleep(_POLL)
         return [self.failure] if self.failure else []
 

@@ -58,13 +58,13 @@ def schedule(
 
     from ciphermq.client.identity.files import IdentitySettings, RotationSettings
 
-    given = {
+    options = {
         "every_days": every,
         "offline_days": offline,
         "retention_days": retention,
         "max_retention_days": max_retention,
     }
-    given = {name: days for name, days in given.items() if days is not None}
+    given = {name: days for name, days in options.items() if days is not None}
     if off:
         if given or everybody:
             raise UsageError("--off is for one identity, and takes no times")
