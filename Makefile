@@ -12,7 +12,8 @@ BIN    := $(VENV)/bin
 PIP    := $(BIN)/python -m pip --disable-pip-version-check --quiet
 # `make lint` runs test_tidy.py.
 PYTEST := $(BIN)/python -m pytest --numprocesses auto --dist worksteal --ignore tests/project/test_tidy.py
-QUICK  := $(addprefix tests/,client common crypto protocol server transport)
+QUICK  := tests/{common,crypto,protocol,server,transport} \
+          tests/client/test_{sending,receiving,inbox,outbox,reconnecting,replies}.py
 # An editable installation doesn't follow changes of these: they are compiled or copied.
 COMPILED := $(shell find src -name '*.c') src/ciphermq/proxy/ctl.py
 LOCK   := $(VENV)/lock/bin/pip-compile --quiet --strip-extras --generate-hashes --no-emit-index-url \

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -101,7 +102,10 @@ def test_two_processes_issue_alternately(authority: Authority) -> None:
 
 def test_a_restored_backup_forgets_what_came_after_it(authority: Authority) -> None:
     first, _ = issue(authority, "c0"), issue(authority, "c1")
-    files(authority)[1].unlink()
+    newest = files(authority)[1]
+    newest.unlink()
+    # The backup's time. Two changes within one tick of the kernel's clock would have the same.
+    os.utime(newest.parent, (0, 0))
     check_knows(authority, first)
     issue(authority, "c1")
 
