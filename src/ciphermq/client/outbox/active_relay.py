@@ -66,6 +66,7 @@ asked for keys and the receipts' queue, and its answer must not cost a message."
 _HOPELESS: Final = (BadRequest, ConflictingDuplicate, ResourceLimit, *_UNSEALABLE)
 """Errors that no retry can fix: the batch is too old, expired, or has the id of another."""
 
+_ROUNDS_WITHOUT_RETRIES: Final = 16
 _EXPIRE_INTERVAL: Final = 1.0
 _EXPIRED: Final = "the time to live of these messages expired before they were sent"
 
@@ -125,6 +126,7 @@ class ActiveRelay:
         """When the next one is due, and the identity's keys at the last."""
         self._latest_ms = now_ms()
         self._times_checked = False
+        self._rounds_behind = 0
         self._expire_at = 0.0
         self._written_at: float | None = None
         """The time of the last commit, until the database's log is wiped."""
@@ -176,14 +178,23 @@ class ActiveRelay:
         if not self.closing:
             if await self.tracker.notice_loss():
                 self.paused.until.clear()
-            for route, count, error in await self.tracker.review(self._is_held):
-                self._fail(route, error, pause=False, messages=count)
             await self._expire_held()
-            self.paused.resume(self._loop.time())
+            await self._admit_retries()
         worked = await self._send_sealed()
         if not self.closing:
             worked = await self._seal_waiting() or worked
         return worked or await self.save_results()
+
+    async def _admit_retries(self) -> None:
+        """Let a few overdue and paused routes send again. Their rows are the oldest and go first,
+        so while routes wait for their turn, they would pile up ahead of every new message."""
+        if self._rows.is_behind and self._rounds_behind < _ROUNDS_WITHOUT_RETRIES:
+            self._rounds_behind += 1
+            return
+        self._rounds_behind = 0
+        for route, count, error in await self.tracker.review(self._is_held):
+            self._fail(route, error, pause=False, messages=count)
+        self.paused.resume(self._loop.time())
 
     async def keep_up(self) -> bool:
         """Make sure that no message depends on a key that may be deleted, or on a time from a wrong

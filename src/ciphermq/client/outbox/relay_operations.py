@@ -226,6 +226,11 @@ class OutboxTables:
                 found += self.reader.next_batches(route, batches)
         return found
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether the last call of `waiting` has left routes for a later round."""
+        return bool(self._next_routes)
+
     def expire(self, routes: Iterable[int], error: CipherMQError) -> int:
         """Fail the rows of these routes whose time to live is over. Returns how many messages."""
         now = now_ms()
