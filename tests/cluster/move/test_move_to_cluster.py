@@ -197,6 +197,23 @@ async def test_large_payloads_and_delayed_messages_follow(moves: Moves) -> None:
     assert is_empty(moves.journal)
 
 
+@pytest.mark.parametrize("delayed", [False, True])
+async def test_a_moved_queue_keeps_its_pause_and_its_keys(moves: Moves, delayed: bool) -> None:
+    async with moves.filled() as engine:
+        await engine.declare_queue(QueueSpec("q"))
+        await engine.set_paused("q", paused=True)
+        await publish(engine, sent := batch(due_ms=now_ms() + 600_000 if delayed else 0))
+    async with moves.moving() as engine:
+        assert engine.queue("q").spec.paused
+        if delayed:  # it waits in the journal, where the cluster can't see it
+            assert not (await engine.oldest_sealed(["q"], 0))[0].complete
+        else:
+            await moves.done()
+            assert (await engine.oldest_sealed(["q"], 0))[0].complete
+            await engine.set_paused("q", paused=False)
+            assert (await receive(engine, 1)).ids() == [sent.header.batch_id]
+
+
 async def test_a_queue_may_change_while_its_delayed_messages_wait(moves: Moves) -> None:
     later = batch()
     async with moves.filled() as engine:

@@ -125,8 +125,12 @@ async def test_delayed_messages_move_back_before_they_are_due(moves: Moves, vhos
     async with moves.cluster() as engine:
         await engine.declare_queue(QueueSpec("q"))
         await publish(engine, batch(due_ms=now_ms() + 600_000), batch(due_ms=now_ms() + 9000))
+        await engine.set_paused("q", paused=True)
     async with moves.embedded() as engine:
+        assert not (await engine.oldest_sealed(["q"], 0))[0].complete
         await moves.done()
+        assert (await engine.oldest_sealed(["q"], 0))[0].complete
+        assert engine.queue("q").spec.paused
         assert engine.outgoing.delayed() == 2
     assert not any(vhost.counts().values())
 

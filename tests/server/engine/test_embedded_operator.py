@@ -28,5 +28,5 @@ class TestEmbeddedOperator(OperatorConformance):
     async def test_the_sealing_time_is_incomplete_during_a_move(
         self, engine: EmbeddedEngine
     ) -> None:
-        engine.arrivals.expect("q", 1)
+        engine.arrivals.moving = True
         assert await engine.oldest_sealed(["q"], 0) == [OldestSealed(0, False)]

@@ -140,13 +140,13 @@ class SealingSurvey:
 
     async def _answer(self, question: RollQuestion) -> dict[str, int]:
         forwards = any(each.oldest() for name in OWN_READERS for each in self._readers.of(name))
-        if forwards or self._browser.channels:
+        if forwards or self._browser.channels or self._arrivals.moving:
             return dict.fromkeys(question.queues, _UNKNOWN)
         return {name: self._here(name, question.since_ms) for name in question.queues}
 
     def _here(self, name: str, since_ms: int) -> int:
         readers = self._readers.of(name)
-        if name in self._arrivals or any(each.order or each.checking for each in readers):
+        if any(each.order or each.checking for each in readers):
             return _UNKNOWN
         # The declared queue holds the dead letters that are on their way to RabbitMQ.
         queues = filter(None, [self._queues.get(name), *(each.queue for each in readers)])

@@ -100,6 +100,7 @@ class MoveToCluster:
         `on_failure` is called if the move can't go on before the next start.
         """
         source, target = self._source, self._target
+        target.arrivals.moving = True
         source.on_failure(on_failure)
         await source.start()
         outgoing = self._outgoing = source.outgoing
@@ -290,5 +291,6 @@ class MoveToCluster:
         await self._source.stop()
         if not kept:
             await in_thread(removal.remove, self._journal)
+        self._target.arrivals.moving = False
         await self._progress.done()
         _log.info("all messages are in RabbitMQ", moved=self._progress.moved, kept=kept.total())

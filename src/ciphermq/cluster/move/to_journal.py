@@ -83,6 +83,7 @@ class MoveToJournal:
         await self._count()
         await self._declare()
         await self._payloads.begin()
+        self._target.arrivals.moving = True
         for name, batches in self._batches.items():
             self._target.arrivals.expect(name, batches)
         await self._progress.begin()
@@ -171,6 +172,7 @@ class MoveToJournal:
         queues = [spec.name for spec in self._shared.queues]
         await self._until_done(partial(self._source.leave, queues))
         if not self._stopping:
+            self._target.arrivals.moving = False
             await self._progress.done()
             _log.info("all messages are in the journal", moved=self._progress.moved)
 

@@ -40,6 +40,8 @@ class Arrivals:
     def __init__(self) -> None:
         self.expected = False
         """Whether a move to this engine has begun; until then no publish calls `wait`."""
+        self.moving = False
+        """Whether a move is unfinished. Delayed and expired messages may come after `done`."""
         self._left: dict[str, int] = {}
         self._held: dict[_HeldPublish, None] = {}
         self._refused: dict[str, asyncio.TimerHandle] = {}
@@ -49,10 +51,6 @@ class Arrivals:
     def __bool__(self) -> bool:
         """Whether publishes have to call `wait`, if only to keep their order."""
         return bool(self._left or self._refused or self._going)
-
-    def __contains__(self, queue: str) -> bool:
-        """Whether anything is still to come into the queue."""
-        return queue in self._left
 
     # --- for what moves the messages ----------------------------------------------------------
 

@@ -323,9 +323,9 @@ class EmbeddedEngine:
         return [
             OldestSealed(
                 0 if queue is None else ages.oldest_sealed_ms(state, queue, since_ms),
-                complete=name not in self.arrivals,
+                complete=not self.arrivals.moving,
             )
-            for name, queue in zip(names, map(state.queues.get, names), strict=True)
+            for queue in map(state.queues.get, names)
         ]
 
     def queues(self) -> list[QueueInfo]:
