@@ -51,6 +51,27 @@ def test_a_service_gets_no_other_file_of_roots(tmp_path):
         assert (home / "exported").stat().st_uid == 0
 
 
+def test_the_broker_gets_no_identity_that_is_exported_in_its_directory(tmp_path):
+    deployment = make_deployment(tmp_path, ["bob"])
+    give_away(deployment.server_dir)
+    file = deployment.server_dir / "bob.identity"
+    assert (
+        run(
+            [
+                "identity",
+                "export",
+                "bob",
+                "--no-passphrase",
+                str(file),
+                "--home",
+                str(deployment.home),
+            ]
+        )
+        == 0
+    )
+    assert file.stat().st_uid == 0
+
+
 def test_a_unit_that_cannot_reach_its_files_is_refused(tmp_path, monkeypatch, capsys):
     deployment = make_deployment(tmp_path / "person" / "work", ["bob"])
     home = ["--home", str(deployment.home)]

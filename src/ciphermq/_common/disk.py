@@ -62,15 +62,19 @@ def sync_name(path: Path) -> None:
             sync_directory(path.parent)
 
 
-def write_file(path: Path, data: bytes, *, mode: int = PRIVATE, replace: bool = False) -> None:
+def write_file(
+    path: Path, data: bytes, *, mode: int = PRIVATE, replace: bool = False, hand_over: bool = True
+) -> None:
     """Write `data` so that a crash leaves the old file or the new one, never a part.
 
     Without `replace` an existing file is an error (`FileExistsError`), even if it appears
-    meanwhile. The file has its mode from the start.
+    meanwhile. The file has its mode from the start. Without `hand_over` it stays root's even in a
+    service's directory, see `ownership`.
     """
     temporary = _temporary_name(path)
     synced = _incomplete.isdisjoint(path.parents)
-    descriptor = ownership.open_file(temporary, os.O_WRONLY | os.O_EXCL, mode)
+    create = ownership.open_file if hand_over else os.open
+    descriptor = create(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     try:
         with os.fdopen(descriptor, "wb") as file:
             # The umask must not change the mode that the caller asked for.

@@ -93,7 +93,8 @@ def write_new(path: Path, data: bytes) -> None:
     from ciphermq._common import disk
 
     try:
-        disk.write_file(path, data)
+        # The broker must not get an identity that root exports while it is in its directory.
+        disk.write_file(path, data, hand_over=False)
     except FileExistsError:
         check_new(path)
         raise
