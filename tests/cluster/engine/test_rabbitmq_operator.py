@@ -6,13 +6,14 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine, ages, pausing, roll_call
 from ciphermq.errors import PreconditionFailed
 from ciphermq.server.engine.interface import Engine, OldestSealed
 from support.engine_conformance import Make
 from support.engine_kit import batch, consume, fetch, publish, until
-from support.operator_conformance import OperatorConformance, sealed_at
+from support.operator_conformance import HOUR, OperatorConformance, sealed_at
 from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
 
@@ -71,4 +72,20 @@ class TestRabbitMQOperator(OperatorConformance):
         with pytest.raises(PreconditionFailed):
             await engine.set_paused("q", paused=True)
         assert not engine.queue("q").spec.paused
+        assert await engine.oldest_sealed(["q"], 0) == [OldestSealed(0, False)]
+
+    async def test_a_batch_that_is_delayed_during_a_survey_counts(
+        self, engine: RabbitEngine
+    ) -> None:
+        async def delay(_question: roll_call.RollQuestion) -> dict[str, int]:
+            await publish(engine, sealed_at(1000, due_ms=now_ms() + HOUR))
+            return {}
+
+        engine._roll_call.subjects["sealed"] = delay
+        assert await engine.oldest_sealed(["q"], 0) == [OldestSealed(0, False)]
+
+    async def test_a_survey_that_has_waited_too_long_is_skipped(
+        self, engine: Engine, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(ages, "_LONGEST_WAIT", -1)
         assert await engine.oldest_sealed(["q"], 0) == [OldestSealed(0, False)]

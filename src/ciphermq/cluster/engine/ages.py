@@ -17,7 +17,7 @@ from ciphermq.cluster.engine.browser import QueueBrowser
 from ciphermq.cluster.engine.declarations import Declarations
 from ciphermq.cluster.engine.reader import QueueReaders
 from ciphermq.cluster.engine.reader_manager import OWN_READERS
-from ciphermq.cluster.engine.roll_call import RollCall, RollQuestion
+from ciphermq.cluster.engine.roll_call import RollCall, RollQuestion, RollResult
 from ciphermq.errors import NotFound, Refused
 from ciphermq.protocol.ids import TIME_SHIFT
 from ciphermq.protocol.payload import may_be_manifest
@@ -31,6 +31,9 @@ _HELD: Final = "held "
 _SHARE_INTERVAL: Final = 5.0
 _SHARED_FOR: Final = 3 * _SHARE_INTERVAL
 """Seconds after which the notice of a server that has stopped is forgotten."""
+_LONGEST_WAIT: Final = 15.0
+"""Seconds behind other surveys after which one is skipped. Beside an older server each takes a
+roll call's whole timeout, so the requests of many clients would pile up."""
 _SUBJECT: Final = "sealed"
 _UNKNOWN: Final = -1
 """Stands for the sealing time of batches that can't be inspected."""
@@ -101,20 +104,27 @@ class SealingSurvey:
 
     async def oldest(self, names: list[str], since_ms: int) -> list[OldestSealed]:
         """See `Engine.oldest_sealed`."""
+        deadline = time.monotonic() + _LONGEST_WAIT
         async with self._lock:
-            # The servers are asked twice, since a batch may leave or reach one of them meanwhile.
-            delayed = await self._has_delayed()
-            before = await self._roll_call.ask(_SUBJECT, names, since_ms)
-            waiting = {name: await self._in_rabbitmq(name, since_ms) for name in names}
-            after = (
-                await self._roll_call.ask(_SUBJECT, names, since_ms) if before.complete else before
-            )
+            if time.monotonic() > deadline:
+                return [OldestSealed(0, complete=False)] * len(names)
+            answers, complete = await self._survey(names, since_ms)
         found = []
         for name in names:
-            times = [each.get(name, 0) for each in (*before.answers, waiting, *after.answers)]
-            complete = after.complete and not delayed and _UNKNOWN not in times
-            found.append(OldestSealed(earliest(times), complete))
+            times = [each.get(name, 0) for each in answers]
+            found.append(OldestSealed(earliest(times), complete and _UNKNOWN not in times))
         return found
+
+    async def _survey(self, names: list[str], since_ms: int) -> RollResult:
+        """Check servers and delays twice, since a batch may leave or reach them meanwhile."""
+        delayed = await self._has_delayed()
+        before = await self._roll_call.ask(_SUBJECT, names, since_ms)
+        if delayed or not before.complete:
+            return RollResult(before.answers, complete=False)
+        waiting = {name: await self._in_rabbitmq(name, since_ms) for name in names}
+        after = await self._roll_call.ask(_SUBJECT, names, since_ms)
+        complete = after.complete and not await self._has_delayed()
+        return RollResult([*before.answers, waiting, *after.answers], complete)
 
     async def _has_delayed(self) -> bool:
         """Whether any batch is in the queues for delays and expiry, which all queues share."""
