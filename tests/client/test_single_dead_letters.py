@@ -12,6 +12,8 @@ import ciphermq
 from ciphermq._common.clock import now_ms
 from ciphermq.client import Client, dead_letters
 from ciphermq.errors import AccessRefused, BadSignature, MalformedFrame, NotFound, UsageError
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.testing import TemporaryBroker
 from support.engine_kit import WAIT
 
@@ -104,3 +106,21 @@ async def test_a_swapped_or_changed_batch_is_not_shown(
     (letter,) = await bob.open_dead_letters("dead.bob", first)
     assert isinstance(letter["error"], BadSignature)
     assert "payload" not in letter
+
+
+async def test_a_first_dead_letter_during_a_listing_makes_it_incomplete(
+    clients: Clients, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alice, bob = clients
+    async with alice.sender("bob") as sender:
+        await sender.send(b"a")
+    oldest_sealed = EmbeddedEngine.oldest_sealed
+
+    async def after_a_rejection(engine: EmbeddedEngine, *arguments: Any) -> Any:
+        (got,) = await engine.fetch("bob", client="bob", owner=(owner := object()), messages=1)
+        await engine.nack(owner, got.tag, None, requeue=False)
+        return await oldest_sealed(engine, *arguments)
+
+    monkeypatch.setattr(EmbeddedEngine, "oldest_sealed", after_a_rejection)
+    (row,) = await bob._context.request(frames.List, what="queues", sealed_since_ms=0)
+    assert (row["oldest_sealed_ms"], row["sealed_complete"]) == (0, False)

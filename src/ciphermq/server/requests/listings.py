@@ -14,6 +14,7 @@ from ciphermq.errors import BadRequest
 from ciphermq.protocol.cmq2.frames import (
     List,
 )
+from ciphermq.protocol.ids import DEAD_PREFIX
 from ciphermq.protocol.topology import QueueInfo
 from ciphermq.server.access.policy import (
     Action,
@@ -122,6 +123,9 @@ async def _add_ages(context: ServerContext, frame: List, rows: list[Row]) -> Non
             row["oldest_message_ms"] = context.engine.oldest_message_ms(row["name"])
     if frame.sealed_since_ms is not None:
         names = [row["name"] for row in rows]
+        absent = {name for name in names if context.engine.queue(DEAD_PREFIX + name) is None}
         found = await context.engine.oldest_sealed(names, max(0, frame.sealed_since_ms))
         for row, oldest in zip(rows, found, strict=True):
-            row.update(oldest_sealed_ms=oldest.at_ms, sealed_complete=oldest.complete)
+            # A batch may have moved meanwhile to a new dead-letter queue, which has no row.
+            moved = row["name"] in absent and context.engine.queue(DEAD_PREFIX + row["name"])
+            row.update(oldest_sealed_ms=oldest.at_ms, sealed_complete=oldest.complete and not moved)
