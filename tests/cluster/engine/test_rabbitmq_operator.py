@@ -8,8 +8,8 @@ import pytest
 
 from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, ages, pausing, roll_call
-from ciphermq.errors import PreconditionFailed
+from ciphermq.cluster.engine import RabbitEngine, ages, browser, pausing, roll_call
+from ciphermq.errors import PreconditionFailed, ResourceLimit
 from ciphermq.server.engine.interface import Engine, OldestSealed
 from support.engine_conformance import Make
 from support.engine_kit import batch, consume, fetch, publish, until
@@ -89,3 +89,14 @@ class TestRabbitMQOperator(OperatorConformance):
     ) -> None:
         monkeypatch.setattr(ages, "_LONGEST_WAIT", -1)
         assert await engine.oldest_sealed(["q"], 0) == [OldestSealed(0, False)]
+
+    async def test_the_search_for_a_dead_letter_ends(
+        self, engine: Engine, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        await publish(engine, batch(), last := batch())
+        for got in await engine.fetch("q", client="r", owner=(owner := object()), messages=2):
+            await engine.nack(owner, got.tag, None, requeue=False)
+        monkeypatch.setattr(browser, "_SEARCH_TIMEOUT", -1)
+        with pytest.raises(ResourceLimit, match="first 1 of the 2 batches"):
+            await engine.drop_dead("dead.q", int.from_bytes(last.header.batch_id, "big"))
+        assert len(await engine.peek("dead.q", batches=9)) == 2

@@ -7,6 +7,7 @@ place, and counts as redelivered from then on.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import Final
@@ -25,6 +26,7 @@ from ciphermq.errors import (
     NotFound,
     QueueFull,
     Refused,
+    ResourceLimit,
     Unavailable,
     Unroutable,
 )
@@ -42,6 +44,9 @@ _PURGE_PREFETCH: Final = 32
 """Batches that are removed together: each may be a megabyte in size."""
 _IDLE_TIMEOUT: Final = 1.0
 """Seconds of silence after which the queue counts as empty."""
+_SEARCH_TIMEOUT: Final = 20.0
+"""Seconds to find one dead letter. A search holds every batch that it has passed, and should end
+before its client's request times out."""
 
 
 class QueueBrowser:
@@ -259,6 +264,7 @@ class QueueBrowser:
     ) -> AsyncIterator[tuple[DeliveredMessage, BatchState, Bitmap]]:
         """Hold a dead letter's batch for the block; with `remove`, remove the letter after it."""
         name, ready = queue.spec.name, 0
+        deadline = time.monotonic() + _SEARCH_TIMEOUT
         try:
             async with self._channel() as channel:
                 while (message := await channel.basic_get(name)).delivery_tag is not None:
@@ -273,6 +279,12 @@ class QueueBrowser:
                         return
                     if message.delivery_tag >= ready:  # the rest has arrived during the search
                         break
+                    if time.monotonic() > deadline:
+                        raise ResourceLimit(
+                            f"that broker id is not in the first {message.delivery_tag} of the "
+                            f"{ready} batches in {name!r}, and a cluster searches for only "
+                            f"{_SEARCH_TIMEOUT:g} s: check the id, or redrive older ones first"
+                        )
                 raise no_dead_letter(name, broker_id)
         finally:
             if ready:
