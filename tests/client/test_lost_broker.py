@@ -70,9 +70,12 @@ async def mallory(deployment: Deployment, join: Join) -> Client:
     return await join("mallory")
 
 
-def use_rules(broker: Broker, *rules: tuple[str, str, str]) -> None:
+def use_rules(broker: Broker, *rules: tuple[str, str, str], keep: bool = False) -> None:
     """From the broker's next start on."""
-    made = tuple(AccessRule(clients=(a,), actions=(b,), objects=(c,)) for a, b, c in rules)
+    made = tuple(
+        AccessRule(clients=(a,), actions=(b,), objects=(c,), keep_ownership=keep)
+        for a, b, c in rules
+    )
     access = broker.settings.access.model_copy(update={"rules": made})
     broker.settings = broker.settings.model_copy(update={"access": access})
 
@@ -169,9 +172,15 @@ async def test_no_other_client_takes_a_name(
 
 
 @one_engine
-@pytest.mark.parametrize("with_list", [True, False])
+@pytest.mark.parametrize(("with_list", "keep"), [(True, False), (False, False), (False, True)])
 async def test_names_in_the_access_rules_are_reserved(
-    broker: Broker, alice: Client, mallory: Client, join: Join, lose: Lose, with_list: bool
+    broker: Broker,
+    alice: Client,
+    mallory: Client,
+    join: Join,
+    lose: Lose,
+    with_list: bool,
+    keep: bool,
 ) -> None:
     await alice.declare_exchange("news")
     await alice.close()
@@ -180,6 +189,7 @@ async def test_names_in_the_access_rules_are_reserved(
         ("bob", "consume", "exchange:news"),
         ("bob", "configure", "queue:jobs.*"),
         ("monitor", "peek", "queue:*"),
+        keep=keep,
     )
     await lose(with_list=with_list)
     for name in ("jobs.eu", "bob", "monitor", "admin"):
@@ -188,7 +198,9 @@ async def test_names_in_the_access_rules_are_reserved(
     with pytest.raises(AccessRefused):
         await mallory.declare_exchange("news")
     await mallory.declare_queue("other")
-    await (await join("bob")).declare_queue("jobs.eu")
+    await (bob := await join("bob")).declare_queue("jobs.eu")
+    with pytest.raises(AccessRefused):
+        await bob.declare_exchange("news")
     await (await join("alice" if with_list else "admin")).declare_exchange("news")
 
 

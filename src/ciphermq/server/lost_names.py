@@ -133,6 +133,8 @@ class LostNames:
             )
         if client == owner or access.is_administrator(client) or access.has_rules(client):
             return
+        if access.has_rule_to_declare(client, kind, name):  # a rule with `keep_ownership`
+            return
         if owner is not None:
             raise AccessRefused(
                 f"{client!r} may not declare {kind} {name!r}: it was that of "

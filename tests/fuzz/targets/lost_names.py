@@ -24,7 +24,10 @@ MUTATIONS = 60
 
 _EMPTY_BROKER = SimpleNamespace(queue={}.get, exchange={}.get, queues=list, exchanges=list)
 _NO_RULES = SimpleNamespace(
-    **dict.fromkeys(("is_named", "is_administrator", "has_rules", "has_object"), lambda *_: False)
+    **dict.fromkeys(
+        ("is_named", "is_administrator", "has_rules", "has_rule_to_declare", "has_object"),
+        lambda *_: False,
+    )
 )
 
 

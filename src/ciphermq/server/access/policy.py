@@ -327,6 +327,11 @@ class Access:
         """Whether rules replace ownership for `client`."""
         return any(rule.replaces_ownership for rule in self._rules_for(client))
 
+    def has_rule_to_declare(self, client: str, kind: str, name: str) -> bool:
+        """Whether a rule lets `client` declare this queue or exchange."""
+        rules = self._rules_for(client)
+        return any(rule.grants(("configure", "administer"), kind, name) for rule in rules)
+
     def is_named(self, client: str) -> bool:
         """Whether the configuration has this client id, and not just a pattern for it."""
         return client in self._named
