@@ -7,9 +7,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from ciphermq._common import disk
 from ciphermq.cli.main import run
 from ciphermq.client.identity import enrol, lookup
+from ciphermq.errors import IdentityNotFound
 from support.clients import deployment, template
 from support.deployment import Deployment
 
@@ -46,15 +49,27 @@ def test_sigterm_waits_for_the_import(deployment: Deployment, tmp_path: Path) ->
     assert names(tmp_path / "here") == ["alice"]
 
 
-def test_what_sigkill_leaves_is_no_identity_and_goes_with_the_next_import(
+def test_what_sigkill_leaves_goes_with_the_next_import(
     deployment: Deployment, tmp_path: Path
 ) -> None:
     parent = tmp_path / "home" / "identities"
     kill(importing(deployment, "alice", parent), signal.SIGKILL)
     assert list(parent.glob(".*/key.pem"))
-    assert [path for path in lookup.known(parent.parent) if path.parent == parent] == []
     assert run(importing(deployment, "bob", parent)) == 0
     assert names(parent) == ["bob"]
+
+
+@pytest.mark.parametrize("by_path", [False, True])
+def test_looking_for_the_identity_deletes_what_was_left(tmp_path: Path, by_path: bool) -> None:
+    parent = tmp_path / ("elsewhere" if by_path else "identities")
+    (left := parent / f".lost.ciphermq-incomplete.{'a' * 16}").mkdir(parents=True)
+    (left / "key.pem").touch()
+    with disk.new_directory(tmp_path / "other" / "identities" / "new") as under_way:
+        (under_way / "identity.toml").touch()
+        assert under_way not in lookup.known(tmp_path / "other")
+    with pytest.raises(IdentityNotFound):
+        lookup.find(str(parent / "lost") if by_path else "lost", tmp_path)
+    assert names(parent) == []
 
 
 def test_only_abandoned_directories_of_ours_are_deleted(tmp_path: Path) -> None:

@@ -133,7 +133,7 @@ def new_directory(path: Path) -> Iterator[Path]:
     Raises `FileExistsError` if `path` exists and is not an empty directory. What killed processes
     have left beside it is deleted.
     """
-    _remove_abandoned(path)
+    remove_abandoned(path.parent, path.name)
     if path.is_dir() and not any(path.iterdir()):
         path.rmdir()
     if path.exists() or path.is_symlink():
@@ -167,13 +167,13 @@ def is_incomplete(path: Path) -> bool:
     return path.match(f".*.{_TEMPORARY_PATTERN}")
 
 
-def _remove_abandoned(path: Path) -> None:
-    """Delete the unfinished directories beside `path` that no process is filling: they hold private
-    keys. Earlier releases did not mark theirs, so of those only the ones for `path` are known."""
+def remove_abandoned(parent: Path, target: str | None = None) -> None:
+    """Delete the unfinished directories in `parent` that no process is filling: they hold private
+    keys. Earlier releases did not mark theirs, so only those for the name `target` are known."""
     with suppress(OSError):
-        for each in filter(is_incomplete, list(path.parent.iterdir())):
+        for each in filter(is_incomplete, list(parent.iterdir())):
             name = each.name[1 : -_TEMPORARY_DIGITS - 1]
-            if name == path.name or name.endswith(_INCOMPLETE):
+            if name == target or name.endswith(_INCOMPLETE):
                 with suppress(OSError):
                     _remove_unless_locked(each)
 

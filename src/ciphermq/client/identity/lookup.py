@@ -37,6 +37,8 @@ def find(selector: str | None, home: Path) -> Path:
         for directory in _places(selector, home):
             if (directory / SETTINGS).is_file():
                 return directory
+    else:  # its import may have been killed
+        disk.remove_abandoned(Path(selector).parent)
     looked = ", ".join(str(place) for place in [Path(selector), *_places(selector, home)])
     names = ", ".join(dict.fromkeys(path.name for path in known(home)))
     raise IdentityNotFound(
@@ -47,10 +49,14 @@ def find(selector: str | None, home: Path) -> Path:
 
 
 def known(home: Path) -> Iterator[Path]:
-    """The directories of all identities that `find` finds by name."""
+    """The directories of all identities that `find` finds by name.
+
+    Deletes the keys that a killed import has left among them.
+    """
     yield from _in((home / "admin",))
     for parent in (home / "identities", user_directory()):
         if parent.is_dir():
+            disk.remove_abandoned(parent)
             yield from _in(sorted(parent.iterdir()))
 
 
