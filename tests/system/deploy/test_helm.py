@@ -269,3 +269,8 @@ async def test_the_sidecar_seals_for_the_key_that_the_broker_has(node: Node, blu
     assert b"anvils" not in stored.body
     (pins,) = node.deployment.home.parent.glob("proxy/var/lib/ciphermq/shop-*/trust.json")
     assert "billing" in pins.read_text()
+
+
+def test_reused_values_of_an_older_chart_keep_their_user() -> None:
+    values = {"uid": None, "automountServiceAccountToken": None}
+    assert "fsGroup: 7443" in helm("template", "queue", CHART, values=values).stdout

@@ -11,7 +11,8 @@ enableServiceLinks: false
 imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
 securityContext:
   runAsNonRoot: true
-  {{- with .Values.uid }}
+  {{- /* The reused values of 2.0.0b2 lack both keys, which is no request for an assigned uid. */}}
+  {{- with hasKey .Values "automountServiceAccountToken" | ternary .Values.uid (.Values.uid | default 7443) }}
   runAsUser: {{ int64 . }}
   runAsGroup: {{ int64 . }}
   # The files of a Secret belong to root: this group reads them, and writes to the volumes.

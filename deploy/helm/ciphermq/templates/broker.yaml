@@ -7,7 +7,8 @@ spec:
   # Two brokers with journals of their own would each have a part of the messages.
   replicas: 1
   # OrderedReady would wait for a pod that is not ready, instead of replacing it with its repair.
-  podManagementPolicy: Parallel
+  # An existing StatefulSet keeps its policy, since Kubernetes refuses to change it.
+  podManagementPolicy: {{ lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name | dig "spec" "podManagementPolicy" "Parallel" }}
   serviceName: {{ .Release.Name }}-metrics
   selector:
     matchLabels: {{- include "ciphermq.labels" (list $ "broker") | nindent 6 }}
