@@ -14,6 +14,7 @@ from ciphermq._common import disk
 from ciphermq.cli.broker import service
 from ciphermq.cli.main import run
 from ciphermq.server.settings import load_server_settings
+from ciphermq.server.storage.marker import INNER, Marker, write_marker
 from support.broker import running_broker
 from support.deployment import make_deployment
 
@@ -38,6 +39,13 @@ async def test_files_stay_with_their_owner(tmp_path):
         pass
     files = [each for place in places for each in place.rglob("*")]
     assert [each for each in files if each.stat().st_uid != SERVICE] == []
+
+
+def test_a_data_directory_without_a_catalog_is_a_services(tmp_path):
+    write_marker(tmp_path / "data" / INNER, Marker())
+    give_away(tmp_path / "data")
+    with disk.locked(lock := tmp_path / "data" / "a.lock"):
+        assert lock.stat().st_uid == SERVICE
 
 
 def test_a_service_gets_no_other_file_of_roots(tmp_path):

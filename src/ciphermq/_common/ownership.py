@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-_MARKS: Final = ("identity.toml", "ca.key", "server.key", "catalog.db")
+_MARKS: Final = ("identity.toml", "ca.key", "server.key", "catalog.db", "storage.marker")
 """Names by which the directories of an identity, a CA, a broker and its data are known."""
 
 
