@@ -14,7 +14,7 @@ import pytest
 from ciphermq import Client, Inbox, Outbox, PostgresOutbox, Receipts, connect
 from ciphermq._common.clock import now_ms
 from ciphermq.crypto import receipts
-from ciphermq.errors import BatchExpired, KeyMissing, UsageError
+from ciphermq.errors import BatchExpired, KeyMissing, NoReceipt, UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.body import Body
 from ciphermq.protocol.receipt import SettledRange
@@ -68,6 +68,23 @@ async def test_a_failed_message_is_sent_again_under_its_id_and_number(
     assert worker.handled == [(third, b"3"), (first, b"1")]
     assert [number for _, number in worker.places.values()] == [3, 1]
     assert (stored.codes(), payloads_kept(stored)) == (["cancelled"], 0)
+
+
+async def test_messages_that_were_retried_one_by_one_can_fail_together(
+    alice: Client, bob: Client, inbox: Inbox, make_outbox: MakeOutbox
+) -> None:
+    stored = make_outbox(receipts=ONCE)
+    sent = stored.add_many([b"1", b"2", b"3"])
+    await relayed(alice, stored)
+    assert [stored.outbox.retry(each) for each in sent] == [1, 1, 1]
+    stored.sql("UPDATE @waiting SET sent_ms = 1, again_ms = 1")  # sent long ago
+    with pytest.raises(NoReceipt):
+        await alice.drain(stored.outbox, limit=TIMEOUT)
+    await bob.purge("bob")
+    assert stored.outbox.retry(*sent) == 3
+    async with Worker(bob, inbox) as worker:
+        await relayed(alice, make_outbox(receipts=NEVER_AGAIN))
+    assert worker.handled == list(zip(sent, [b"1", b"2", b"3"], strict=True))
 
 
 async def test_what_ends_a_failed_payload(

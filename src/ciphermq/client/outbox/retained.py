@@ -63,9 +63,11 @@ def retain(condition: str, now_ms: int) -> Operation[None]:
         f"FROM ciphermq_outbox_waiting WHERE {condition} AND id IS NOT NULL"
         f" AND data_key IS NOT NULL AND (expires_ms = 0 OR expires_ms > {now_ms:d})"
     )
+    # Each `retry` of a part of a row makes a copy of it, and PostgreSQL refuses two in one insert.
     yield Sql(
         f"INSERT INTO ciphermq_outbox_retained (attempts, {_COLUMNS})"
-        f" SELECT attempts, {_COLUMNS} {rows} ORDER BY seq"
+        f" SELECT attempts, {_COLUMNS} FROM ciphermq_outbox_waiting"
+        f" WHERE seq IN (SELECT min(seq) {rows} GROUP BY id, route) ORDER BY seq"
         " ON CONFLICT (id, route) DO UPDATE SET attempts = 1"
     )
     yield Sql(
