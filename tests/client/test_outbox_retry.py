@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import sqlite3
 import sys
 from collections.abc import Iterator
@@ -20,10 +21,11 @@ from ciphermq.protocol.body import Body
 from ciphermq.protocol.receipt import SettledRange
 from support.broker import TIMEOUT, Broker
 from support.clients import Join
-from support.databases import Database
+from support.databases import Database, url_of
 from support.deployment import Deployment
 from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox, until
 from support.passing_days import Calendar, calendar
+from support.postgres import PASSWORD
 from support.released import environment
 from support.scheduled import schedule
 
@@ -222,6 +224,23 @@ async def test_tables_that_are_not_migrated_work_as_before(
             stored.add(b"after")
             await relay.drained(TIMEOUT)
         assert [each.retryable for each in stored.outbox.failed()] == [False, True]
+
+
+async def test_a_role_without_rights_on_the_new_table_works_as_before(
+    alice: Client, bob: Client, database: Database, caplog: pytest.LogCaptureFixture
+) -> None:
+    role = f"role_{secrets.token_hex(6)}"
+    database.execute(
+        f"{PostgresOutbox.schema_sql()} CREATE ROLE {role} LOGIN PASSWORD $${PASSWORD}$$;"
+        f" GRANT ALL ON ALL TABLES IN SCHEMA public TO {role};"
+        f" REVOKE ALL ON ciphermq_outbox_retained FROM {role}"
+    )
+    url = url_of(database.name, database.server.port, user=role)
+    with ExitStack() as stack:
+        stored = AnyOutbox(stack, url, alice.identity)
+        stored.add(b"x")
+        assert (await alice.drain(stored.outbox), stored.codes()) == (1, [])
+    assert "no rights" in caplog.text
 
 
 RELEASED_RELAY = """

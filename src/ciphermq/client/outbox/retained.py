@@ -22,11 +22,15 @@ FIND_TABLE: Final = (
     " = (SELECT relnamespace FROM pg_catalog.pg_class"
     " WHERE oid = 'ciphermq_outbox_waiting'::regclass)"
 )
-"""`sqlite_tables` replaces this statement with SQLite's."""
+
+FIND_USABLE_TABLE: Final = f"{FIND_TABLE} AND has_table_privilege(oid, 'SELECT')"
+"""A role that was granted its rights table by table has none on a new table, and must go on
+working. `sqlite_tables` replaces this statement with SQLite's."""
 
 NOT_MIGRATED: Final = (
-    "the table ciphermq_outbox_retained is missing, so failed messages lose their payloads: call "
-    "the outbox's `create_tables()`, or put `schema_sql(since=1)` into a migration"
+    "the table ciphermq_outbox_retained is missing or this role has no rights on it, so failed "
+    "messages lose their payloads: call the outbox's `create_tables()` or put "
+    "`schema_sql(since=1)` into a migration, and grant SELECT, INSERT, UPDATE and DELETE on it"
 )
 
 PINNED_MS: Final = 1 << 62
@@ -45,8 +49,8 @@ _RETRYABLE: Final = MAY_BE_SENT + (
 
 
 def has_table() -> Operation[bool]:
-    """Whether the table exists. Nothing caches the answer, so a migration needs no restart."""
-    return bool((yield Sql(FIND_TABLE)))
+    """Whether the table can be used. Nothing caches that, so a migration needs no restart."""
+    return bool((yield Sql(FIND_USABLE_TABLE)))
 
 
 def retryable(now_ms: int) -> Operation[str]:

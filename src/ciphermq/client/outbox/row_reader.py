@@ -358,13 +358,14 @@ def _grouped(rows: Iterable[StoredRow], batches: int) -> list[BatchGroup[StoredR
 
 
 def _used_keys() -> Operation[list[tuple[bytes, str]]]:
-    now, tables, unpinned = now_ms(), [_WAITING], ""
+    now, tables = now_ms(), [_WAITING]
     if (yield from retained.has_table()):
         yield from retained.sweep(now)
         tables.append(_RETAINED)
         unpinned = f" AND id NOT IN (SELECT DISTINCT data_key FROM {_RETAINED})"
     else:
         _log.warning("the outbox's tables are not migrated", reason=retained.NOT_MIGRATED)
+        unpinned = f" AND made_ms <> {retained.PINNED_MS}"  # another role may have retained rows
     # These keys were pinned, or are from a clock that was ahead.
     yield Sql(f"UPDATE ciphermq_outbox_key SET made_ms = {now:d} WHERE made_ms > {now:d}{unpinned}")
     yield Sql(

@@ -141,7 +141,7 @@ _PARAMETER: Final = re.compile(r"\$(\d+)")
 @lru_cache(maxsize=64)
 def _for_sqlite(statement: str) -> tuple[str, list[int]]:
     """The statement, and which value each ``?`` takes. Some Pythons warn of ``?1``."""
-    if statement == retained.FIND_TABLE:
+    if statement == retained.FIND_USABLE_TABLE:
         return "SELECT 1 FROM sqlite_master WHERE name = 'ciphermq_outbox_retained'", []
     order = [int(number) - 1 for number in _PARAMETER.findall(statement)]
     return _PARAMETER.sub("?", _CAST.sub("", statement)), order
