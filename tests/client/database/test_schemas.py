@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 from collections.abc import Iterator
 from typing import Any
 
@@ -99,6 +100,15 @@ async def test_every_driver_runs_the_migrations(database: Database, driver: str)
         for kind in (PostgresOutbox, PostgresInbox):
             await app.execute(kind.schema_sql())
     assert {("ciphermq_inbox_done",), ("ciphermq_outbox_waiting",)} < tables_in(database, "public")
+
+
+@pytest.mark.parametrize("how", ["split at semicolons", "pasted into Python"])
+def test_a_migration_may_split_or_quote_the_text(database: Database, how: str) -> None:
+    text = PostgresOutbox.schema_sql() + PostgresInbox.schema_sql()
+    parts = text.split(";")[:-1] if "split" in how else [ast.literal_eval(f'"""{text}"""')]
+    for statement in parts:
+        database.execute(statement)
+    assert {("ciphermq_inbox_done",), ("ciphermq_outbox_retained",)} < tables_in(database, "public")
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg-async", "django", "sqlalchemy"])

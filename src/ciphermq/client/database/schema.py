@@ -19,6 +19,7 @@ from ciphermq.errors import InboxError, StoreError, UsageError
 _LOCK: Final = int.from_bytes(b"ciphermq"[:4] + b"tabl", "big")
 """The advisory lock of those who create tables: ``IF NOT EXISTS`` fails in a race."""
 
+_ESCAPES: Final = str.maketrans({"\\": "\\\\", "'": "''", ";": r"\x3B"})
 
 _NO_SHADOW: Final = """\
 IF to_regclass(quote_ident(current_schema()) || '.{entries}') IS NULL
@@ -90,6 +91,7 @@ class TableSet:
         """The statements that lead from version `since` to the present one, as one block.
 
         SQLAlchemy prepares whatever it gives to asyncpg, and only one statement can be prepared.
+        Other migrations split the text at its semicolons, so those inside the block are escaped.
         """
         if not 0 <= since <= self.version:
             raise UsageError(
@@ -100,7 +102,8 @@ class TableSet:
         if self._entries and not since:
             statements.insert(0, _NO_SHADOW.format(name=self.name, entries=self._entries))
         body = "".join(f"{statement};\n" for statement in statements)
-        return body and f"DO $ciphermq$ BEGIN\n{body}END $ciphermq$;\n"
+        block = f"BEGIN /* ; is a semicolon */\n{body}END"
+        return body and f"DO E'{block.translate(_ESCAPES)}';\n"
 
     def create(self) -> Operation[None]:
         """Create or upgrade the tables. It changes nothing if they are up to date."""
