@@ -8,6 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import asyncpg
 import psycopg
 import pytest
 import sqlalchemy
@@ -150,8 +151,32 @@ def test_an_engines_protection_is_not_dropped(url: str) -> None:
             place_of(engine_of(driver, url, connect_args=arguments))
     with pytest.raises(UsageError, match="channel_binding"):
         place_of(engine_of("psycopg", url, connect_args={"channel_binding": "require"}))
-    with pytest.raises(UsageError, match="creator"):
-        place_of(engine_of("psycopg", url, creator=lambda: psycopg.connect(url)))
+
+
+def with_creator(driver: str, url: str, target: str) -> Any:
+    """An engine that names `url`, and connects to `target`."""
+    if driver == "asyncpg":
+        return engine_of(driver, url, async_creator=lambda: asyncpg.connect(target))
+    return engine_of(driver, url, creator=lambda: psycopg.connect(target))
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_an_engines_creator_counts(url: str, database: Database, driver: str) -> None:
+    for named in (url, url_of("another", database.server.port, user="nobody")):
+        engine = with_creator(driver, named, f"{url}?options=-csearch_path%3Da,public")
+        assert place_of(engine) == ("a,public", USER, database.name)
+
+
+def test_a_connection_that_a_creator_shares_is_left_alone(
+    url: str, database: Database, caplog: pytest.LogCaptureFixture
+) -> None:
+    with psycopg.connect(url) as shared:
+        options = {"creator": lambda: shared, "poolclass": sqlalchemy.StaticPool}
+        assert place_of(engine_of("psycopg", url, **options))[2] == database.name
+        assert "only the engine's URL" in caplog.text
+        with pytest.raises(UsageError, match="creator"):
+            place_of(engine_of("psycopg", url.rpartition("/")[0], **options))
+        assert not shared.closed
 
 
 def test_an_engine_with_asyncpg_ignores_what_asyncpg_ignores(
@@ -191,3 +216,11 @@ def test_the_systems_cas_verify_the_servers_name(
             place_of(url)
         with pytest.raises(UsageError, match="verify-full"):
             place_of(f"{url}&sslmode=require")
+        plain = url_of("postgres", server.port).replace("127.0.0.1", "localhost")
+        verified = f"{plain}?sslmode=verify-full&sslrootcert={tmp_path}/cas"
+        for driver in ("psycopg", "asyncpg"):
+            engine = with_creator(driver, f"{plain}?sslmode=disable", verified)
+            with closing(OwnConnection(engine, TABLES)) as own:
+                assert own.run(
+                    query("SELECT FROM pg_stat_ssl WHERE ssl AND pid = pg_backend_pid()")
+                )

@@ -49,11 +49,14 @@ class DatabaseAddress:
         self.has_password = bool(self._given.get("password"))
         self._use({name: value for name, value in self._given.items() if value})
 
-    def completed(self) -> DatabaseAddress:
-        """The address with all that the application's library would add to it now."""
+    def completed(self, arguments: Mapping[str, Any] | None = None) -> DatabaseAddress:
+        """The address with all that the application's library would add to it now.
+
+        `arguments` are those that an engine gives to its driver.
+        """
         full, given = copy.copy(self), dict(self._given)
-        if self.engine is not None:
-            more, full.arguments = _of_arguments(engines.arguments(self.engine))
+        if arguments:
+            more, full.arguments = _of_arguments(arguments)
             given |= more
         full.has_password = bool(given.get("password")) or "password" in full.arguments
         defaults = environment.defaults(given.get("service"), libpq=self._libpq)
@@ -193,7 +196,7 @@ def _of_arguments(arguments: Mapping[str, Any]) -> tuple[dict[str, str], dict[st
             values = value if isinstance(value, list | tuple) else [value]
             settings[name] = ",".join(map(str, values))
     for name, value in _with_libpq_names(settings).items():
-        rules.check(name, value, "the engine's connect_args")
+        rules.check(name, value, "SQLAlchemy's engine")
     return settings, objects
 
 

@@ -280,8 +280,8 @@ class _DatabaseSession:
             return
         try:
             async with asyncio.timeout(DATABASE_CONNECT):
-                self._address = await threads.in_thread(self._given.completed)
-                self._local = await engines.session_settings(engine)
+                arguments, self._local = await engines.settings_of(engine)
+            self._address = self._given.completed(arguments)
         except CipherMQError:
             raise
         except Exception as error:  # of the application's listeners, or its driver

@@ -1,14 +1,32 @@
-"""What an engine of SQLAlchemy adds to its URL: `connect_args`, and the work of its listeners."""
+"""What an engine of SQLAlchemy adds to its URL.
+
+If the application's code takes part in connecting, as a `creator` or a listener does, the engine
+makes one connection, and its settings are copied.
+"""
 
 from __future__ import annotations
 
 import inspect
+import socket
 from contextlib import closing
 from importlib import import_module
-from typing import Any
+from typing import Any, NamedTuple
 
 from ciphermq._common import threads
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.database import failures
 from ciphermq.errors import UsageError
+
+_log = get_logger("client")
+
+
+class EngineSettings(NamedTuple):
+    """How an engine connects."""
+
+    arguments: dict[str, Any]
+    """The driver's arguments, which override the URL."""
+    session: dict[str, str]
+    """The role and the search path, if the application's code may set them."""
 
 
 def engine_of(where: object) -> Any:
@@ -17,49 +35,96 @@ def engine_of(where: object) -> Any:
     return engine if hasattr(engine, "dialect") and hasattr(engine, "pool") else None
 
 
-def arguments(engine: Any) -> dict[str, Any]:
-    """The driver's arguments that don't come from the URL. Calls the `do_connect` listeners."""
+async def settings_of(engine: Any) -> EngineSettings:
+    """Find the engine's present settings. This may run the application's code."""
+    arguments = _connect_args(engine)
+    if arguments is None and not _makes_new_connections(engine):
+        return EngineSettings(_url_alone(engine), {})
+    listeners = (*engine.pool.dispatch.connect, *engine.pool.dispatch.checkout)
+    built_in = all(getattr(each, "__module__", "").startswith("sqlalchemy.") for each in listeners)
+    if engine.dialect.dispatch.do_connect:
+        arguments = None
+    if arguments is not None and built_in:
+        return EngineSettings(arguments, {})
+    run = import_module("sqlalchemy.util").greenlet_spawn if engine.dialect.is_async else None
+    settings: EngineSettings = await (run or threads.in_thread)(_ask, engine, arguments)
+    return settings
+
+
+def _connect_args(engine: Any) -> dict[str, Any] | None:
+    """None: the engine has a `creator`, or this version of SQLAlchemy keeps them elsewhere."""
     # SQLAlchemy keeps `connect_args` only in the closure of the function that connects.
     creator = getattr(engine.pool, "_creator", None)
     is_usual = inspect.isfunction(creator) and creator.__module__ == "sqlalchemy.engine.create"
     kept = inspect.getclosurevars(creator).nonlocals if creator and is_usual else {}
     if "cparams" not in kept:
-        raise _opaque("a `creator` or a pool of its own")
-    positional, of_url = engine.dialect.create_connect_args(engine.url)
-    given, keywords = list(positional), dict(kept["cparams"])
-    for listener in engine.dialect.dispatch.do_connect:
-        connection = listener(engine.dialect, None, given, keywords)
-        if connection is not None:
-            connection.close()
-        if connection is not None or given != list(positional):
-            raise _opaque("a `do_connect` listener that does more than set keyword arguments")
-    return {name: value for name, value in keywords.items() if value != of_url.get(name)}
+        return None
+    _, of_url = engine.dialect.create_connect_args(engine.url)
+    return {name: value for name, value in kept["cparams"].items() if value != of_url.get(name)}
 
 
-def _opaque(what: str) -> UsageError:
-    return UsageError(
-        f"SQLAlchemy's engine has {what}, so CipherMQ can't tell where and how it connects: give "
-        "a URL with the same server, role, schema and TLS settings in place of the engine"
-    )
+def _makes_new_connections(engine: Any) -> bool:
+    """Whether its `creator` may be called. That of a `StaticPool` may return a connection that is
+    in use, and that of a `NullPool` may borrow from a pool in the application's event loop."""
+    pools = import_module("sqlalchemy.pool")
+    if isinstance(engine.pool, pools.NullPool):
+        return not engine.dialect.is_async
+    return isinstance(engine.pool, pools.QueuePool)
 
 
-async def session_settings(engine: Any) -> dict[str, str]:
-    """The role and the search path of the engine's connections, if a listener may set them."""
-    listeners = (*engine.pool.dispatch.connect, *engine.pool.dispatch.checkout)
-    if all(getattr(each, "__module__", "").startswith("sqlalchemy.") for each in listeners):
-        return {}
-    run = import_module("sqlalchemy.util").greenlet_spawn if engine.dialect.is_async else None
-    settings: dict[str, str] = await (run or threads.in_thread)(_ask, engine)
-    return settings
+def _url_alone(engine: Any) -> dict[str, Any]:
+    remedy = "give a URL with the same server, role, schema and TLS settings in place of the engine"
+    problem = "CipherMQ can't read the settings of the `creator` or listener of SQLAlchemy's engine"
+    if not engine.url.database:
+        raise UsageError(f"{problem}: {remedy}")
+    _log.warning("only the engine's URL is used", reason=f"{problem}: {remedy}")
+    return _connect_args(engine) or {}
 
 
-def _ask(engine: Any) -> dict[str, str]:
+def _ask(engine: Any, arguments: dict[str, Any] | None) -> EngineSettings:
     # The engine's own connections may all be in use, or belong to another event loop.
     pool = engine.pool.recreate()
     try:
         with closing(pool.connect()) as connection:
+            if arguments is None:
+                arguments = _arguments_of(connection.driver_connection) or _url_alone(engine)
             cursor = connection.cursor()
             cursor.execute("SELECT current_setting('role'), current_setting('search_path')")
-            return dict(zip(("role", "search_path"), cursor.fetchone(), strict=True))
+            role, path = cursor.fetchone()
+            return EngineSettings(arguments, {"role": role, "search_path": path})
     finally:
         pool.dispose()
+
+
+def _arguments_of(connection: Any) -> dict[str, Any] | None:
+    """The arguments that lead where this connection does; None for an unknown driver."""
+    library = failures.library(connection)
+    if library == "asyncpg":
+        return _of_asyncpg(connection)
+    if library not in ("psycopg", "psycopg2"):
+        return None
+    info = connection.info
+    found = dict(info.get_parameters() if library == "psycopg" else info.dsn_parameters)
+    found.pop("service", None)  # its settings are among the others
+    # psycopg adds the address that it has resolved. TLS needs the name, to verify and to route.
+    if found.get("sslmode") == "verify-full" or _resolves_to(info.host, found.get("hostaddr")):
+        found.pop("hostaddr", None)
+    return {"host": info.host, "port": info.port, "password": info.password or None} | found
+
+
+def _resolves_to(host: str, address: str | None) -> bool:
+    try:
+        return bool(address) and any(it[4][0] == address for it in socket.getaddrinfo(host, None))
+    except OSError:
+        return False
+
+
+def _of_asyncpg(connection: Any) -> dict[str, Any]:
+    address, login = connection._addr, connection._params  # noqa: SLF001 - there is no public way
+    host, port = address.rsplit("/.s.PGSQL.", 1) if isinstance(address, str) else address
+    context = connection._transport.get_extra_info("sslcontext")  # noqa: SLF001
+    names = "user", "password", "database", "server_settings", "krbsrvname", "gsslib"
+    found = {name: getattr(login, name) for name in names} | {"host": host, "port": port}
+    if context is not None:
+        found |= {"ssl": context, "direct_tls": login.ssl_negotiation == "direct"}
+    return {name: value for name, value in found.items() if value}
