@@ -50,6 +50,15 @@ async def test_any_error_is_excused_while_the_database_is_down(database: Databas
             assert await excused(stale, "another")
 
 
+async def test_an_address_that_has_never_worked_excuses_no_bug(database: Database) -> None:
+    """A Celery worker uses the Inbox's own connection only for this question."""
+    async with database_link(database.server.port) as link:
+        link.switch(None)
+        with PostgresInbox(url_of(database.name, link.port)) as inbox:
+            assert not await asyncio.to_thread(inbox.is_outage, KeyError())
+            assert await asyncio.to_thread(inbox.is_outage, psycopg.OperationalError())
+
+
 def test_a_database_that_only_refuses_new_connections_is_down(
     inbox: PostgresInbox, database: Database
 ) -> None:

@@ -95,6 +95,12 @@ class OwnConnection:
         session = self._session
         return -math.inf if session is None else session.interrupted_at
 
+    @property
+    def has_connected(self) -> bool:
+        """Whether the address is known to lead to a database."""
+        session = self._session
+        return session is not None and session.last_host is not None
+
     def probe(self, *, anew: bool) -> None:
         """Raise a temporary error unless the database takes writes, and with `anew` connections."""
         with self._starting:
@@ -138,7 +144,7 @@ class _DatabaseSession:
     def __init__(self, owner: OwnConnection, address: DatabaseAddress, tables: TableSet) -> None:
         self.interrupted_at = -math.inf
         self._given = self._address = address
-        self._last_host: tuple[str | None, int | None] | None = None
+        self.last_host: tuple[str | None, int | None] | None = None
         self._local: dict[str, str] = {}
         """The role and the search path that each transaction sets, if the login doesn't."""
         self._tables = tables
@@ -245,7 +251,7 @@ class _DatabaseSession:
         await self._complete_address()
         fetched = await self._fetch_password()
         reasons, temporary, refused = [], False, False
-        for host in sorted(self._address.hosts, key=lambda each: each != self._last_host):
+        for host in sorted(self._address.hosts, key=lambda each: each != self.last_host):
             try:
                 async with asyncio.timeout(DATABASE_CONNECT):
                     await self._connect_to(*host)
@@ -259,7 +265,7 @@ class _DatabaseSession:
                     f"a setting in the address of {self._address} has a value that is not allowed"
                 ) from None
             else:
-                self._last_host = host
+                self.last_host = host
                 return
         if refused and self._password is not None:
             self._password = None

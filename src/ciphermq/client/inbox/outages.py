@@ -55,8 +55,9 @@ class OutageProbe:
             # A server that is shutting down, or has no free slot, only refuses new connections.
             self._own.probe(anew=disconnected)
         except CipherMQError as answer:
-            # If our own login is refused, the handler's error is the only evidence.
-            down = isinstance(answer, InboxError) and answer.temporary
+            # If our own login is refused, or our address has never worked and may be wrong, the
+            # handler's error is the only evidence.
+            down = isinstance(answer, InboxError) and answer.temporary and self._own.has_connected
             return down or failures.is_database_failure(error)
         recovering = clock.source.monotonic() - self._own.interrupted_at < _RECOVERY
         return recovering and any(map(failures.is_temporary, errors)) and self._excuses(message_id)
