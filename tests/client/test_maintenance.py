@@ -10,10 +10,12 @@ from cryptography import x509
 
 import ciphermq
 from ciphermq.client import connect
+from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.maintenance.scheduler import Job, Trigger
 from ciphermq.client.renewal_agent import run_once
 from ciphermq.crypto.pki import names, renewal_request, renewing
-from ciphermq.errors import CertificateError, IdentityError, Unavailable
+from ciphermq.errors import CertificateError, IdentityError, Unavailable, WaitTimeout
+from ciphermq.protocol.cmq2 import frames
 from support.broker import TIMEOUT, Broker, running_broker
 from support.deployment import Deployment
 from support.self_renewal import ago, enrolled_deployment, request_of, taking_crls
@@ -86,3 +88,19 @@ async def test_an_outbox_fetches_the_certificate_that_waits(
                 await asyncio.to_thread(job)
             await run_once(made.authority, broker.url, recover=True)
         await asyncio.to_thread(job)
+
+
+async def test_a_request_times_out_at_a_broker_that_replaces_every_connection(
+    deployment: Deployment, broker: Broker
+) -> None:
+    async with connect(broker.url, identity=deployment.load("alice")) as alice:
+        context = alice._context
+
+        async def unanswered(connection: BrokerConnection) -> None:
+            assert alice.connections < 3, "the request is repeated after its timeout"
+            connection.on_frame(frames.Reconnect())
+            await broker.until(lambda _: not connection.alive)
+            await connection.request(frames.CrlGet)
+
+        with pytest.raises(WaitTimeout, match="not answered"):
+            await context._repeat(unanswered, 0.0)

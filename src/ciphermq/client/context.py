@@ -32,6 +32,7 @@ from ciphermq.errors import (
     ConnectionLost,
     TlsFailed,
     TokenAway,
+    WaitTimeout,
 )
 from ciphermq.protocol.cmq2.frames import Request
 from ciphermq.transport.options import LinkOptions
@@ -156,6 +157,10 @@ class ClientContext:
                 connection = await self.connection.wait_connected(max(0.0, deadline - loop.time()))
                 with suppress(ConnectionLost):
                     return await work(connection)
+                # A broker that replaces each connection before it ends could otherwise hold up a
+                # request for ever, and with it the deletion of old keys.
+                if loop.time() > deadline and self.connection.current is not None:
+                    raise WaitTimeout(f"the broker has not answered a request within {limit:g} s")
             raise ConnectionLost("the client was closed before the answer came")
 
         return await while_unavailable(attempt, limit if retry else 0.0)
