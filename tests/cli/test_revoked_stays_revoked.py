@@ -11,10 +11,12 @@ import pytest
 from ciphermq.cli.broker import archive
 from ciphermq.cli.main import run
 from ciphermq.client.identity import enrol, files
+from ciphermq.client.identity.identity import Identity
 from ciphermq.client.renewal_agent import run_once
 from ciphermq.crypto.pki import forgotten, keyfile, renewing
 from ciphermq.crypto.pki.authority import Authority
-from ciphermq.errors import AuthorityError, CertificateError
+from ciphermq.errors import AuthorityError, CertificateError, PreconditionFailed
+from ciphermq.protocol.signedrecord import MAX_VERSION
 from ciphermq.server.assembly import assemble
 from ciphermq.server.settings import load_server_settings
 from support import odd_certificates as odd
@@ -132,3 +134,23 @@ async def test_the_timers_crl_outlasts_the_data(tmp_path: Path, after: str) -> N
     server = assemble(load_server_settings(made.config), None, made.config)
     with pytest.raises(CertificateError, match="revoked"):
         server._tls.verifier().check_not_revoked(eve)
+
+
+async def test_a_thiefs_highest_version_does_not_block_the_name(tmp_path: Path) -> None:
+    made = make_deployment(tmp_path, ["alice"])
+    path, stolen = made.identity("alice"), certificate_of(made, "alice").serial_number
+    thief = Identity.load(shutil.copytree(path, tmp_path / "thief"))
+    highest = thief.make_key_record(now_ms(), after=MAX_VERSION - 1)
+    enrol.renew_with_new_key(path, authority=made.authority, now_ms=now_ms(), passphrase=None)
+    first, second = (made.load("alice").make_key_record(now_ms()) for _ in range(2))
+    async with running_broker(made) as broker:
+        keys = broker.server.context.keys
+        await keys.put("alice", highest, now_ms())
+        with pytest.raises(PreconditionFailed):
+            await keys.put("alice", first, now_ms())
+        await broker.server._tls.adopt([made.authority.issue_crl(now_ms=now_ms(), revoke=[stolen])])
+        for record in (first, first, second):
+            await keys.put("alice", record, now_ms())
+            assert await keys.get("alice") == record
+        with pytest.raises(PreconditionFailed):
+            await keys.put("alice", first, now_ms())

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto import group_records, key_records
+from ciphermq.crypto.pki import names
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
     AccessRefused,
@@ -36,7 +37,7 @@ from ciphermq.errors import (
     ResourceLimit,
     Unavailable,
 )
-from ciphermq.protocol import grouprecord
+from ciphermq.protocol import grouprecord, keyrecord
 from ciphermq.protocol.grouprecord import GroupRecord
 from ciphermq.protocol.ids import group_owner, is_receiver
 from ciphermq.protocol.topology import QueueSpec
@@ -130,10 +131,43 @@ class KeyDirectory:
         # vain.
         await self._make_inbox(client, client, "your inbox")
         with _refusing("the key record"):
-            await self._catalog.put_key(client, verified.version, record)
+            try:
+                await self._catalog.put_key(client, verified.version, record)
+            except KeyRecordRolledBack:
+                if not await self._put_after_former_key(client, record, now_ms):
+                    raise
         self._lost_names.note("queue", client)
         self._engine.tell_servers(_KEY_NOTICE + client)
         _log.info("key registered", client=client, version=verified.version)
+
+    async def _put_after_former_key(self, client: str, record: bytes, now_ms: int) -> bool:
+        """Store a verified record that only the version of a former certificate key keeps out, and
+        return whether it is stored.
+
+        The thief of that key may have signed the highest version, which would block the name for
+        good. The catalog's version must rise, so it is then ahead of the record's.
+        """
+        stored = await self._catalog.get_key(client)
+        if stored == record:
+            return True
+        if not stored or not self._supersedes(record, stored, now_ms):
+            return False
+        versions = (each.version for each in await self._catalog.keys() if each.client == client)
+        version = max(versions, default=0) + 1
+        return await self._catalog.replace_key(client, version, record, expected=stored)
+
+    def _supersedes(self, record: bytes, stored: bytes, now_ms: int) -> bool:
+        """Whether `stored` has a lower version, or is an invalid record of another key."""
+        new, old = keyrecord.parse(record), keyrecord.parse(stored)
+        if new.record.version > old.record.version:
+            return True
+        try:
+            key_records.verify(
+                stored, expected_client=new.record.client, verifier=self._verifier(), now_ms=now_ms
+            )
+        except KeyRecordError:
+            return not key_records.is_signed_by(old, names.load(new.chain[0]))
+        return False
 
     async def registered(self, client: str) -> bool:
         """Whether a client or group of that name was ever registered, so that others seal for
