@@ -154,3 +154,17 @@ async def test_a_thiefs_highest_version_does_not_block_the_name(tmp_path: Path) 
             assert await keys.get("alice") == record
         with pytest.raises(PreconditionFailed):
             await keys.put("alice", first, now_ms())
+
+
+def test_a_restored_ca_learns_a_key_that_was_added_and_revoked_after_its_backup(
+    tmp_path: Path,
+) -> None:
+    made = make_deployment(tmp_path)
+    restored = Authority.open(shutil.copytree(made.ca_dir, tmp_path / "backup"), None)
+    made.add("eve")
+    made.revoke("eve")
+    restored.catch_up(made.authority.revocation_list(), now_ms())
+    for shown in ([], [certificate_of(made, "eve")]):
+        forgotten.revoke_for_revoked_keys(restored, shown, now_ms())
+    with pytest.raises(AuthorityError, match="revoked"):
+        enrol.renew(made.identity("eve"), authority=restored, now_ms=now_ms())

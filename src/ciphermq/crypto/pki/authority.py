@@ -42,7 +42,7 @@ from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.enrolment import Enrolment
 from ciphermq.crypto.pki.issued import ISSUED, Issued, IssuedCertificates, issued_as
 from ciphermq.crypto.pki.profiles import CRL_LIFETIME
-from ciphermq.crypto.pki.revoked_keys import RevokedKeys, reason_in
+from ciphermq.crypto.pki.revoked_keys import RevokedKeys, reason_in, store_unrecorded
 from ciphermq.crypto.pki.verify import ChainVerifier, key_sha256
 from ciphermq.errors import AuthorityError, CertificateError, RevocationListStale
 
@@ -185,6 +185,11 @@ class CaDirectory:
         if self._revoked_keys is None or self._revoked_keys[0] is not crl:
             self._revoked_keys = crl, RevokedKeys(self.path, self._issued, self.revocations())
         return self._revoked_keys[1]
+
+    def keep_revoked(self, certificate: x509.Certificate) -> None:
+        """Store a revoked certificate that `issued` lacks, so that its key counts as revoked."""
+        store_unrecorded(self.path, certificate)
+        self._revoked_keys = None
 
     def issued_serials(self) -> set[int]:
         """The serial numbers of `issued`."""

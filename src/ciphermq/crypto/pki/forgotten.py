@@ -21,9 +21,15 @@ def revoke_for_revoked_keys(
     authority: Authority, shown: Iterable[x509.Certificate], now_ms: int
 ) -> list[x509.Certificate]:
     """Revoke those certificates that this CA has signed for a revoked key, and return them."""
-    keys, revoked = authority.revoked_keys(), authority.revocation_list().serials
+    shown, revoked = dict.fromkeys(shown), authority.revocation_list().serials
+    # Of a key that was certified and revoked after the backup, the CRL has only a serial number.
+    unrecorded = revoked - authority.issued_serials()
+    for each in shown:
+        if each.serial_number in unrecorded and names.issued_by(each, authority.certificate):
+            authority.keep_revoked(each)
+    keys = authority.revoked_keys()
     found: dict[x509.ReasonFlags, list[x509.Certificate]] = {}
-    for each in dict.fromkeys(shown):
+    for each in shown:
         if each.serial_number in revoked:
             continue
         own = issued_as(each)
