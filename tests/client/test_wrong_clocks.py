@@ -180,3 +180,16 @@ async def test_a_client_that_connected_while_all_clocks_were_ahead_goes_on(
             await bob._context.maintenance.run(Trigger.HOURLY)
         await bob.sender("bob").send(SECRET)
         assert bob.connections == 2
+
+
+@pytest.mark.parametrize("days", [0, 6])
+def test_only_its_holders_clock_gives_a_mount_an_older_certificate(
+    tmp_path: Path, days: int
+) -> None:
+    made = enrolled_deployment(tmp_path, ["alice"], days_ago=20)
+    path, older = made.identity("alice"), certificate_of(made, "alice")
+    newer = enrol.renew(path, authority=made.authority, now_ms=ago(-days)).certificate
+    (path / "cert.pem.former").unlink()
+    with ahead(days - 6):
+        renewed_mounts.update(path, made.authority)
+    assert made.load("alice").certificate == (older if days else newer)

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from ciphermq._common import disk
 from ciphermq._common.clock import now_ms
 from ciphermq.client.identity import files
-from ciphermq.crypto.pki import crl_file, dates, renewing
+from ciphermq.crypto.pki import certificate_file, crl_file, dates, renewing
 from ciphermq.crypto.pki.authority import CaDirectory
 from ciphermq.crypto.pki.renewal_request import is_later
 
@@ -36,13 +36,16 @@ def update(directory: Path, authority: CaDirectory, *, doubts_clock: bool = Fals
     with authority.newest_crl() as crl:
         found = list(_certificates(directory, authority))
         for path, present, newest in found:
-            # A mount's certificate may have been issued while the clocks were ahead.
-            repairs = dates.has_begun(newest, now_ms()) and not dates.has_begun(present, now_ms())
-            is_better = is_later(newest, present) or (repairs and not doubts_clock)
-            if is_better and newest.serial_number not in crl.serials:
+            if newest.serial_number in crl.serials:
+                continue
+            if is_later(newest, present):
                 text = newest.public_bytes(Encoding.PEM)
                 disk.write_file(path, text, mode=disk.PUBLIC, replace=True)
                 written.append(path)
+            elif dates.has_begun(newest, now_ms()) and not dates.has_begun(present, now_ms()):
+                # Either the clocks were ahead, or this one is behind. The holder's clock decides,
+                # or a broker could have an older certificate brought back by agreeing with ours.
+                written += certificate_file.set_former(path, newest)
         stored = files.read_crls(directory) if found else ()
         before = crl_file.signed_by(stored, [authority.certificate]) if doubts_clock else ()
         if found and crl.der not in stored and all(crl.serials - each.serials for each in before):

@@ -39,6 +39,15 @@ def replace(path: Path, new: x509.Certificate) -> None:
     _write(path, new)
 
 
+def set_former(path: Path, former: x509.Certificate) -> list[Path]:
+    """Make `former` stand in for the certificate in `path`; return the file if it has changed."""
+    target = _former_path(path)
+    if _read(target) == former:
+        return []
+    _write(target, former)
+    return [target]
+
+
 def _former_path(path: Path) -> Path:
     return path.with_name(f"{path.name}.former")
 
