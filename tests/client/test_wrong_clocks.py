@@ -21,6 +21,8 @@ from ciphermq.client.maintenance.scheduler import Trigger
 from ciphermq.client.renewal_agent import run_once
 from ciphermq.crypto.pki import crl_file, renewing
 from ciphermq.errors import CertificateError, CipherMQError, ClockWrong, KeyRecordRevoked
+from ciphermq.server.settings import load_server_settings
+from ciphermq.server.tls_reload import TlsReloader
 from support.adversary_kit import SECRET
 from support.broker import Broker, running_broker
 from support.deployment import Deployment, now_ms
@@ -193,3 +195,17 @@ def test_only_its_holders_clock_gives_a_mount_an_older_certificate(
     with ahead(days - 6):
         renewed_mounts.update(path, made.authority)
     assert made.load("alice").certificate == (older if days else newer)
+
+
+async def test_a_broker_that_started_with_its_clock_behind_returns_to_its_newest_crl(
+    tmp_path: Path,
+) -> None:
+    made, cache = enrolled_deployment(tmp_path, [], days_ago=9, crl_days=7), tmp_path / "cache"
+    crl_file.write(cache, [made.authority.revocation_list()])
+    newest = made.authority.issue_crl(now_ms=now_ms())
+    crl_file.write(made.server_dir / files.CRL, [newest])
+    with ahead(-3):
+        tls = TlsReloader(load_server_settings(made.config).tls, now_ms=clock.now_ms, cache=cache)
+        assert not await tls._reload_if_new(requested=False)
+    assert [await tls._reload_if_new(requested=False) for _ in range(2)] == [True, False]
+    assert tls.verifier().crl_number == newest.number

@@ -197,7 +197,7 @@ class TlsReloader(Reloader):
         same = stamps == self._seen and not requested
         # Files that were refused are tried again: permissions, clock or disk may have been
         # repaired.
-        if same and self._refused is None:
+        if same and self._refused is None and not self._is_behind_files():
             return False
         self._seen = stamps
         try:
@@ -217,6 +217,14 @@ class TlsReloader(Reloader):
         self.counters.add("tls_reloads")
         self._log_reload(new)
         return True
+
+    def _is_behind_files(self) -> bool:
+        """Whether a CRL in `crl_path` is valid by now that was postdated at the server's start."""
+        in_use = {crl.issuer: crl.number for crl in self.current.verifier.revocation_lists}
+        return any(
+            crl.number > in_use.get(crl.issuer, crl.number) and not crl.is_postdated(self._now_ms())
+            for crl in self._of_files.revocation_lists
+        )
 
     def _refuse(self, reason: str) -> None:
         self._refused = reason
