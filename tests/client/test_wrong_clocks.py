@@ -209,3 +209,10 @@ async def test_a_broker_that_started_with_its_clock_behind_returns_to_its_newest
         assert not await tls._reload_if_new(requested=False)
     assert [await tls._reload_if_new(requested=False) for _ in range(2)] == [True, False]
     assert tls.verifier().crl_number == newest.number
+
+
+def test_a_crl_that_was_imported_with_the_clock_behind_is_used_later(tmp_path: Path) -> None:
+    made = enrolled_deployment(tmp_path, ["alice"], days_ago=9, crl_days=7)
+    newest = made.authority.issue_crl(now_ms=now_ms())
+    import_crl(made.identity("alice"), newest, ago(1))
+    assert made.load("alice").verifier.crl_number == newest.number

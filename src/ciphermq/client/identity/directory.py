@@ -39,6 +39,7 @@ from ciphermq.errors import (
     CipherMQError,
     IdentityError,
     RevocationListStale,
+    StoreError,
 )
 
 T = TypeVar("T")
@@ -276,6 +277,18 @@ class IdentityDirectory:
         """Store a verified CRL for its revocations alone. Raises as `locked` does."""
         with self.locked():
             _set_aside(self.state, crl, self._authorities())
+
+    def store_due_crls(self) -> None:
+        """Put the CRLs that were set aside into use once their date has come.
+
+        The clock may have been behind when one came, and no broker may ever send it again.
+        """
+        for crl in self.postdated_crls():
+            if not crl.is_postdated(clock.now_ms()) and all(
+                each.number < crl.number for each in crl_file.signed_by(self.crls(), [crl.issuer])
+            ):
+                with suppress(IdentityError, StoreError, RevocationListStale):
+                    self.store_crl(crl)
 
     def _crls_of_state(self) -> tuple[bytes, ...]:
         if self.mounted:

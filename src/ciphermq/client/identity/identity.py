@@ -229,6 +229,7 @@ class Identity:
             RevocationListStale: A CRL on disk is older than one seen before.
         """
         self.directory.copy_mounted_crls()
+        self.directory.store_due_crls()
         return self._new_verifier(self.ca_ders)
 
     def _new_verifier(self, authorities: tuple[bytes, ...]) -> ChainVerifier:
@@ -275,6 +276,7 @@ class Identity:
             self.keys.reload()
             renewed = self.current_key is not before
         self.directory.copy_mounted_crls()
+        self.directory.store_due_crls()
         lists = {crl.der for crl in self.verifier.revocation_lists}
         if self._whom_it_believes() not in ((self.ca_ders, lists), self._outdated):
             # A process that installs a CRL writes and uses it under this lock.
