@@ -216,3 +216,15 @@ def test_a_crl_that_was_imported_with_the_clock_behind_is_used_later(tmp_path: P
     newest = made.authority.issue_crl(now_ms=now_ms())
     import_crl(made.identity("alice"), newest, ago(1))
     assert made.load("alice").verifier.crl_number == newest.number
+
+
+async def test_a_broker_counts_the_revocations_of_a_clients_postdated_crl(tmp_path: Path) -> None:
+    made = enrolled_deployment(tmp_path, ["alice", "bob"], days_ago=1)
+    made.load("alice").install_crl(postdated_crl(made, "bob"))
+    async with (
+        running_broker(made, on=taking_crls()) as broker,
+        connect(broker.url, identity=made.load("alice")) as alice,
+    ):
+        await alice.register_key()
+        with pytest.raises(CertificateError, match="revoked"):
+            broker.server._tls.verifier().check_not_revoked(certificate_of(made, "bob"))

@@ -2,7 +2,8 @@
 
 A broker that was restored from a backup has an old CRL, and admits clients that were revoked since.
 Other clients have the newer one. Any of them may forward it, since it needs no trust: a CRL
-counts only if one of the broker's CAs has signed it, it is current, and its number is higher.
+counts only if one of the broker's CAs has signed it, it is current, and its number is higher. Of
+one that is dated in the future, only the revocations count.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from pathlib import Path
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.crypto.pki.crl import RevocationList
-from ciphermq.errors import BadRequest, ReceiverFault
+from ciphermq.errors import BadRequest, ClockWrong, ReceiverFault
 from ciphermq.protocol.cmq2.frames import LARGEST_NUMBER
 from ciphermq.server.tls_reload import TlsReloader
 
@@ -58,9 +59,20 @@ class CrlIntake:
                 crl = await in_thread(RevocationList, der, verifier.authorities)
                 crl.check_current(self._now_ms())
             except ReceiverFault as error:
+                if isinstance(error, ClockWrong):
+                    await asyncio.shield(self._add_revocations(client, crl))
                 raise BadRequest(f"the CRL is refused: {error}") from error
         # Shielded: if the client disconnects now, revoked clients must still be disconnected.
         return await asyncio.shield(self._adopt(client, crl))
+
+    async def _add_revocations(self, client: str, postdated: RevocationList) -> None:
+        """Let the revocations of a CRL count that is dated in the future, until the next start."""
+        in_use = self._tls.verifier().revocation_lists
+        crls = [
+            crl.with_revocations_of(postdated) for crl in in_use if crl.issuer == postdated.issuer
+        ]
+        if await self._tls.adopt(crls, client=client):
+            await self._changed()
 
     async def _adopt(self, client: str, crl: RevocationList) -> bool:
         if not await self._tls.adopt([crl], client=client, store=self._store):

@@ -104,7 +104,8 @@ class CrlUpdates:
     async def hand_over(self, connection: BrokerConnection) -> None:
         """Give the broker each CRL that is newer than its HELLO said, as after a restore."""
         offered = connection.hello.takes_crls
-        for crl in self._identity.verifier.revocation_lists:
+        in_use = self._identity.verifier.revocation_lists
+        for crl in [*in_use, *(each.postdated for each in in_use if each.postdated)]:
             if crl.number <= offered.get(crl.issuer_id, crl.number):
                 continue
             try:
