@@ -18,6 +18,7 @@ from ciphermq.client.identity import enrol, files, renewed_mounts
 from ciphermq.client.identity.directory import import_crl
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.maintenance.scheduler import Trigger
+from ciphermq.client.receiving.inbox_base import too_old
 from ciphermq.client.renewal_agent import run_once
 from ciphermq.crypto.pki import crl_file, renewing
 from ciphermq.errors import CertificateError, CipherMQError, ClockWrong, KeyRecordRevoked
@@ -228,3 +229,9 @@ async def test_a_broker_counts_the_revocations_of_a_clients_postdated_crl(tmp_pa
         await alice.register_key()
         with pytest.raises(CertificateError, match="revoked"):
             broker.server._tls.verifier().check_not_revoked(certificate_of(made, "bob"))
+
+
+@pytest.mark.parametrize("days", [-1, 1])
+def test_an_inbox_that_has_forgotten_the_future_says_how_to_recover(days: int) -> None:
+    origin = SimpleNamespace(sender="alice", batch_id=bytes(16))
+    assert ("new Inbox" in str(too_old(origin, ago(days), "inbox.db"))) == (days < 0)

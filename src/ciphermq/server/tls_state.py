@@ -158,7 +158,10 @@ class TlsState(NamedTuple):
             *[dates.ca_warning(each, now_ms) for each in self.verifier.authorities],
         ]
         if (age := self.renewal_age(now_ms)) is not None and age > RENEWAL_OVERDUE:
-            found.append(f"no CRL has come for {age // 3600:.0f} hours: {TIMER_STOPPED}")
+            found.append(
+                f"no CRL has come for {age // 3600:.0f} hours. Unless this server was down, "
+                + TIMER_STOPPED
+            )
         try:
             self.verifier.check_not_revoked(self.certificate)
         except CertificateError as error:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final, TypeVar
 
-from ciphermq._common import limits
+from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, BatchKey, DeliveryInfo
 from ciphermq.client.receiving.messages import Batch, Message
@@ -364,9 +364,12 @@ def too_old(origin: DeliveryInfo, before_ms: int, place: str) -> BatchTooOld | N
     """The error for an unknown batch, if the Inbox at `place` may have forgotten it."""
     if origin.sender is None or (made := made_ms(origin.batch_id)) >= before_ms:
         return None
+    advice = ""
+    if before_ms > clock.now_ms():
+        advice = ". The clocks were ahead: begin a new Inbox, and run `ciphermq dead redrive`"
     return BatchTooOld(
         f"the batch was made on {dates.to_text(made)}, and {place} keeps nothing from that time "
-        f"(before {dates.to_text(before_ms)}), so it can't know whether the batch is new"
+        f"(before {dates.to_text(before_ms)}), so it can't know whether the batch is new{advice}"
     )
 
 
