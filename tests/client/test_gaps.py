@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
 from itertools import permutations
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,6 +22,7 @@ from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.receiving import gaps as gap_watch
 from ciphermq.client.receiving import seen
 from ciphermq.client.receiving.deliveries import ConsumerDeliveries
+from ciphermq.client.receiving.queue_evidence import QueueEvidence
 from ciphermq.errors import BadRequest, Unroutable, UsageError
 from ciphermq.protocol import ids, spans
 from ciphermq.protocol.body import MAX_HEADERS
@@ -285,6 +287,24 @@ async def test_a_broker_that_calls_a_backlog_redelivered_hides_no_gap(
     await send(alice, "-1", "2", "-3", "4")
     await receive(bob, 2, inbox=inbox, on_gap=gaps, whole_stream=True)
     assert gaps == [[3]]
+
+
+def test_each_missing_number_has_its_own_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    now, reported = 0, {}
+    source = SimpleNamespace(monotonic=lambda: now)
+    monkeypatch.setattr(gap_watch, "clock", SimpleNamespace(source=source))
+    options = gap_watch.GapOptions(True, lambda gap: reported.update({gap.numbers: now}), 160)
+    watch = gap_watch.GapWatch(QueueEvidence("bob"), None, options, lambda: None)
+    arrivals = {0: 1, 10: 3, 50: 5, 100: 7, 160: 2}  # 2 comes just in time; 4 and 6 never do
+    for now in range(0, 400, 10):
+        if number := arrivals.get(now):
+            confirmed = ((1, number + 1),)
+            one = seen.Sighting(
+                "bob", "alice", b"s", confirmed, number, 1, 1, False, False, 1, 9, 9
+            )
+            watch._note([replace(one, settled=((number, number + 1),), whole=True)])
+        watch.check(asyncio.run)
+    assert reported == {(range(4, 5),): 210, (range(6, 7),): 260}
 
 
 @pytest.mark.parametrize("order", list(permutations((2, 5, 8))), ids=str)

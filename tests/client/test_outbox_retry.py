@@ -14,6 +14,7 @@ import pytest
 
 from ciphermq import Client, Inbox, Outbox, PostgresOutbox, Receipts, connect
 from ciphermq._common.clock import now_ms
+from ciphermq.client.identity import enrol
 from ciphermq.crypto import receipts
 from ciphermq.errors import BatchExpired, KeyMissing, NoReceipt, UsageError
 from ciphermq.protocol import ids
@@ -121,6 +122,24 @@ async def test_a_changed_row_is_not_sent_by_a_retry(
     assert stored.outbox.retry(sent) == 1
     await relayed(alice, stored)
     assert (stored.codes(), stored.outbox.retry(sent)) == (["row-forged"], 0)
+    assert await bob.purge("bob") == 0
+
+
+async def test_a_row_that_was_revoked_after_it_failed_is_not_sent_by_a_retry(
+    deployment: Deployment, alice: Client, bob: Client, join: Join, make_outbox: MakeOutbox
+) -> None:
+    stored, stolen = make_outbox(receipts=ONCE), alice.identity.certificate.serial_number
+    sent, authority = stored.add(b"by the thief"), deployment.authority
+    await relayed(alice, stored)
+    await bob.purge("bob")
+    path = deployment.identity("alice")
+    enrol.renew_with_new_key(path, authority=authority, now_ms=now_ms(), passphrase=None)
+    renewed = await join("alice")
+    renewed.identity.install_crl(authority.issue_crl(now_ms=now_ms(), revoke=[stolen]).der)
+    await relayed(renewed, stored)  # it encrypts retained rows anew, but only those that verify
+    stored.outbox.retry(sent)
+    await relayed(renewed, stored)
+    assert (stored.codes(), stored.outbox.retry(sent)) == (["sender-revoked"], 0)
     assert await bob.purge("bob") == 0
 
 

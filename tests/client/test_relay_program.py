@@ -18,10 +18,10 @@ from ciphermq.cli.main import run
 from ciphermq.client.outbox import overdue
 from ciphermq.client.outbox import relay as relays
 from ciphermq.client.outbox.paused_routes import PausedRoutes
-from ciphermq.errors import StoreError, UnknownReceiver, UsageError
+from ciphermq.errors import CertificateError, StoreError, UnknownReceiver, UsageError
 from support.broker import TIMEOUT, Broker
 from support.databases import Database, url_of
-from support.deployment import Deployment
+from support.deployment import Deployment, now_ms
 from support.outboxes import AnyOutbox, MakeOutbox, make_outbox, until
 from support.postgres import database_link
 
@@ -89,6 +89,20 @@ async def test_run_ends_with_an_error_that_waiting_does_not_fix(
         await until(lambda: relay.active)
         database.execute("DROP TABLE ciphermq_outbox_waiting")
         with pytest.raises(StoreError, match="create_tables"):
+            await asyncio.wait_for(running, TIMEOUT)
+
+
+async def test_run_ends_when_its_certificate_is_revoked(
+    monkeypatch: pytest.MonkeyPatch, deployment: Deployment, alice: Client, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(relays, "OUTBOX_GIVE_UP", 0)
+    with Outbox(tmp_path / "outbox.db") as outbox:
+        relay = alice.relay(outbox)
+        running = asyncio.create_task(relay.run())
+        await until(lambda: relay.active)
+        own = [alice.identity.certificate.serial_number]
+        alice.identity.install_crl(deployment.authority.issue_crl(now_ms=now_ms(), revoke=own).der)
+        with pytest.raises(CertificateError, match="revoked"):
             await asyncio.wait_for(running, TIMEOUT)
 
 
@@ -195,6 +209,27 @@ async def test_only_overdue_routes_are_reviewed_and_a_new_message_does_not_wait_
         await until(lambda: relay.confirmed == 120)
     assert len(reviewed) == 20
     assert totals[7] > 100
+
+
+async def test_a_relay_that_is_behind_sends_new_messages_before_more_retries(
+    alice: Client, bob: Client, tmp_path: Path
+) -> None:
+    queues = [f"queue-{number}" for number in range(44)]
+    await asyncio.gather(*map(bob.declare_queue, queues))
+    with ExitStack() as stack:
+        policy = Receipts(resend_after=3600)
+        stored = AnyOutbox(stack, tmp_path / "outbox.db", alice.identity, receipts=policy)
+        for queue in queues[:20]:
+            stored.add(b"absent", queue=queue)
+        async with alice.relay(stored.outbox) as relay:
+            await until(lambda: relay.confirmed == 20)
+        stored.sql("UPDATE @waiting SET sent_ms = 0, again_ms = 1")
+        for queue in queues[20:]:
+            stored.outbox.add_many([b"healthy"] * 100, to="bob", queue=queue)
+        totals: list[int] = []
+        async with alice.relay(stored.outbox, progress=totals.append) as relay:
+            await until(lambda: relay.confirmed == 2420)
+    assert totals[35] > 2400
 
 
 def test_paused_routes_are_resumed_singly_until_they_succeed() -> None:
