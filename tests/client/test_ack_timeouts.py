@@ -46,6 +46,24 @@ async def test_prefetched_messages_do_not_time_out(
     assert broker.engine.queue("dead.hasty") is None
 
 
+@pytest.mark.usefixtures("virtual_time")
+async def test_acks_of_later_messages_renew_an_earlier_one(
+    broker: Broker, alice: Client, bob: Client
+) -> None:
+    """The client must renew it: at an ack, the broker extends only later deliveries."""
+    await bob.declare_queue("hasty", ack_timeout_ms=600, max_tries=1)
+    sender = alice.sender("bob", queue="hasty")
+    for _ in range(20):
+        await sender.send(b"")
+    async with bob.receiver("hasty", timeout=5) as messages:
+        held = [await messages.next() for _ in range(20)]
+        for message in reversed(held):
+            message.ack()
+            await asyncio.sleep(0.1)
+    assert broker.queue("hasty") == (0, 0)
+    assert broker.engine.queue("dead.hasty") is None
+
+
 @pytest.mark.parametrize("prefetch", [1, 100])
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_slow_handler_causes_no_duplicates(

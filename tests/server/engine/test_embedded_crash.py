@@ -15,6 +15,7 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions
 from ciphermq.server.engine.embedded.journal_store import StoreOptions
+from ciphermq.server.engine.interface import PublishRequest
 from support.engine_kit import batch
 from support.journal_faults import SimDisk
 from support.soak import sized
@@ -46,7 +47,7 @@ class Promises:
     """What the engine said, and what it was asked without an answer."""
 
     confirmed: set[bytes] = field(default_factory=set)
-    sealed: dict[bytes, bytes] = field(default_factory=dict)
+    sent: dict[bytes, PublishRequest] = field(default_factory=dict)
     acked: dict[bytes, int] = field(default_factory=dict)
     buried: dict[bytes, int] = field(default_factory=dict)
     maybe: dict[bytes, int] = field(default_factory=dict)
@@ -63,7 +64,7 @@ async def work(
         new = [batch(count=COUNT, size=rng.choice([100, 1000, 3000])) for _ in range(3)]
         waiting = []
         for each in new:
-            promises.sealed[each.header.batch_id] = bytes(each.sealed)
+            promises.sent[each.header.batch_id] = each
             waiting.append(engine.publish(each))
         for each, future in zip(new, waiting, strict=True):
             await future
@@ -96,13 +97,13 @@ async def check(engine: EmbeddedEngine, disk: SimDisk, promises: Promises) -> No
             # Entries of one batch may lie apart, but never overlap.
             assert not there.get(got.batch_id, 0) & got.live
             there[got.batch_id] = there.get(got.batch_id, 0) | got.live
-            assert bytes(got.sealed) == promises.sealed[got.batch_id]
+            assert bytes(got.sealed) == bytes(promises.sent[got.batch_id].sealed)
         engine.release(owner)
     if disk.dead:
         # Compaction has met the crash meanwhile, and a machine that is off reads nothing. The check
         # after the next start holds the engine to the same promises.
         raise Unavailable("the machine is off")
-    for batch_id in promises.sealed:
+    for batch_id in promises.sent:
         waits, dead = found["q"].get(batch_id, 0), found["dead.q"].get(batch_id, 0)
         acked, buried = promises.acked.get(batch_id, 0), promises.buried.get(batch_id, 0)
         maybe = promises.maybe.get(batch_id, 0)
@@ -143,8 +144,11 @@ async def test_crashes_break_no_promise(
     engine = engine_on(disk, paged=paged)
     await engine.start()
     await check(engine, disk, promises)
+    # A sender whose confirm was lost in a crash publishes its batch again.
+    again = [await engine.publish(promises.sent[each]) for each in promises.confirmed]
     await engine.stop()
     assert promises.confirmed
+    assert all(each.duplicate for each in again)
     assert "internal error" not in caplog.text
 
 
