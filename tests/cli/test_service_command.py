@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shutil
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,13 @@ from support.deployment import make_deployment
 from support.systemd import USER, verified
 
 Capture = pytest.CaptureFixture[str]
+
+
+@pytest.fixture
+def tmp_path() -> Iterator[Path]:
+    """A directory in /tmp, whatever TMPDIR says: a unit depends on where its files are."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
+        yield Path(name)
 
 
 def test_a_broker(tmp_path: Path, capsys: Capture) -> None:
