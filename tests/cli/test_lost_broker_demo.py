@@ -15,7 +15,7 @@ from ciphermq.cli.demo.lost_broker import check_payments
 from ciphermq.cli.main import run
 from support.demo import processes_in, start
 from support.postgres import required_binaries
-from support.soak import sized, soak_only
+from support.soak import sized
 
 pytestmark = pytest.mark.crash
 
@@ -31,7 +31,7 @@ def directory() -> Iterator[Path]:
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("database", [soak_only("sqlite"), "postgres"])
+@pytest.mark.parametrize("database", ["sqlite", "postgres"])
 def test_every_effect_happens_once(database: str, directory: Path) -> None:
     kept, more = directory / "kept", []
     if database == "postgres":
