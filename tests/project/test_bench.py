@@ -196,8 +196,8 @@ def test_a_backlog(tmp_path: Path) -> None:
     "names",
     [
         pytest.param(["nats"], marks=with_nats),
-        pytest.param(["ciphermq", "nats", "nats-synced"], marks=pytest.mark.soak),
-        pytest.param(["rabbitmq-quorum", "rabbitmq-classic"], marks=pytest.mark.soak),
+        ["ciphermq", "nats", "nats-synced"],
+        ["rabbitmq-quorum", "rabbitmq-classic"],
     ],
 )
 @pytest.mark.soak
@@ -231,9 +231,7 @@ def test_the_peers(names: list[str], tmp_path: Path) -> None:
     ("names", "rows"),
     [
         (["ciphermq"], ["loop", "at-1000", "request", "transient"]),
-        pytest.param(
-            ["ciphermq", "nats", "rabbitmq-quorum"], list(ROWS), marks=[pytest.mark.soak, with_nats]
-        ),
+        pytest.param(["ciphermq", "nats", "rabbitmq-quorum"], list(ROWS), marks=with_nats),
     ],
 )
 @pytest.mark.soak

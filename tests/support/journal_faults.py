@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import errno
 import functools
-import os
 import random
 import threading
 from collections.abc import Callable, Iterable, Sequence
@@ -22,9 +21,6 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from ciphermq.server.journal.disk import Buffer, OsFiles
-
-LONG = os.environ.get("LONG_TESTS") == "1"
-"""Whether crash tests repeat with many more seeds."""
 
 
 class Write(NamedTuple):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
-import os
 import ssl
 import sys
 import threading
@@ -27,12 +26,12 @@ from ciphermq.zmq.protocol.packet import Buffer, PacketHeader, PacketKind
 from ciphermq.zmq.sockets.connection import ZmqTlsConnection
 from ciphermq.zmq.sockets.listener import ZmqListener
 from support.certificates import Certificates
+from support.soak import SOAK, sized
 
-LONG = os.environ.get("LONG_TESTS") == "1"
-IDENTITIES = 100_000 if LONG else 12_000
+IDENTITIES = sized(12_000, soak=100_000)
 """So many that keeping their TLS state would take more than twice `MAX_GROWTH`."""
 
-SETTLED = 10_000 if LONG else 1500
+SETTLED = sized(1500, soak=10_000)
 """Identities that fill every handshake slot; later ones can only displace others."""
 
 START = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"
@@ -79,7 +78,7 @@ class Growth:
         assert now - self._before < MAX_GROWTH
         later = IDENTITIES - SETTLED
         assert sys.getallocatedblocks() - self._blocks < later * MAX_BLOCKS_EACH
-        if LONG:
+        if SOAK:
             assert now - self._settled < later * MAX_BYTES_EACH
 
 

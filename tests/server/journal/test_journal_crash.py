@@ -16,11 +16,12 @@ import pytest
 from ciphermq._common.limits import KIB
 from ciphermq.errors import JournalFailed
 from ciphermq.server.journal.tools import verify
-from support.journal_faults import LONG, SimDisk, distinct
+from support.journal_faults import SimDisk, distinct
 from support.journal_harness import DIRECTORY, SNAPSHOT, Owner, Record, found_on
+from support.soak import sized
 
-pytestmark = pytest.mark.timeout(7200 if LONG else 120)
-SEEDS = 100 if LONG else 12
+pytestmark = pytest.mark.timeout(sized(120, soak=7200))
+SEEDS = sized(12, soak=100)
 
 
 class Run:
@@ -163,9 +164,9 @@ def test_a_crash_at_any_call_loses_nothing_confirmed(workload: Callable[[Run], N
 
 @pytest.mark.parametrize("workload", WORKLOADS)
 def test_a_crash_during_recovery_is_no_worse(workload: Callable[[Run], None]) -> None:
-    for call in range(0, calls_of(workload), 1 if LONG else 4):
+    for call in range(0, calls_of(workload), sized(4, soak=1)):
         run = crashed(workload, call)
-        for seed in range(10 if LONG else 2):
+        for seed in range(sized(2, soak=10)):
             again = 0
             while True:
                 disk = run.disk.after_crash(random.Random(seed))
@@ -181,7 +182,7 @@ def test_a_crash_during_recovery_is_no_worse(workload: Callable[[Run], None]) ->
 
 @pytest.mark.parametrize("workload", WORKLOADS)
 def test_work_goes_on_after_a_crash(workload: Callable[[Run], None]) -> None:
-    for call in range(0, calls_of(workload), 1 if LONG else 3):
+    for call in range(0, calls_of(workload), sized(3, soak=1)):
         run = crashed(workload, call)
         disk = run.disk.after_crash(random.Random(call))
         disk.capacity = 1 << 30
