@@ -35,7 +35,7 @@ class Memo(Generic[T]):
         """The result for `key`. An exception of `compute` is not remembered."""
         results = self._results
         # Each step is atomic, because tests outside the simulation call this from real threads.
-        result = results.pop(key, _MISSING)
+        result: T = results.pop(key, _MISSING)
         if result is _MISSING:
             result = compute()
         results[key] = result
