@@ -391,3 +391,20 @@ async def test_an_old_broker_gets_no_unstarted_messages_back(
 
     await worker.start(handle, limit=3)
     assert redelivered == {"a": True, "b": False}
+
+
+@client_only
+async def test_a_cancelled_handler_leaves_the_prefetched_messages_alone(
+    bob: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ciphermq.client.receiving.scheduler._CANCELLATION_GRACE", 60)
+    await send(bob, "ab")
+    redelivered = []
+
+    async def handle(message: Message) -> None:
+        redelivered.append(message.redelivered)
+        if message.text == "a":
+            await asyncio.Event().wait()
+
+    await bob.receiver(limit=2).run(handle, handler_timeout=0.05)
+    assert redelivered == [False, False]

@@ -17,6 +17,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import Final
 
 from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
@@ -28,6 +29,10 @@ from ciphermq.client.receiving.receive_loop import RETRY_INTERVAL, ReceiveLoop
 from ciphermq.client.receiving.remote import RemoteInbox
 
 _log = get_logger("client")
+
+_CANCELLATION_GRACE: Final = 0.25
+"""Seconds for a cancelled handler to end before its slot counts as hung. A suspension requeues all
+prefetched messages, and the broker drops the transient requests among them."""
 
 _Key = tuple[str | None, bytes, bytes, int]
 
@@ -64,6 +69,7 @@ class HandlerScheduler:
         self._calls: dict[_Key, HandlerCall] = {}
         self._backoff = Backoff(handling.REQUEUE_PAUSE_INITIAL, handling.REQUEUE_PAUSE_MAX)
         self._paused_until = 0.0
+        self._grace_until = 0.0
         self._timer: asyncio.Handle | None = None
         """None before `start` and after `close`."""
 
@@ -219,7 +225,11 @@ class HandlerScheduler:
                 delay = min(delay, left)
             else:
                 self._note_overdue(call)
-        if self.all_hung:
+                if call.timed_out and call.on_timeout is not None:
+                    self._grace_until = now + _CANCELLATION_GRACE
+        if now < self._grace_until:
+            delay = min(delay, self._grace_until - now)
+        elif self.all_hung:
             self._loop.suspended = True
         if not self._loop.suspended or self._source.stopping:
             return delay
