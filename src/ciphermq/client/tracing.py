@@ -8,8 +8,7 @@ here: an application without spans has none to pass on.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Mapping
 from typing import Final
 
 from ciphermq.client.receiving.messages import Message
@@ -18,7 +17,6 @@ PARENT_HEADER: Final = "traceparent"
 
 API: Final = "opentelemetry.trace"
 """The module that an application with spans has imported."""
-_NOTHING: Final[AbstractContextManager[None]] = nullcontext()
 
 
 def current_span_headers() -> dict[str, str]:
@@ -39,20 +37,13 @@ def traced(headers: Mapping[str, str] | None) -> Mapping[str, str] | None:
     return {**(headers or {}), **current_span_headers()}
 
 
-def continued(message: Message) -> AbstractContextManager[None]:
-    """A block in which new spans belong to the trace of `message`."""
-    if API not in sys.modules or PARENT_HEADER not in message.headers:
-        return _NOTHING
-    return _continued(message.headers)
+def continue_trace(message: Message) -> None:
+    """Make new spans belong to the trace of `message`, for the life of the current context.
 
+    To be called only if `API` is imported, and in the context of one handler call.
+    """
+    if PARENT_HEADER in message.headers:
+        from opentelemetry import context
+        from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-@contextmanager
-def _continued(headers: Mapping[str, str]) -> Iterator[None]:
-    from opentelemetry import context
-    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-
-    token = context.attach(TraceContextTextMapPropagator().extract(headers))
-    try:
-        yield
-    finally:
-        context.detach(token)
+        context.attach(TraceContextTextMapPropagator().extract(message.headers))

@@ -120,11 +120,12 @@ class ReceiveBuffer:
         """Like `next_message`, but the caller must `count` the message if it delivers it."""
         while True:
             if (batch := self._batch) is not None:
-                if batch.settling.delivery.lost:
+                settling = batch.settling
+                if settling.delivery.lost:
                     # The rest will be redelivered: the application would get it twice.
-                    batch.settling.drop(bitmap.of(message.index for message in self._remaining))
+                    settling.drop(bitmap.of(message.index for message in self._remaining))
                 for message in self._remaining:
-                    if not message.settled:
+                    if settling.open >> message.index & 1:
                         return message
             self._batch = self._next_ready()
             if self._batch is None:

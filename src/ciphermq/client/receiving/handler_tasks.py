@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import Any
 
 from ciphermq._common.threads import in_thread
-from ciphermq.client import tracing
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.scheduler import HandlerCall, HandlerScheduler
 
@@ -22,7 +21,6 @@ async def run_in_tasks(
     count: int,
 ) -> None:
     """Make the scheduler's calls in `count` tasks, until there are no more or a task fails."""
-    context = contextvars.copy_context()
     caller = asyncio.current_task()
     cancellations = caller.cancelling() if caller else 0
     ending = asyncio.Event()
@@ -31,10 +29,14 @@ async def run_in_tasks(
         await asyncio.sleep(0)  # an eager task begins before `tasks` has it
         task = tasks[slot]
         # A handler may have swallowed the cancellation that was to end this task.
-        while not ending.is_set() and (call := await next_call()) is not None:
+        while not ending.is_set() and (call := scheduler.next_call() or await next_call()):
             call.on_timeout = task.cancel
             try:
-                result = await _in_context(context.copy(), _call(handler, call.message))
+                result = call.context.run(handler, call.message)
+                if type(result) is types.CoroutineType:
+                    result = await _in_context(call.context, result)
+                elif result is not None and inspect.isawaitable(result):
+                    result = await _in_context(call.context, _result_of(result))
             except (Exception, asyncio.CancelledError) as error:
                 # A timeout cancels the call too, and so may something that the handler waits for.
                 cancelled = ending.is_set() or (
@@ -64,10 +66,8 @@ async def run_in_tasks(
             raise outcome
 
 
-async def _call(handler: Callable[[Message], object], message: Message) -> object:
-    with tracing.continued(message):
-        result = handler(message)
-        return await result if result is not None and inspect.isawaitable(result) else result
+async def _result_of(awaitable: Awaitable[object]) -> object:
+    return await awaitable
 
 
 @types.coroutine

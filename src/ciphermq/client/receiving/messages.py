@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
+from itertools import repeat
 from pathlib import Path
 from typing import Any, Final, overload
 
@@ -363,7 +364,8 @@ class Batch(Sequence[Message]):
         return self._message(self._indices[index])
 
     def __iter__(self) -> Iterator[Message]:
-        return map(self._message, self._indices)
+        shared = repeat(self._messages), repeat(self.origin), repeat(self._settling)
+        return map(Message, self._indices, *shared)
 
     def _message(self, index: int) -> Message:
         return Message(index, self._messages, self.origin, self._settling)

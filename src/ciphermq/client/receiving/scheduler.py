@@ -13,7 +13,9 @@ queue's order.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import math
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -21,6 +23,7 @@ from typing import Final
 
 from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client import tracing
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.receiving import handling
 from ciphermq.client.receiving.handling import HandlerFailure
@@ -49,9 +52,13 @@ class HandlerCall:
     on_timeout: Callable[[], object] | None = None
     """Set by the worker, and called in the client's event loop."""
 
-    def __init__(self, message: Message, key: _Key) -> None:
+    def __init__(self, message: Message, key: _Key, context: contextvars.Context) -> None:
         self.message = message
         self.key = key
+        self.context = context
+        """The context variables of this call alone."""
+        if tracing.API in sys.modules:
+            context.run(tracing.continue_trace, message)
         self.began = clock.source.monotonic()
 
 
@@ -59,7 +66,8 @@ class HandlerScheduler:
     """Decides which message a handler gets, how long it may take, and how that is settled."""
 
     def __init__(self, loop: ReceiveLoop, concurrency: int, timeout: float | None) -> None:
-        """`timeout`: the `handler_timeout` of `run`."""
+        """Made by the caller of `run`. `timeout`: its `handler_timeout`."""
+        self._context = contextvars.copy_context()
         self._loop = loop
         self._source = loop.source
         self._buffer = loop.buffer
@@ -82,14 +90,14 @@ class HandlerScheduler:
 
     def next_call(self) -> HandlerCall | None:
         """The next call to make; None if there is none now. A thread holds the buffer's lock."""
-        if self._loop.suspended:
+        if self._loop.suspended or self._source.stopping or self._buffer.over:
             return None
         while (message := self._buffer.next_uncounted()) is not None:
             origin = message.origin
             # Senders choose ids. With the id alone, one message could be acked for another.
             key = origin.sender, origin.batch_id, origin.digest, message.index
             if (call := self._calls.get(key)) is None:
-                call = self._calls[key] = HandlerCall(message, key)
+                call = self._calls[key] = HandlerCall(message, key, self._context.copy())
                 self._buffer.count(1)
                 return call
             if call.timed_out:  # it may never return, and another receiver can do the work

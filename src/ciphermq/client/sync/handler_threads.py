@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import contextvars
 import threading
 from collections.abc import Callable
 
-from ciphermq.client import tracing
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.scheduler import HandlerCall, HandlerScheduler
 
@@ -15,7 +13,7 @@ _POLL = 0.1
 
 
 class HandlerThreads:
-    """The workers of one `run`. Made in its caller's thread."""
+    """The workers of one `run`."""
 
     def __init__(
         self,
@@ -26,7 +24,6 @@ class HandlerThreads:
         self._handler = handler
         self._scheduler = scheduler
         self._next_call = next_call
-        self._context = contextvars.copy_context()
         self._calls: dict[int, HandlerCall] = {}
         """The running call of each slot."""
 
@@ -35,17 +32,13 @@ class HandlerThreads:
         while (call := self._next_call()) is not None:
             self._calls[slot] = call
             try:
-                result = self._context.copy().run(self._call, call.message)
+                result = call.context.run(self._handler, call.message)
             except Exception as error:  # noqa: BLE001 - whatever it is, the next one is delivered
                 ask = self._scheduler.diagnosis(call, error)
                 self._scheduler.raised(call, error, ask() if ask else None)
             else:
                 self._scheduler.returned(call, result)
             del self._calls[slot]
-
-    def _call(self, message: Message) -> object:
-        with tracing.continued(message):
-            return self._handler(message)
 
     def work_in_threads(
         self, count: int, stop: Callable[[], None], is_over: Callable[[], bool]

@@ -75,6 +75,8 @@ class Receiver:
         )
         self._timeout = to_seconds(timeout)
         self._flushed_at = clock.source.monotonic()
+        self._ack_interval = source.ack_interval
+        """Read again after each step, which costs less than for each message."""
         self._timed = False
         """Whether `_flush_committed` will run."""
         settle = partial(_call_in_loop, loop)
@@ -197,23 +199,21 @@ class Receiver:
         self._loop.check()
         deadline = None if self._timeout is None else clock.source.monotonic() + self._timeout
         with self._asking:
-            self._flush_acks_in_time()
+            if clock.source.monotonic() - self._flushed_at > self._ack_interval:
+                self._flush_acks()
             while not self._is_over():
                 with self._buffer.lock:
                     if (found := look()) is not None:
                         return found
                 if (step := self._steps.next_step(deadline)) is not None:
                     self._loop.run(step)
+                    self._ack_interval = self._source.ack_interval
         return None
 
     def _is_over(self) -> bool:
         return self._stopped or self._source.stopping or self._buffer.over
 
     # --- acks -----------------------------------------------------------------------------------
-
-    def _flush_acks_in_time(self) -> None:
-        if clock.source.monotonic() - self._flushed_at > self._source.ack_interval:
-            self._flush_acks()
 
     def _flush_acks(self) -> None:
         self._flushed_at = clock.source.monotonic()
