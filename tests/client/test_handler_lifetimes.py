@@ -408,3 +408,20 @@ async def test_a_cancelled_handler_leaves_the_prefetched_messages_alone(
 
     await bob.receiver(limit=2).run(handle, handler_timeout=0.05)
     assert redelivered == [False, False]
+
+
+@client_only
+async def test_handlers_that_never_wait_let_the_event_loop_run(
+    bob: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Renewals and the `stop` of a signal handler must not wait for the end of a batch."""
+    monkeypatch.setattr("ciphermq.client.receiving.handler_tasks._LONGEST_BLOCK", -1)
+    await send(bob, "abc")
+    receiver, seen = bob.receiver(), []
+
+    async def handle(message: Message) -> None:
+        seen.append(message.text)
+        asyncio.get_running_loop().call_later(0, receiver.stop)
+
+    await receiver.run(handle, handler_timeout=60)
+    assert seen == ["a"]

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import inspect
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
-from typing import Any
+from typing import Any, Final
 
 from ciphermq._common.threads import in_thread
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.scheduler import HandlerCall, HandlerScheduler
+
+_LONGEST_BLOCK: Final = 0.2
+"""Seconds for which calls follow each other without a pass of the event loop. Handlers that never
+wait would otherwise hold up acks, renewals and signals for a whole batch."""
+
+YIELD_TIME: Final = 0.001
+"""Seconds that the event loop gets then. An ack needs more than the one pass of `sleep(0)`."""
 
 
 async def run_in_tasks(
@@ -28,15 +34,16 @@ async def run_in_tasks(
     async def work(slot: int) -> None:
         await asyncio.sleep(0)  # an eager task begins before `tasks` has it
         task = tasks[slot]
+        busy = 0.0
         # A handler may have swallowed the cancellation that was to end this task.
         while not ending.is_set() and (call := scheduler.next_call() or await next_call()):
             call.on_timeout = task.cancel
             try:
                 result = call.context.run(handler, call.message)
                 if type(result) is types.CoroutineType:
-                    result = await _in_context(call.context, result)
+                    result = await _in_context(call, result)
                 elif result is not None and inspect.isawaitable(result):
-                    result = await _in_context(call.context, _result_of(result))
+                    result = await _in_context(call, _result_of(result))
             except (Exception, asyncio.CancelledError) as error:
                 # A timeout cancels the call too, and so may something that the handler waits for.
                 cancelled = ending.is_set() or (
@@ -45,11 +52,15 @@ async def run_in_tasks(
                 if cancelled and isinstance(error, asyncio.CancelledError):
                     raise
                 ask = scheduler.diagnosis(call, error)
+                call.has_waited |= ask is not None
                 scheduler.raised(call, error, await in_thread(ask) if ask else None)
             else:
                 scheduler.returned(call, result)
             while task.uncancel():  # the next handler must not take itself for cancelled
                 pass
+            if not call.has_waited and (busy := busy + call.ended - call.began) > _LONGEST_BLOCK:
+                busy = 0.0
+                await asyncio.sleep(YIELD_TIME)
 
     scheduler.start()
     tasks = [asyncio.create_task(work(slot)) for slot in range(count)]
@@ -61,6 +72,10 @@ async def run_in_tasks(
         for task in tasks:
             task.cancel()
         outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+    _raise_first_error(outcomes)
+
+
+def _raise_first_error(outcomes: list[BaseException | None]) -> None:
     for outcome in outcomes:
         if outcome is not None and not isinstance(outcome, asyncio.CancelledError):
             raise outcome
@@ -72,12 +87,14 @@ async def _result_of(awaitable: Awaitable[object]) -> object:
 
 @types.coroutine
 def _in_context(
-    context: contextvars.Context, work: Coroutine[Any, Any, object]
+    call: HandlerCall, work: Coroutine[Any, Any, object]
 ) -> Generator[Any, Any, object]:
-    """Await `work` with the variables of `context`. A task would do the same, but would cost two
+    """Await `work` with the variables of `call`. A task would do the same, but would cost two
     passes of the event loop for each message."""
+    context = call.context
     try:
         awaited = context.run(work.send, None)
+        call.has_waited = True
         while True:
             try:
                 yield awaited

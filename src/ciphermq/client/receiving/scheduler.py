@@ -47,6 +47,8 @@ class HandlerCall:
     """It has outlasted the handler timeout, or without one the queue's ack timeout."""
     timed_out = False
     """It has outlasted the handler timeout, so that its outcome doesn't count."""
+    has_waited = False
+    """It has let the event loop run. Set by an async worker."""
     redeliveries: tuple[Message, ...] = ()
     """Later deliveries of its message, which wait for its outcome."""
     on_timeout: Callable[[], object] | None = None
@@ -59,7 +61,7 @@ class HandlerCall:
         """The context variables of this call alone."""
         if tracing.API in sys.modules:
             context.run(tracing.continue_trace, message)
-        self.began = clock.source.monotonic()
+        self.began = self.ended = clock.source.monotonic()
 
 
 class HandlerScheduler:
@@ -154,13 +156,14 @@ class HandlerScheduler:
     def _end(self, call: HandlerCall) -> bool:
         """Free the call's slot, and return whether its outcome counts."""
         del self._calls[call.key]
+        now = call.ended = clock.source.monotonic()
         if call.overdue:
             self._check_soon()
             if call.timed_out:
                 call.message.nack()  # only a message that an Inbox stores is still unsettled
                 return False
         elif (
-            (now := clock.source.monotonic()) - call.began > self._ack_timeout
+            now - call.began > self._ack_timeout
             and self._timeout is None
             and now > self._deadline(call)
         ):
