@@ -425,3 +425,13 @@ async def test_handlers_that_never_wait_let_the_event_loop_run(
 
     await receiver.run(handle, handler_timeout=60)
     assert seen == ["a"]
+
+
+@client_only
+async def test_a_loop_that_never_waits_acks_within_a_batch(
+    bob: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ciphermq._common.limits.ACK_INTERVAL", -1)
+    await send(bob, "abc")
+    async with bob.receiver(limit=3) as receiver:
+        assert [message.settling.acked async for message in receiver] == [0, 0, 0]

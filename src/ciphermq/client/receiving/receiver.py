@@ -6,6 +6,7 @@ It performs the steps that `receive_loop` chooses, and the handler calls that `s
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -20,7 +21,7 @@ from ciphermq.client.receiving.acceptance import Acceptance
 from ciphermq.client.receiving.acks import Answer
 from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.gaps import GapOptions, GapWatch
-from ciphermq.client.receiving.handler_tasks import run_in_tasks
+from ciphermq.client.receiving.handler_tasks import YIELD_TIME, run_in_tasks
 from ciphermq.client.receiving.handling import check_run
 from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Batch, Message
@@ -106,6 +107,8 @@ class Receiver:
         self._affinity = Affinity()
         self._asking = asyncio.Lock()
         self._timer: asyncio.TimerHandle | None = None
+        self._flush_at = math.inf
+        """When `_timer` is due, until it has run."""
         self._closed = False
 
     # --- one by one -------------------------------------------------------------------------
@@ -118,6 +121,12 @@ class Receiver:
     async def __anext__(self) -> Message:
         """The next message. Acks the one before."""
         self._buffer.finish()
+        if clock.source.monotonic() > self._flush_at:
+            # The loop's body never waits, and a long batch would outlast the ack timeout.
+            self._flush_acks()
+            await asyncio.sleep(YIELD_TIME)
+            if self._closed:
+                raise StopAsyncIteration
         message = await self.next()
         if message is None:
             raise StopAsyncIteration
@@ -356,10 +365,12 @@ class Receiver:
             self._timer.cancel()
         # The broker may need these acks before it gives the credit for the next message.
         delay = 0.0 if self._steps.idle else self._source.ack_interval
+        self._flush_at = clock.source.monotonic() + delay
         self._timer = self._loop.call_later(delay, self._flush_acks)
 
     def _flush_acks(self) -> None:
         """Flush the acks when the application doesn't ask for the next message."""
+        self._flush_at = math.inf
         try:
             self._buffer.flush_acks()
         except CipherMQError as error:
