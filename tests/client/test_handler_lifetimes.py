@@ -6,6 +6,7 @@ import asyncio
 import contextvars
 import math
 import threading
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -435,3 +436,22 @@ async def test_a_loop_that_never_waits_acks_within_a_batch(
     await send(bob, "abc")
     async with bob.receiver(limit=3) as receiver:
         assert [message.settling.acked async for message in receiver] == [0, 0, 0]
+
+
+@client_only
+async def test_a_plain_function_is_logged_while_it_blocks_the_event_loop(
+    bob: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    await bob.update_queue("bob", ack_timeout_ms=100)
+    await send(bob, "a")
+    logged = []
+
+    def handle(message: Message) -> None:
+        end = time.monotonic() + 30
+        while message.id not in caplog.text and time.monotonic() < end:
+            time.sleep(0.01)
+        logged.append(message.id in caplog.text)
+
+    await bob.receiver(limit=1).run(handle)
+    assert logged == [True]
+    assert caplog.text.count("outlasted") == 1

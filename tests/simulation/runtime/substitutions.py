@@ -14,7 +14,7 @@ from __future__ import annotations
 import fcntl
 import os
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -24,6 +24,7 @@ from cryptography import x509
 
 from ciphermq._common import chance, clock, disk, system, threads
 from ciphermq.client import sqlite
+from ciphermq.client.receiving import watchdog
 from ciphermq.crypto.keystore import signatures
 from ciphermq.transport import keepalive_thread, sockets
 from simulation.runtime.network import Network
@@ -77,6 +78,7 @@ def _seams(scheduler: Scheduler, network: Network, stack: ExitStack) -> list[_Re
         (threads, "standard_pool", partial(SimulatedPool, scheduler)),
         (threads, "shared", SimulatedPool(scheduler)),
         (keepalive_thread, "keep_alive", lambda _connection: None),  # no loop is ever blocked
+        (watchdog, "watching", nullcontext),
         (sockets, "listen", network.listen),
         (sockets, "connect", network.connect),
         (disk, "claim", partial(_claim, scheduler, stack, {}, disk.claim)),

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Self, TypeVar
@@ -17,12 +18,13 @@ from ciphermq._common.quantities import Seconds
 from ciphermq.client.affinity import Affinity
 from ciphermq.client.context import ClientContext
 from ciphermq.client.payloads.receiving import ArrivalQueue
+from ciphermq.client.receiving import watchdog
 from ciphermq.client.receiving.acceptance import Acceptance
 from ciphermq.client.receiving.acks import Answer
 from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.gaps import GapOptions, GapWatch
 from ciphermq.client.receiving.handler_tasks import YIELD_TIME, run_in_tasks
-from ciphermq.client.receiving.handling import check_run
+from ciphermq.client.receiving.handling import check_run, is_async
 from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.receive_loop import ReceiveLoop
@@ -233,7 +235,8 @@ class Receiver:
         async with self:
             scheduler = HandlerScheduler(self._steps, concurrency, timeout)
             next_call = partial(self._next, scheduler.next_call)
-            await run_in_tasks(handler, scheduler, next_call, concurrency)
+            with nullcontext() if is_async(handler) else watchdog.watching(scheduler.log_overdue):
+                await run_in_tasks(handler, scheduler, next_call, concurrency)
 
     # --- end ------------------------------------------------------------------------------------
 

@@ -47,6 +47,8 @@ class HandlerCall:
     """It has outlasted the handler timeout, or without one the queue's ack timeout."""
     timed_out = False
     """It has outlasted the handler timeout, so that its outcome doesn't count."""
+    logged = False
+    """The log says that it has outlasted the ack timeout."""
     has_waited = False
     """It has let the event loop run. Set by an async worker."""
     redeliveries: tuple[Message, ...] = ()
@@ -87,6 +89,22 @@ class HandlerScheduler:
     def all_hung(self) -> bool:
         """Whether every slot has an overdue call. Any thread may ask."""
         return sum(call.overdue for call in list(self._calls.values())) == self._concurrency
+
+    def log_overdue(self) -> None:
+        """Log the calls that have outlasted the ack timeout. Any thread may call this."""
+        with self._buffer.lock:
+            for call in list(self._calls.values()):
+                if clock.source.monotonic() > self._deadline(call):
+                    self._log_once(call)
+
+    def _log_once(self, call: HandlerCall) -> None:
+        if not call.logged:
+            call.logged = True
+            _log.warning(
+                "a handler has outlasted its queue's ack timeout: give `run` a `handler_timeout`",
+                **handling.names_of(call.message),
+                ack_timeout=self._ack_timeout,
+            )
 
     # --- in the workers -------------------------------------------------------------------------
 
@@ -167,7 +185,7 @@ class HandlerScheduler:
             and self._timeout is None
             and now > self._deadline(call)
         ):
-            self._note_overdue(call)  # it has blocked the event loop, and so the timer
+            self._log_once(call)  # it has blocked the event loop, and so the timer
         return True
 
     def _pause(self, message: Message, error: BaseException) -> None:
@@ -259,14 +277,10 @@ class HandlerScheduler:
 
     def _note_overdue(self, call: HandlerCall) -> None:
         call.overdue = True
-        names = handling.names_of(call.message)
         if self._timeout is None:
-            _log.warning(
-                "a handler has outlasted its queue's ack timeout: give `run` a `handler_timeout`",
-                **names,
-                ack_timeout=self._ack_timeout,
-            )
+            self._log_once(call)
             return
+        names = handling.names_of(call.message)
         call.timed_out = True
         _log.warning("a handler has timed out", **names, handler_timeout=self._timeout)
         inbox = self._buffer.inbox
