@@ -84,6 +84,8 @@ class QueueSubscription:
         self._must_retire = False
         self.on_consuming: Callable[[], None] | None = None
         """Called when a consumer has started."""
+        self.ack_timeout: float = limits.ACK_TIMEOUT
+        """The queue's ack timeout in seconds; the default while it is not known."""
         self.starting = True
         """The first attempt to start a consumer has not ended yet."""
 
@@ -91,11 +93,6 @@ class QueueSubscription:
     def consuming(self) -> bool:
         """Whether the broker has a consumer for this now."""
         return bool(self._consumers) and self._consumers[-1].connection.alive
-
-    @property
-    def ack_timeout(self) -> float:
-        """The queue's ack timeout in seconds; the default while it is not known."""
-        return self._consumers[-1].ack_timeout if self._consumers else limits.ACK_TIMEOUT
 
     def start(self) -> None:
         """Begin to consume, as soon as there is a connection."""
@@ -296,7 +293,7 @@ class QueueSubscription:
         self._credit = self._credit.successor()
         self._credit.change(self._allowed)
         consumer = ConsumerDeliveries(
-            connection, self._credit, self._delivered, self._cancelled, self.counts.follow
+            connection, self._credit, self._delivered, self._cancelled, self._started
         )
         if self._consumers and self._consumers[-1].connection is connection:
             consumer.inherit_acks(self._consumers[-1])
@@ -314,6 +311,11 @@ class QueueSubscription:
         self._forget_idle()
         if self.on_consuming is not None:
             self.on_consuming()
+
+    def _started(self, consumer: ConsumerDeliveries) -> None:
+        # The application may get its first message before `_consume_on` goes on.
+        self.ack_timeout = consumer.ack_timeout
+        self.counts.follow(consumer)
 
     def _delivered(self, delivery: BrokerDelivery) -> None:
         self._buffer.append(delivery)

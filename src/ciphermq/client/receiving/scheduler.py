@@ -77,7 +77,6 @@ class HandlerScheduler:
         self._buffer = loop.buffer
         self._concurrency = concurrency
         self._timeout = timeout
-        self._ack_timeout = math.inf
         self._calls: dict[_Key, HandlerCall] = {}
         self._backoff = Backoff(handling.REQUEUE_PAUSE_INITIAL, handling.REQUEUE_PAUSE_MAX)
         self._paused_until = 0.0
@@ -103,7 +102,7 @@ class HandlerScheduler:
             _log.warning(
                 "a handler has outlasted its queue's ack timeout: give `run` a `handler_timeout`",
                 **handling.names_of(call.message),
-                ack_timeout=self._ack_timeout,
+                ack_timeout=self._source.feed.ack_timeout,
             )
 
     # --- in the workers -------------------------------------------------------------------------
@@ -181,7 +180,7 @@ class HandlerScheduler:
                 call.message.nack()  # only a message that an Inbox stores is still unsettled
                 return False
         elif (
-            now - call.began > self._ack_timeout
+            now - call.began > self._source.feed.ack_timeout
             and self._timeout is None
             and now > self._deadline(call)
         ):
@@ -223,7 +222,6 @@ class HandlerScheduler:
         if self._timer is None:
             return
         self._timer.cancel()
-        self._ack_timeout = self._source.feed.ack_timeout
         if self._renews():
             self._source.renew_in_time()
         delay = 0.0
@@ -273,7 +271,7 @@ class HandlerScheduler:
     def _deadline(self, call: HandlerCall) -> float:
         if self._timeout is not None:
             return call.began + self._timeout
-        return max(call.began, self._source.extended_at) + self._ack_timeout
+        return max(call.began, self._source.extended_at) + self._source.feed.ack_timeout
 
     def _note_overdue(self, call: HandlerCall) -> None:
         call.overdue = True
