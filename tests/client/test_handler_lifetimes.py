@@ -39,6 +39,7 @@ class Worker:
         self.blocking = isinstance(client, sync.Client)
         self.receiver: Any = None
         self.inbox: Any = None
+        self.receiver_options: dict[str, Any] = {}
         self.task: asyncio.Task[None] | None = None
         self._client = client
         self._open_inbox = open_inbox
@@ -67,7 +68,9 @@ class Worker:
     def _receiving(self, limit: int | None) -> Iterator[None]:
         self.inbox = self._open_inbox()
         with self.inbox or ExitStack():
-            self.receiver = self._client.receiver(inbox=self.inbox, limit=limit, timeout=30)
+            self.receiver = self._client.receiver(
+                inbox=self.inbox, limit=limit, timeout=30, **self.receiver_options
+            )
             yield
 
     async def hang(self) -> None:
@@ -455,3 +458,21 @@ async def test_a_plain_function_is_logged_while_it_blocks_the_event_loop(
     await bob.receiver(limit=1).run(handle)
     assert logged == [True]
     assert caplog.text.count("outlasted") == 1
+
+
+@client_only
+@pytest.mark.parametrize("kind", ["none", "sqlite", "postgres"])
+async def test_a_timed_out_message_is_no_gap(broker: Broker, bob: Client, worker: Worker) -> None:
+    await bob.update_queue("bob", max_tries=1)
+    await send(bob, "a", "b", "c")
+    worker.receiver_options["whole_stream"] = True
+
+    async def handle(message: Message) -> None:
+        if message.text == "b":
+            await worker.hang()
+
+    running = worker.start(handle, limit=3, handler_timeout=0.1)
+    await broker.until(lambda broker: broker.engine.queue("dead.bob") is not None)
+    worker.go.set()
+    await running
+    assert worker.receiver.missing == 0

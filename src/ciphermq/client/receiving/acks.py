@@ -80,8 +80,13 @@ class NumberListener(Protocol):
     def acked(self, origin: DeliveryInfo, bits: Bitmap, *, stored: bool) -> None:
         """These messages are acked. `stored`: an Inbox has their numbers."""
 
-    def returning(self, origin: DeliveryInfo, bits: Bitmap, send: Callable[[], None]) -> None:
-        """These messages have failed. Store their numbers, and then `send` the nack."""
+    def returning(
+        self, origin: DeliveryInfo, bits: Bitmap, send: Callable[[], None], *, block: bool = True
+    ) -> None:
+        """These messages have failed. Store their numbers, and then `send` the nack.
+
+        Without `block`, a write that this thread would have to make is left to the next check.
+        """
 
 
 OnSettled = Callable[["DeliveryInfo", Bitmap, bool], None]
@@ -160,12 +165,12 @@ class BatchAcks:
                     self._flusher.receipt(self.origin, bits, rejected=True)
                 self._flusher.note(self)
 
-    def _fail(self, bits: Bitmap, send: Callable[[], None]) -> None:
+    def _fail(self, bits: Bitmap, send: Callable[[], None], *, block: bool = True) -> None:
         numbers = self._flusher.numbers
         if numbers is None or self.origin.sighting is None:
             send()
         else:
-            numbers.returning(self.origin, bits, send)
+            numbers.returning(self.origin, bits, send, block=block)
 
     def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
         """The application wants these messages again after `delay` seconds; None: after the usual
@@ -195,14 +200,18 @@ class BatchAcks:
     def take_away(self, bits: Bitmap, *, tried: bool) -> None:
         """Requeue these messages in place of the application, or ack them if they are committed.
 
-        The caller has the lock. This writes nothing to the Inbox, which a handler may be using.
+        The caller has the lock. This never waits for the Inbox, which a handler may be using.
         """
         early = bits & self.acked & self.in_transaction & ~self.committed
         bits = bits & self.open | early
         self.open &= ~bits
         self.acked = self.acked & ~early | bits & self.committed
         if bits := bits & ~self.committed:
-            self.delivery.requeue_later(bits, delay=None, tried=tried)
+            send = partial(self.delivery.requeue_later, bits, delay=None, tried=tried)
+            if tried:
+                self._fail(bits, send, block=False)
+            else:
+                send()
         self._flusher.taken_away(self)
 
     def begin_transaction(self, bits: Bitmap) -> Bitmap:

@@ -223,14 +223,16 @@ class GapWatch:
         """See `acks.NumberListener`."""
         self._note([] if stored else sightings_of([(origin, bits)]))
 
-    def returning(self, origin: DeliveryInfo, bits: Bitmap, send: Callable[[], None]) -> None:
+    def returning(
+        self, origin: DeliveryInfo, bits: Bitmap, send: Callable[[], None], *, block: bool = True
+    ) -> None:
         """See `acks.NumberListener`."""
         sightings = sightings_of([(origin, bits)])
         self._note(sightings)
         if self.background is not None:
             self.background.store(sightings, send)
             return
-        if self._inbox is not None:
+        if block and self._inbox is not None:
             # Inside a transaction, or with a failing Inbox, the next check stores them.
             with suppress(InboxError, UsageError):
                 self._inbox.finish((), sightings)
