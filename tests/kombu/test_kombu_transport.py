@@ -214,6 +214,27 @@ def test_a_cancelled_consumer_keeps_only_what_it_delivered(
     wait_until(lambda: listeners == without_consumers)
 
 
+@client_only
+@pytest.mark.parametrize("cancelled", [False, True])
+def test_an_unacked_task_is_renewed(
+    connect: Connect, broker: Broker, deployment: Deployment, cancelled: bool
+) -> None:
+    connection = connect(path="slow")
+    queue = Queue("q")(connection)
+    queue.declare()
+    with sync.connect(broker.url, identity=deployment.identity("admin")) as admin:
+        admin.update_queue("slow.q", ack_timeout_ms=600)
+    Producer(connection).publish("a", routing_key="q")
+    held: list[Any] = []
+    with Consumer(connection, [queue], on_message=held.append) as consumer:
+        connection.drain_events(timeout=60)
+        if cancelled:
+            consumer.cancel()
+        broker.run(broker.until(lambda broker: broker.counter("acks") >= 4))
+        held[0].ack()
+    broker.run(broker.reaches("slow.q", 0, 0))
+
+
 def test_a_task_for_later_waits_at_the_broker(connect: Connect, broker: Broker) -> None:
     connection = connect(path="later")
     queue = Queue("q")(connection)
