@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -41,7 +42,7 @@ class Worker:
         self.inbox: Any = None
         self.receiver_options: dict[str, Any] = {}
         self.task: asyncio.Task[None] | None = None
-        self._client = client
+        self.client: Any = client
         self._open_inbox = open_inbox
 
     def start(self, handler: Handler, limit: int | None = None, **options: Any) -> Awaitable[None]:
@@ -68,7 +69,7 @@ class Worker:
     def _receiving(self, limit: int | None) -> Iterator[None]:
         self.inbox = self._open_inbox()
         with self.inbox or ExitStack():
-            self.receiver = self._client.receiver(
+            self.receiver = self.client.receiver(
                 inbox=self.inbox, limit=limit, timeout=30, **self.receiver_options
             )
             yield
@@ -476,3 +477,18 @@ async def test_a_timed_out_message_is_no_gap(broker: Broker, bob: Client, worker
     worker.go.set()
     await running
     assert worker.receiver.missing == 0
+
+
+@client_only
+async def test_asking_for_a_buffered_message_renews(
+    broker: Broker, bob: Client, worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ciphermq._common.limits.ACK_INTERVAL", -1)
+    await send(bob, "ab")
+    receiver = worker.client.receiver()
+    ask = partial(asyncio.to_thread, receiver.next) if worker.blocking else receiver.next
+    await ask()
+    await broker.until(lambda _: receiver.source.consuming)
+    monkeypatch.setattr("ciphermq._common.limits.ACK_RENEWAL", 0)
+    await ask()
+    await broker.until(lambda broker: broker.counter("acks") >= 1)

@@ -129,7 +129,7 @@ class Receiver:
             await asyncio.sleep(YIELD_TIME)
             if self._closed:
                 raise StopAsyncIteration
-        message = await self.next()
+        message = await self._next(self._buffer.next_message)
         if message is None:
             raise StopAsyncIteration
         self._buffer.hold(message)
@@ -152,6 +152,7 @@ class Receiver:
         Cancellation:
             Loses no message: a later call gets it.
         """
+        self._renew_in_time()
         return await self._next(self._buffer.next_message)
 
     # --- in batches ---------------------------------------------------------------------------
@@ -192,6 +193,7 @@ class Receiver:
         Cancellation:
             Loses no message: a later call gets it.
         """
+        self._renew_in_time()
         return await self._next(self._buffer.next_batch)
 
     # --- by a handler -------------------------------------------------------------------------
@@ -343,6 +345,11 @@ class Receiver:
         if self._closed:
             raise UsageError("this receiver is closed")
         self._source.start()
+
+    def _renew_in_time(self) -> None:
+        """Renew for a caller that may ack much later. A loop's acks renew by themselves."""
+        self._affinity.check()
+        self._source.renew_in_time()
 
     async def _next(self, look: Callable[[], T | None]) -> T | None:
         """What `look` finds in the buffer, which is filled until it finds something."""

@@ -201,6 +201,7 @@ class Receiver:
         with self._asking:
             if clock.source.monotonic() - self._flushed_at > self._ack_interval:
                 self._flush_acks()
+                self._loop.call(self._source.renew_in_time)  # the caller may ack much later
             while not self._is_over():
                 with self._buffer.lock:
                     if (found := look()) is not None:
