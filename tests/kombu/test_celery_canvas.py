@@ -161,6 +161,12 @@ def test_an_ordinary_tasks_own_call_is_part_of_its_transaction(
     assert shop.effects == ["commit", "next"]
 
 
+def test_an_errback_with_the_request_runs_after_an_abandoned_transaction(shop: Shop) -> None:
+    errback = shop.task(lambda request, error, trace: shop.write(type(error).__name__))
+    shop.ordinary(lambda: shop.write("uncommitted") / 0).apply_async(link_error=errback.s())
+    assert (shop.run_all(), shop.effects) == (["ack"], ["TypeError"])
+
+
 def test_a_canvas_is_rolled_back_with_its_caller(shop: Shop) -> None:
     one, two = shop.bill.si(1), shop.bill.si(2)
     for canvas in one, one | two, group(one, two), chord([one, two], shop.note.s()):

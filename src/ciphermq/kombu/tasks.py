@@ -229,7 +229,12 @@ class TransactionalTask(Task):
         elif failed.is_eager:
             block = eager.atomic(self.database)
         else:
-            block = _RECEIVING.transaction(self._required("database"))
+            connection = self._required("database")
+            is_own = running is not None and running.request.id == failed.id
+            has_ended = is_own and celery_hooks.transaction.get() is None
+            if has_ended and _RECEIVING.in_transaction(connection):
+                connection.rollback()  # the failed task has left it open, perhaps by a mere query
+            block = _RECEIVING.transaction(connection)
         with block:
             return super().__call__(*args, **kwargs)
 
