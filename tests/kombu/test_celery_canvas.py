@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from types import SimpleNamespace
 from typing import Any
 
+import psycopg
 import pytest
 from celery import Celery, _state, chord, group, xmap
 from celery.app.trace import build_tracer
@@ -310,8 +311,10 @@ def test_only_an_outage_requeues_a_task_without_a_delivery_attempt(shop: Shop) -
     too_slow = text("SET LOCAL statement_timeout = 1; SELECT pg_sleep(60)")
     assert answers(shop.task(lambda _: shop.session.execute(too_slow))) == ["requeue"]
     assert answers(shop.broken) == ["reject"]
-    with PostgresInbox(url_of("down", free_port())) as shop.base.inbox:
-        assert answers(shop.broken) == ["requeue", Message.release]
+    down = url_of("down", free_port())
+    with PostgresInbox(down) as shop.base.inbox:
+        assert answers(shop.task(lambda _: psycopg.connect(down))) == ["requeue", Message.release]
+        assert answers(shop.broken) == ["reject"]  # only the Inbox's address may be wrong
 
 
 # --- ordinary tasks with `acks_late` --------------------------------------------------------------
