@@ -35,6 +35,9 @@ SHORT = (
     "tests/server/catalog/test_sqlite_catalog.py",
     "tests/server/catalog/test_at_rest_key.py",
     "tests/cli/test_errors.py",
+    # Forked commands and virtual time use private parts of `subprocess` and `asyncio`.
+    "tests/project/test_suite.py::test_a_forked_command_behaves_like_a_started_one",
+    "tests/client/test_ack_timeouts.py::test_timed_out_deliveries_are_forgotten",
 )
 
 

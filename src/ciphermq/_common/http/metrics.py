@@ -12,12 +12,12 @@ from prometheus_client.core import (
     HistogramMetricFamily,
     Metric,
 )
-from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.registry import Collector
 
 from ciphermq._common.telemetry import Histogram
 
-MEDIA_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
+MEDIA_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+"""The supported versions of prometheus-client have no common name for this value."""
 
 
 class Family(NamedTuple):
