@@ -35,7 +35,7 @@ def open_directory() -> Iterator[Path]:
 
 @pytest.mark.long
 @pytest.mark.slow
-@pytest.mark.soak
+@pytest.mark.soak  # test_servers_on_rabbitmq.py and test_rabbitmq_killed_node.py have its kills
 def test_a_cluster_loses_nothing(open_directory: Path) -> None:
     process = start(open_directory, "--cluster", "--seconds", "0", "--json")
     output, errors = process.communicate(timeout=220)

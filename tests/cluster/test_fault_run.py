@@ -40,22 +40,13 @@ def run(*words: str) -> subprocess.CompletedProcess[str]:
 def test_nothing_is_lost_by_a_cut_network_a_full_disk_and_restarts(tmp_path: Path) -> None:
     require_rabbitmq()
     required_binaries()
-    kinds = ["server-killed", "replicas-ended", *sized([], soak=["nodes-restarted"])]
+    kinds = ["nodes-restarted", "replicas-ended"]
     if not os.geteuid():
-        kinds += ["node-cut-off", "disk-full"]
-    logs = tmp_path / "logs"
-    words = (
-        "--kinds",
-        ",".join(kinds),
-        "--faults",
-        str(len(kinds)),
-        "--seed",
-        "1",
-        "--logs",
-        str(logs),
-    )
+        kinds = ["node-cut-off", "disk-full", *kinds]
+    words = ["--kinds", ",".join(kinds), "--faults", str(len(kinds)), "--seed", "1"]
     # Most of the time goes into waiting for nodes, while the senders go on at this pace.
-    made = run(*words, *sized(("--pause", "0.2"), soak=()), "--json")
+    words += sized(["--pause", "0.2"], soak=[])
+    made = run(*words, "--logs", str(tmp_path / "logs"), "--json")
     assert made.returncode == 0, made.stderr
     found: dict[str, Any] = json.loads(made.stdout)
     assert found["faults"] == len(kinds)
