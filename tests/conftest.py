@@ -97,6 +97,8 @@ def pytest_configure(config: pytest.Config) -> None:
     """Choose the seed once: every worker gets the options as they are after this."""
     if config.option.shuffle == 0:
         config.option.shuffle = random.SystemRandom().randrange(1, 10**6)
+    # On Python 3.14, `gc.freeze` below hides from hypothesis its own reference to its generator.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
 
 
 @pytest.hookimpl(optionalhook=True)

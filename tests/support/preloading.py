@@ -110,6 +110,7 @@ def _request(options: dict[str, Any]) -> dict[str, Any] | None:
         path not in {"", _ENVIRONMENT.get("PYTHONPATH")}
         or _read_at_start(env) != _read_at_start(_ENVIRONMENT)
         or (options["umask"], options["process_group"]) != (-1, -1)
+        or not Path(options["cwd"] or ".").is_dir()  # a real start raises the right error
     ):
         return None
     return {
