@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -83,10 +84,13 @@ class Run:
             attempts=2000,
             pause=0.2,
         )
-        # Without a limit, it would send many times `COUNT` while the database restarts.
-        self.sender.must_wait = lambda: (
-            len(self.sender.sent) - len(self.receiver.received) > COUNT // 5
-        )
+        self.sender.must_wait = self._is_far_ahead
+        self._awaited, self._awaited_at = 0, time.monotonic()
+
+    def _is_far_ahead(self) -> bool:
+        """Slow the sender down, or it would send many times `COUNT` while a process restarts."""
+        allowed = self._awaited + (time.monotonic() - self._awaited_at) * COUNT / 10
+        return len(self.sender.sent) > min(allowed, len(self.receiver.received)) + COUNT // 5
 
     def place(self, name: str) -> Place:
         home = self.stage.deployment.identity(name)
@@ -100,6 +104,7 @@ class Run:
 
     async def received(self, count: int) -> None:
         """Wait until `count` messages have arrived."""
+        self._awaited, self._awaited_at = count, time.monotonic()
         async with asyncio.timeout(120):
             while len(self.receiver.received) < count:
                 await asyncio.sleep(0.002)
@@ -157,7 +162,7 @@ async def test_every_message_has_its_row_after_kills_of_postgresql_and_the_broke
         await run.restart_broker()
         await run.received(2 * COUNT // 5)
         await run.database_outage(until=len(run.texts) + COUNT // 5)
-        await run.received(4 * COUNT // 5)
+        await run.received(len(run.texts) + COUNT // 5)
         await run.restart_broker()
         await run.received(len(run.texts) + 1)  # both clients have reconnected
         run.over = True

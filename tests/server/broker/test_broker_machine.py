@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
+import pytest
 from broker_model import Group, Message, Model
 from hypothesis import settings
 from hypothesis import strategies as st
@@ -26,6 +27,8 @@ from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.broker.queues import Unacked
 from ciphermq.server.broker.records import RecordKind, decode_copy
 from support.broker_rig import Connection, Rig, batch_id, number
+
+pytestmark = pytest.mark.slow
 
 SPECS = {
     "plain": QueueSpec("plain", owner="ann", max_tries=2, ttl_ms=5000),

@@ -20,6 +20,8 @@ from support.browser import ENTER, TAB, Browser, browser
 from support.deployment import Deployment, make_deployment
 from support.server_rig import batch
 
+pytestmark = pytest.mark.slow
+
 LEFT = "\ue012"
 """WebDriver's code of the cursor key."""
 EVIL = "<img src=x onerror=alert(1)>"
