@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq._common import limits
+from ciphermq.client.connecting import load_identity
 from ciphermq.client.identity import enrol, lookup
 from ciphermq.client.identity.directory import IdentityDirectory
 from ciphermq.client.identity.files import IdentitySettings
@@ -303,6 +304,16 @@ def test_a_name_is_looked_for_in_the_deployment_then_in_one_s_own(
         alice,
         own / "carol",
     ]
+
+
+def test_a_program_finds_the_environment_s_identity_by_its_name_only(
+    alice: Path, own: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CIPHERMQ_HOME", str(own))
+    monkeypatch.setenv("CIPHERMQ_IDENTITY", str(alice))
+    assert load_identity("alice", None).path == alice
+    with pytest.raises(IdentityNotFound, match="'bob'"):
+        load_identity("bob", None)
 
 
 def test_what_is_not_found_says_where_it_was_looked_for(deployment: Deployment, own: Path) -> None:

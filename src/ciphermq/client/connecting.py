@@ -173,7 +173,7 @@ def load_identity(selector: str | Path | None, passphrase: str | None) -> Identi
     home = os.environ.get(HOME_VARIABLE)
     default = Path() if Path("ca").is_dir() else Path("ciphermq")
     deployment = textfile.with_home(Path(home)) if home else default
-    path = lookup.find(None if chosen is None else str(chosen), deployment)
+    path = lookup.find_for_client(None if chosen is None else str(chosen), deployment)
     if passphrase is not None or not (path / files.WRAPPED).exists():
         return Identity.load(path, passphrase)
     from ciphermq._common import key_service

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from ciphermq._common import disk, textfile
-from ciphermq.client.identity.files import SETTINGS
+from ciphermq.client.identity.files import SETTINGS, IdentitySettings
 from ciphermq.errors import (
     IdentityNotFound,
     UsageError,
@@ -46,6 +47,22 @@ def find(selector: str | None, home: Path) -> Path:
         + (f"Those here are {names}. " if names else "")
         + "If it is in another deployment, use --home DIR or set CIPHERMQ_HOME"
     )
+
+
+def find_for_client(selector: str | None, home: Path) -> Path:
+    """As `find`, but a name that is not found may be that of the identity in ``CIPHERMQ_IDENTITY``.
+
+    So a program that names its identity also runs in production, where that is a mounted directory.
+    """
+    try:
+        return find(selector, home)
+    except IdentityNotFound:
+        if own := os.environ.get("CIPHERMQ_IDENTITY"):
+            with suppress(IdentityNotFound):
+                path = find(own, home)
+                if IdentitySettings.read(path).name == selector:
+                    return path
+        raise
 
 
 def known(home: Path) -> Iterator[Path]:
