@@ -59,10 +59,18 @@ def _only_outbox() -> PostgresOutbox:
     autodiscover_modules("tasks", "outbox")
     if urls := getattr(settings, "ROOT_URLCONF", None):
         import_module(urls)
-    found = list(OUTBOXES)
-    if len(found) != 1:
+    # Several modules may each make an object for the same Outbox.
+    alike = {(id(one._database), one._identity, one._receipts): one for one in OUTBOXES}  # noqa: SLF001
+    found = list(alike.values())
+    if not found:
+        raise CommandError(
+            "the project's models, views and modules `tasks` and `outbox` have no PostgresOutbox: "
+            f"name it by a path such as {_EXAMPLE}"
+        )
+    if len(found) > 1:
         raise CommandError(
             f"the project's models, views and modules `tasks` and `outbox` have {len(found)} "
-            f"PostgresOutbox objects: name the one to relay by a path such as {_EXAMPLE}"
+            "PostgresOutbox objects that differ in database, identity or receipts: "
+            f"name the one to relay by a path such as {_EXAMPLE}"
         )
     return found[0]
