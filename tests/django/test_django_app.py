@@ -65,6 +65,23 @@ for command in {!r}:
         print("refused:", error)
 """
 
+WORKER = """
+import django
+django.setup()
+from django.db import connection
+from ciphermq.testing import TemporaryBroker
+
+def handle(message):
+    with connection.cursor() as cursor:
+        cursor.execute(message.text)
+        print("answer", *cursor.fetchone())
+
+with TemporaryBroker() as broker:
+    client = broker.connect_sync("shop")
+    client.sender("shop").send_many(["SELECT pg_terminate_backend(pg_backend_pid())", "SELECT 42"])
+    client.receiver(limit=2).run(handle)
+"""
+
 Python = Callable[..., str]
 
 
@@ -131,6 +148,7 @@ def test_tables_are_taken_over_and_the_relay_sends_their_messages(
     python: Python, database: Database, tmp_path: Path
 ) -> None:
     database.execute(RELEASED_TABLES)
+    (tmp_path / "shop/tasks.py").write_text(OUTBOX)  # a second object for the same Outbox
     with TemporaryBroker() as broker:
         billing = broker.connect_sync("billing")
         with psycopg.connect(database.url) as connection:
@@ -159,3 +177,7 @@ def test_the_relay_says_why_it_cannot_start(python: Python, tmp_path: Path) -> N
     output = python("-c", COMMANDS.format([f"ciphermq_relay {path}" for path in causes]))
     for refusal, cause in zip(output.split("refused:")[1:], causes.values(), strict=True):
         assert cause in refusal
+
+
+def test_a_handler_gets_a_new_connection_after_it_has_lost_one(python: Python) -> None:
+    assert "answer 42" in python("-c", WORKER)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.scheduler import HandlerCall, HandlerScheduler
+from ciphermq.client.sync import django_connections
 
 _POLL = 0.1
 """Seconds between checks whether a thread that is waited for has timed out."""
@@ -32,6 +33,7 @@ class HandlerThreads:
         while (call := self._next_call()) is not None:
             self._calls[slot] = call
             try:
+                django_connections.close_broken()
                 result = call.context.run(self._handler, call.message)
             except Exception as error:  # noqa: BLE001 - whatever it is, the next one is delivered
                 ask = self._scheduler.diagnosis(call, error)
