@@ -11,6 +11,7 @@ from ciphermq.protocol.ids import new_batch_id
 from ciphermq.server.catalog import (
     postgres_pool,
 )
+from ciphermq.server.catalog.pending import PendingRows
 from support.catalog_kit import (
     NOW_MS,
     TIMEOUT,
@@ -192,3 +193,24 @@ async def test_a_rejected_row_is_left_out_and_the_others_are_written(
         stats = catalog.stats()
         assert (stats["metadata_rows_written"], stats["metadata_rows_failed"]) == (49, 1)
     assert await server.rows("SELECT count(*) FROM ciphermq_batches", database) == [(49,)]
+
+
+async def test_an_outage_ends_although_new_rows_keep_coming(
+    open_catalog: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    available = []
+    async with open_catalog() as catalog:
+        transact = catalog._writer._transact
+
+        async def fail_once_under_traffic(group: PendingRows) -> list[object]:
+            available.append(not catalog._writer.outage)
+            if len(available) == 1:
+                raise ConnectionResetError
+            if len(available) == 2:
+                catalog.note_published(publication(new_batch_id(NOW_MS)))
+            return await transact(group)
+
+        monkeypatch.setattr(catalog._writer, "_transact", fail_once_under_traffic)
+        catalog.note_published(publication(BATCH_ID))
+        await all_written(catalog)
+    assert available == [True, False, True]

@@ -187,6 +187,7 @@ class MetadataWriter:
         written = group.rows - len(deferred)
         self._pending.done(written)
         self.counters.add("metadata_rows_written", written)
+        self._note_recovery()  # under steady traffic, a flush may go on for long
 
     def _finish_group(self) -> None:
         self._unwritten.popleft()
