@@ -214,3 +214,22 @@ async def test_an_outage_ends_although_new_rows_keep_coming(
         catalog.note_published(publication(BATCH_ID))
         await all_written(catalog)
     assert available == [True, False, True]
+
+
+async def test_a_flush_ends_although_new_rows_keep_coming(
+    open_catalog: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    coming = [publication(new_batch_id(NOW_MS)) for _ in range(50)]
+    async with open_catalog() as catalog:
+        transact = catalog._writer._transact
+
+        async def under_traffic(group: PendingRows) -> list[object]:
+            if coming:
+                catalog.note_published(coming.pop())
+            return await transact(group)
+
+        monkeypatch.setattr(catalog._writer, "_transact", under_traffic)
+        catalog.note_published(publication(BATCH_ID))
+        await catalog._writer.flush()
+        assert coming
+        assert await catalog.trace(BATCH_ID) is not None

@@ -148,14 +148,13 @@ class MetadataWriter:
     # --- writing ------------------------------------------------------------------------------
 
     async def flush(self) -> None:
-        """Write all buffered rows. If that fails, raise the error and keep the rows."""
+        """Write the rows buffered so far. If that fails, raise the error and keep the rows."""
         async with self._writing:
             deferred, self._deferred = self._deferred, []
             if self._messages is not None:
                 self._messages.begin_flush(deferred)
             try:
-                while self._take():
-                    await self._write_group()
+                await self._write_buffered()
             except Exception as error:
                 self._note_outage(error)
                 raise
@@ -163,13 +162,21 @@ class MetadataWriter:
             if self._messages is not None:
                 self._messages.end_flush(self._deferred)
 
-    def _take(self) -> bool:
-        """Take the next group if necessary; return whether there is one to write."""
-        if not self._unwritten:
+    async def _write_buffered(self) -> None:
+        """Write groups up to the one that empties the buffer.
+
+        Later rows wait for the next flush. Under steady traffic some arrive during every commit,
+        and an endless flush would hold up traces, pruning and the deletion of the spool's files.
+        """
+        emptied = False
+        while self._unwritten or not emptied:
+            if self._unwritten:
+                await self._write_group()
+                continue
             group = self._pending.take(DATABASE_ROWS)
+            emptied = group.rows < DATABASE_ROWS
             if group.rows:
                 self._unwritten.append(group)
-        return bool(self._unwritten)
 
     async def _write_group(self) -> None:
         group = self._unwritten[0]
@@ -187,7 +194,7 @@ class MetadataWriter:
         written = group.rows - len(deferred)
         self._pending.done(written)
         self.counters.add("metadata_rows_written", written)
-        self._note_recovery()  # under steady traffic, a flush may go on for long
+        self._note_recovery()  # the rest of an outage's rows may take long
 
     def _finish_group(self) -> None:
         self._unwritten.popleft()
