@@ -443,8 +443,9 @@ async def test_a_loop_that_never_waits_acks_within_a_batch(
 
 
 @client_only
-async def test_a_plain_function_is_logged_while_it_blocks_the_event_loop(
-    bob: Client, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(("plain", "limit"), [(True, None), (False, None), (False, 0.05)])
+async def test_a_handler_is_logged_while_it_blocks_the_event_loop(
+    bob: Client, caplog: pytest.LogCaptureFixture, plain: bool, limit: float | None
 ) -> None:
     await bob.update_queue("bob", ack_timeout_ms=100)
     await send(bob, "a")
@@ -456,7 +457,10 @@ async def test_a_plain_function_is_logged_while_it_blocks_the_event_loop(
             time.sleep(0.01)
         logged.append(message.id in caplog.text)
 
-    await bob.receiver(limit=1).run(handle)
+    async def handle_async(message: Message) -> None:
+        handle(message)
+
+    await bob.receiver(limit=1).run(handle if plain else handle_async, handler_timeout=limit)
     assert logged == [True]
     assert caplog.text.count("outlasted") == 1
 

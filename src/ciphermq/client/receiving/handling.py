@@ -69,7 +69,7 @@ MAX_CONCURRENCY: Final = 1_000_000  # limit
 """The highest `concurrency` of `run`, which starts a task or a thread for each slot at once."""
 
 
-def is_async(handler: Callable[..., object]) -> bool:
+def _is_async(handler: Callable[..., object]) -> bool:
     """Whether `handler` is defined with `async def`."""
     return any(map(inspect.iscoroutinefunction, (handler, type(handler).__call__)))
 
@@ -88,7 +88,7 @@ def check_run(
     seconds = arguments.seconds("handler_timeout", timeout)
     if isinstance(timeout, bool) or seconds <= 0:
         raise UsageError(f"handler_timeout must be a number of seconds above 0, not {timeout!r}")
-    if awaited and not is_async(handler):
+    if awaited and not _is_async(handler):
         raise UsageError(
             "handler_timeout needs an `async def` handler, since a plain function blocks the "
             "event loop: use `ciphermq.sync` for a plain function"

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Self, TypeVar
@@ -24,7 +23,7 @@ from ciphermq.client.receiving.acks import Answer
 from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.gaps import GapOptions, GapWatch
 from ciphermq.client.receiving.handler_tasks import YIELD_TIME, run_in_tasks
-from ciphermq.client.receiving.handling import check_run, is_async
+from ciphermq.client.receiving.handling import check_run
 from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.receive_loop import ReceiveLoop
@@ -237,7 +236,7 @@ class Receiver:
         async with self:
             scheduler = HandlerScheduler(self._steps, concurrency, timeout)
             next_call = partial(self._next, scheduler.next_call)
-            with nullcontext() if is_async(handler) else watchdog.watching(scheduler.log_overdue):
+            with watchdog.watching(scheduler.log_overdue):
                 await run_in_tasks(handler, scheduler, next_call, concurrency)
 
     # --- end ------------------------------------------------------------------------------------

@@ -37,6 +37,9 @@ _CANCELLATION_GRACE: Final = 0.25
 """Seconds for a cancelled handler to end before its slot counts as hung. A suspension requeues all
 prefetched messages, and the broker drops the transient requests among them."""
 
+_TIMER_MARGIN: Final = 0.25
+"""Seconds by which the timer may be late before the event loop counts as blocked."""
+
 _Key = tuple[str | None, bytes, bytes, int]
 
 
@@ -48,7 +51,7 @@ class HandlerCall:
     timed_out = False
     """It has outlasted the handler timeout, so that its outcome doesn't count."""
     logged = False
-    """The log says that it has outlasted the ack timeout."""
+    """The log says that it has outlasted its timeout."""
     has_waited = False
     """It has let the event loop run. Set by an async worker."""
     redeliveries: tuple[Message, ...] = ()
@@ -90,15 +93,24 @@ class HandlerScheduler:
         return sum(call.overdue for call in list(self._calls.values())) == self._concurrency
 
     def log_overdue(self) -> None:
-        """Log the calls that have outlasted the ack timeout. Any thread may call this."""
+        """Log the calls that the timer misses in a blocked event loop. Any thread may call this."""
+        late = clock.source.monotonic() - _TIMER_MARGIN
         with self._buffer.lock:
             for call in list(self._calls.values()):
-                if clock.source.monotonic() > self._deadline(call):
+                if not call.overdue and late > self._deadline(call):
                     self._log_once(call)
 
     def _log_once(self, call: HandlerCall) -> None:
-        if not call.logged:
-            call.logged = True
+        if call.logged:
+            return
+        call.logged = True
+        if self._timeout is not None:
+            _log.warning(
+                "a handler has outlasted its timeout, and a blocked event loop can't cancel it",
+                **handling.names_of(call.message),
+                handler_timeout=self._timeout,
+            )
+        else:
             _log.warning(
                 "a handler has outlasted its queue's ack timeout: give `run` a `handler_timeout`",
                 **handling.names_of(call.message),

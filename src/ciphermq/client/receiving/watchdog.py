@@ -1,4 +1,4 @@
-"""A thread that checks on a plain function, which blocks the event loop and all its timers."""
+"""A thread that checks on the handlers, since one may block the event loop and all its timers."""
 
 from __future__ import annotations
 
