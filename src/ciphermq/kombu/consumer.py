@@ -70,7 +70,7 @@ class QueueConsumer:
         # A source gives credit in steps of its first prefetch. With larger steps than one, a free
         # process of a worker would wait until other tasks have ended too.
         self._source = client.source(queue, prefetch=1, **admission.client_options)
-        self._source.set_prefetch(0)
+        self._source.feed.set_prefetch(0)
         self._steps = ReceiveLoop(
             self._source,
             client.arrivals(self._source, limits.PAYLOAD_IN_MEMORY, None),
@@ -125,7 +125,7 @@ class QueueConsumer:
         if message is None:
             return
         # First, or the source would give the freed credit to this queue, whichever is next.
-        self._source.set_prefetch(self.unacked + self.credit)
+        self._source.feed.set_prefetch(self.unacked + self.credit)
         answer(message)
         if answer in (Message.ack, Message.reject):
             self._receipt(message, rejected=answer is Message.reject)
@@ -154,7 +154,7 @@ class QueueConsumer:
         """Let the broker deliver `credit` more messages."""
         if credit > self.credit:
             self.credit = credit
-            self._source.set_prefetch(self.unacked + credit)
+            self._source.feed.set_prefetch(self.unacked + credit)
 
     def requeue_newest(self) -> bool:
         """Requeue a message that the application has not taken; False if there is none."""

@@ -11,12 +11,8 @@ from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.context import ClientContext
 from ciphermq.client.receiving.acceptance import EVERYTHING, Acceptance
-from ciphermq.client.receiving.acks import OnSettled
 from ciphermq.client.receiving.consumer import QueueSubscription
-from ciphermq.client.receiving.deliveries import (
-    BrokerDelivery,
-    renewal_of,
-)
+from ciphermq.client.receiving.deliveries import BrokerDelivery, renewal_of
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.siblings import Siblings, SiblingSubscription, SubscribedRoute
 from ciphermq.client.receiving.unseal import Unsealer
@@ -54,6 +50,8 @@ class Subscription:
             context, queue, name=name, prefetch=prefetch, on_ending=on_ending
         )
         self.counts = self.feed.counts
+        self.on_settled = context.on_settled
+        """Sends this client's receipts."""
         self._name = name
         self.loop = asyncio.get_running_loop()
         self._renewed = self.loop.time()
@@ -73,11 +71,6 @@ class Subscription:
     def refused(self) -> int:
         """See `Unsealer.refused`."""
         return self._unsealer.refused
-
-    @property
-    def on_settled(self) -> OnSettled | None:
-        """What sends this client's receipts."""
-        return self._context.on_settled
 
     @property
     def idle(self) -> bool:
@@ -237,19 +230,9 @@ class Subscription:
             self.feed.renew()
 
     @property
-    def failure(self) -> Exception | None:
-        """Why no more deliveries will come; None while they may."""
-        return self.feed.failure
-
-    @property
     def renewal(self) -> float:
         """Seconds between two calls of `renew` that keep unacked messages here."""
         return renewal_of(self.feed.ack_timeout)
-
-    def set_prefetch(self, prefetch: int) -> None:
-        """See `QueueSubscription.set_prefetch`."""
-        self._prefetch = prefetch
-        self.feed.set_prefetch(prefetch)
 
     def allow_for(self, done: int) -> None:
         """`done` messages are done, and only wait for an Inbox's commit: let the broker deliver
