@@ -496,3 +496,20 @@ async def test_asking_for_a_buffered_message_renews(
     monkeypatch.setattr("ciphermq._common.limits.ACK_RENEWAL", 0)
     await ask()
     await broker.until(lambda broker: broker.counter("acks") >= 1)
+
+
+@client_only
+async def test_a_pause_is_not_taken_for_another_receiver(
+    broker: Broker, bob: Client, worker: Worker
+) -> None:
+    """A receiver that believes that it shares its queue reports fewer gaps."""
+    await send(bob, "a")
+
+    async def handle(message: Message) -> None:
+        if len(worker.seen) < 3:
+            raise Requeue("down")
+
+    await worker.start(handle, limit=3)
+    info = broker.engine.queue("bob")
+    assert info is not None
+    assert worker.receiver.source.counts.switches == info.switches

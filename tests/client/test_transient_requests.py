@@ -25,6 +25,7 @@ from ciphermq.errors import (
     NoConsumer,
     NotFound,
     RemoteProtocolError,
+    Requeue,
     Unroutable,
     WaitTimeout,
 )
@@ -461,3 +462,39 @@ async def test_a_queue_in_an_inboxs_place_gets_no_request(
     async with answering(alice, queue="bob"):
         with pytest.raises(Unroutable, match="inbox"):
             await ask(alice)
+
+
+@not_stored
+@pytest.mark.parametrize("prefetch", [1, 2, 100])
+@pytest.mark.parametrize("early", [False, True])
+async def test_requeue_drops_only_its_own_request(
+    broker: Broker,
+    alice: Client,
+    bob: Client,
+    monkeypatch: pytest.MonkeyPatch,
+    prefetch: int,
+    early: bool,
+) -> None:
+    """The others wait at the broker or at the receiver, which has opened those that came early."""
+    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_INITIAL", 0.02)
+
+    async def handle(message: Message) -> None:
+        if message.text == "0":
+            await broker.until(lambda _: passed_on(broker) == 4)
+            raise Requeue("down")
+        await echo(message)
+
+    async with bob.receiver(limit=4, prefetch=prefetch) as receiver:
+        await broker.until(lambda _: receiver.source.consuming)
+        running = None if early else asyncio.create_task(receiver.run(handle))
+        requests = []
+        for text in "0123":
+            requests.append(ask(alice, text))
+            await broker.until(lambda _: passed_on(broker) == len(requests))
+        running = running or asyncio.create_task(receiver.run(handle))
+        with pytest.raises(MessageDropped):
+            await requests[0]
+        assert [(await each).text for each in requests[1:]] == list("123")
+        await running
+    with pytest.raises(NoConsumer):
+        await ask(alice)

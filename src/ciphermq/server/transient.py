@@ -29,7 +29,7 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
-from ciphermq.protocol.cmq2.frames import Dropped, Sealed
+from ciphermq.protocol.cmq2.frames import FIRST_TRANSIENT_TAG, Dropped, Sealed
 from ciphermq.protocol.envelope import Header
 from ciphermq.protocol.ids import DEAD_PREFIX, reply_queue_owner
 from ciphermq.protocol.payload import parse_queue
@@ -49,8 +49,7 @@ TRANSIENT_REPLY_WAIT: Final = 60  # limit
 """Seconds for which a reply without disk waits in a reply queue that has no consumer. The client
 that asked starts its consumer with its first request, or it has gone."""
 
-FIRST_TAG: Final = 1 << 62
-"""The tags of transient deliveries begin here, far above those of any engine."""
+FIRST_TAG: Final = FIRST_TRANSIENT_TAG
 
 _OVERHEAD: Final = limits.KIB
 """What a waiting batch takes beside its bytes."""

@@ -172,13 +172,18 @@ class ArrivalQueue:
         # The error's text quotes sealed headers, so the broker gets only its code.
         arrival.delivery.nack(arrival.live, requeue=False, reason=code, detail="")
 
-    def requeue(self) -> None:
-        """Requeue all batches without counting a delivery attempt. No `fetch` may be running."""
+    def requeue(self, keeps: Callable[[UnsealedBatch], bool]) -> None:
+        """Requeue the batches that aren't kept, counting no attempt. No `fetch` may be running."""
         if self._fetched is not None:
             self._arrived[0] = self._fetched
+        kept = []
         for arrival in self._arrived:
-            arrival.delivery.requeue_later(arrival.live, delay=None, tried=False)
+            if keeps(arrival):
+                kept.append(arrival)
+            else:
+                arrival.delivery.requeue_later(arrival.live, delay=None, tried=False)
         self.close()
+        self._arrived += kept
 
     def close(self) -> None:
         """The receiver stops: what was not delivered returns to the queue."""

@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Final
 
 from ciphermq._common import limits
-from ciphermq.client.receiving.acks import AckFlusher, Answer, BatchAcks, OnSettled
+from ciphermq.client.receiving.acks import AckFlusher, Answer, BatchAcks, DeliveryInfo, OnSettled
 from ciphermq.client.receiving.gaps import GapWatch
 from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Batch, Message
@@ -160,17 +160,26 @@ class ReceiveBuffer:
             message.settling.take_away(message.bits, tried=False)
         self._put_back = []
 
-    def requeue_unstarted(self) -> None:
-        """Requeue what the application hasn't got, oldest first. Any thread may call this."""
+    def requeue_unstarted(self, keeps: Callable[[DeliveryInfo], bool]) -> None:
+        """Requeue what the application hasn't got, oldest first. Any thread may call this.
+
+        `keeps`: whether a batch's unstarted messages stay here instead.
+        """
         unstarted: defaultdict[BatchAcks, bitmap.Bitmap] = defaultdict(int)
-        waiting: list[Message | Batch] = [*self._put_back, *self._remaining, *self._ready]
+        waiting: list[Message | Batch] = [*self._put_back]
+        if self._batch is not None and not keeps(self._batch.origin):
+            waiting += self._remaining
+        waiting += [each for each in self._ready if not keeps(each.origin)]
         for work in waiting:
             unstarted[work.settling] |= work.bits
         for settling, bits in unstarted.items():
             settling.take_away(bits, tried=False)
         for arrival in self.unadmitted:
-            arrival.delivery.requeue_later(arrival.live, delay=None, tried=False)
-        self._put_back, self._ready, self.unadmitted = [], deque(), []
+            if not keeps(arrival.origin):
+                arrival.delivery.requeue_later(arrival.live, delay=None, tried=False)
+        self._put_back = []
+        self._ready = deque(each for each in self._ready if keeps(each.origin))
+        self.unadmitted = [each for each in self.unadmitted if keeps(each.origin)]
 
     def next_due(self) -> float | None:
         """Seconds until a pending message or a check for gaps is due; None: neither is."""

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
+from contextlib import suppress
 from typing import Final
 
 from ciphermq._common import chance, limits
@@ -82,6 +83,9 @@ class QueueSubscription:
         self._final = False
         """Whether the suspension is for good, so that no other consumer is started."""
         self._must_retire = False
+        self._placeholder: ConsumerDeliveries | None = None
+        """A consumer without credit, while the real one is replaced. The broker drops the
+        transient requests of a queue that has no consumer even for a moment."""
         self.on_consuming: Callable[[], None] | None = None
         """Called when a consumer has started."""
         self.ack_timeout: float = limits.ACK_TIMEOUT
@@ -131,7 +135,7 @@ class QueueSubscription:
 
     def renew(self) -> None:
         """Tell the broker that all unacked messages are still wanted."""
-        for consumer in self._consumers:
+        for consumer in self._all_consumers():
             if consumer.connection.alive:
                 consumer.renew()
 
@@ -170,10 +174,20 @@ class QueueSubscription:
         self._suspended = False
         QueueSubscription.set_prefetch(self, self._prefetch)
 
-    def requeue_buffered(self) -> None:
+    def _all_consumers(self) -> list[ConsumerDeliveries]:
+        return self._consumers
+
+    def transient_batches(self) -> set[bytes]:
+        """The keys of the unsettled batches that a requeue would drop."""
+        held = (each for consumer in self._all_consumers() for each in consumer.held.values())
+        return {each.batch for each in held if each.transient}
+
+    def requeue_buffered(self, keep: Container[bytes]) -> None:
         """Requeue the deliveries that were not taken, without counting a delivery attempt."""
-        while (delivery := self.take()) is not None:
-            delivery.requeue_later(delivery.live, delay=None, tried=False)
+        for delivery in self._buffer:
+            if delivery.batch not in keep:
+                delivery.requeue_later(delivery.live, delay=None, tried=False)
+        self._buffer = deque(each for each in self._buffer if each.live)
 
     def _requeue_retired(self) -> None:
         """Requeue the unsettled messages of cancelled consumers, which no CANCEL returns now."""
@@ -240,6 +254,7 @@ class QueueSubscription:
                     await self._retire_for_suspension()
                     continue
                 if connection is None or connection is self._served or self._final:
+                    self._end_placeholder()
                     await self._change(None)
                     continue
                 try:
@@ -265,8 +280,24 @@ class QueueSubscription:
                     connection.close("no answer")
         except Exception as error:  # noqa: BLE001 - a waiting receiver must get it
             self.fail(error)
+        finally:
+            self._end_placeholder()
+
+    async def _start_placeholder(self, connection: BrokerConnection) -> None:
+        if self._placeholder is None and connection.hello.takes_transient:
+            placeholder = ConsumerDeliveries(connection, CreditWindow(0))
+            with suppress(CipherMQError):  # the suspension must go on without it
+                await connection.consume(self.queue, f"paused-{self._instance}", 0, placeholder)
+                self._placeholder = placeholder
+
+    def _end_placeholder(self) -> None:
+        if self._placeholder is not None:
+            self._placeholder.connection.abandon(self._placeholder.number)
+            self._placeholder = None
 
     async def _retire_for_suspension(self) -> None:
+        if self.consuming and not self._final:
+            await self._start_placeholder(self._consumers[-1].connection)
         for consumer in self._consumers:
             try:
                 await _retire(consumer)
@@ -315,6 +346,10 @@ class QueueSubscription:
     def _started(self, consumer: ConsumerDeliveries) -> None:
         # The application may get its first message before `_consume_on` goes on.
         self.ack_timeout = consumer.ack_timeout
+        placeholder = self._placeholder
+        if placeholder and placeholder.connection.alive and consumer.switches is not None:
+            # The broker has deducted a switch for the placeholder, which takes no messages.
+            consumer.switches += bool(consumer.switches or self.counts.switches)
         self.counts.follow(consumer)
 
     def _delivered(self, delivery: BrokerDelivery) -> None:

@@ -18,7 +18,7 @@ from ciphermq.client.receiving.credit import CreditWindow
 from ciphermq.errors import BatchError, Refused, RemoteProtocolError
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
-from ciphermq.protocol.cmq2.frames import DeliverFrame, ReadPiece
+from ciphermq.protocol.cmq2.frames import FIRST_TRANSIENT_TAG, DeliverFrame, ReadPiece
 from ciphermq.protocol.envelope import ReceiverRef, read_header
 
 _NOTHING: Final = b"\0"
@@ -103,7 +103,8 @@ class ConsumerDeliveries:
         delivery = BrokerDelivery(self, frame)
         if not delivery.live:
             raise RemoteProtocolError("the broker delivered none of the messages of a batch")
-        self.had_delivery = True
+        if frame.tag < FIRST_TRANSIENT_TAG:  # the broker counts no switch for the others
+            self.had_delivery = True
         if self._credit is not None:
             self._credit.delivered(delivery.live.bit_count(), len(frame.sealed))
         if frame.redelivered:
@@ -230,6 +231,11 @@ class BrokerDelivery:
     def tag(self) -> int:
         """The delivery's tag on its connection."""
         return self.frame.tag
+
+    @property
+    def transient(self) -> bool:
+        """Whether the broker has not stored it, so that a requeue would drop it."""
+        return self.frame.tag >= FIRST_TRANSIENT_TAG
 
     @property
     def max_tries(self) -> int | None:

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from ciphermq._common import clock
 from ciphermq.client.payloads.receiving import ArrivalQueue, is_chunked
+from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.remote import BackgroundCommits
 from ciphermq.client.receiving.runs import UnsealedBatch
@@ -75,6 +76,8 @@ class ReceiveLoop:
         self._moving = False
         """Whether a step has batches that are between two stages."""
         self._requeuing: asyncio.Task[None] | None = None
+        self._owes_credit = False
+        """The feed is to resume when the kept requests have started."""
 
     def next_step(self, deadline: float | None, longest_wait: float | None = None) -> Step | None:
         """Decide how to fill the buffer. The driver performs the step, if any, and looks again.
@@ -112,6 +115,9 @@ class ReceiveLoop:
         source, buffer = self.source, self.buffer
         try:
             if wait:
+                if self._owes_credit and self._requeuing is None:
+                    self._owes_credit = False
+                    source.feed.resume()
                 left = None
                 if deadline is not None:
                     deadline = max(deadline, self._earliest_deadline)
@@ -152,7 +158,8 @@ class ReceiveLoop:
     def requeue_unstarted(self) -> asyncio.Task[None]:
         """End deliveries until `resume`, and requeue all messages that the application hasn't got.
 
-        Returns the task that does so, which is the same until `resume`.
+        Transient requests stay unless the receiver stops, since the broker would drop them.
+        Returns the task that does this, which is the same until `resume`.
         """
         if self._requeuing is None:
             self._requeuing = self.source.loop.create_task(self._requeue(), name="ciphermq requeue")
@@ -176,10 +183,15 @@ class ReceiveLoop:
                 # Otherwise an outage would make dead letters of all prefetched messages.
                 self.buffer.requeue_put_back()
                 return
+            kept = set() if self.source.stopping else feed.transient_batches()
+
+            def keeps(origin: DeliveryInfo) -> bool:
+                return (origin.sender or "").encode() + origin.batch_id in kept
+
             # Oldest first, since another consumer may get each message at once.
-            self.buffer.requeue_unstarted()
-            self._arrivals.requeue()
-            feed.requeue_buffered()
+            self.buffer.requeue_unstarted(keeps)
+            self._arrivals.requeue(lambda arrival: keeps(arrival.origin))
+            feed.requeue_buffered(kept)
         finally:
             lock.release()
 
@@ -188,7 +200,10 @@ class ReceiveLoop:
         if not self.source.stopping:
             self._earliest_deadline = clock.source.monotonic() + (self._timeout or 0)
             self.suspended, self._requeuing = False, None
-            self.source.feed.resume()
+            # Otherwise each pause would add a whole prefetch to the requests that are kept.
+            self._owes_credit = bool(self.source.feed.transient_batches())
+            if not self._owes_credit:
+                self.source.feed.resume()
             self.source.wake()
 
     def stop(self) -> None:

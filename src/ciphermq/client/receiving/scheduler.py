@@ -7,7 +7,7 @@ message costs no timer of its own.
 While no handler can work, the receive loop is suspended, and the receiver holds no unstarted
 messages. That happens in the pause after a `Requeue`, and while every slot has an overdue call.
 Other receivers can then take the messages, none of them times out here, and they come back in the
-queue's order.
+queue's order. Only transient requests stay, since they can't be requeued.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _log = get_logger("client")
 
 _CANCELLATION_GRACE: Final = 0.25
 """Seconds for a cancelled handler to end before its slot counts as hung. A suspension requeues all
-prefetched messages, and the broker drops the transient requests among them."""
+prefetched messages."""
 
 _TIMER_MARGIN: Final = 0.25
 """Seconds by which the timer may be late before the event loop counts as blocked."""

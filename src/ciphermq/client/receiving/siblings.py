@@ -139,12 +139,6 @@ class SiblingSubscription(QueueSubscription):
         readers = dict.fromkeys([self, *siblings.reading, *siblings.closing])
         return [*siblings.orphans, *(each for reader in readers for each in reader._consumers)]
 
-    def renew(self) -> None:
-        """Tell the broker that the unacked messages of all siblings are still wanted."""
-        for consumer in self._all_consumers():
-            if consumer.connection.alive:
-                consumer.renew()
-
     def settled(self, connection: BrokerConnection) -> bool:
         """Whether its deliveries are settled and confirmed, and those of closed siblings."""
         orphans = self._siblings.orphans

@@ -131,6 +131,9 @@ class Packed(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """Base of all frames whose body is a msgpack map."""
 
 
+FIRST_TRANSIENT_TAG: Final = 1 << 62
+"""The tags of transient deliveries begin here, far above those of any engine."""
+
 LARGEST_NUMBER: Final = (1 << 64) - 1
 """The largest integer of msgpack. It stands for any larger CRL number, which can have 160 bits."""
 
