@@ -153,3 +153,34 @@ def test_without_async(deployment: Deployment, engine: Engine) -> None:
             for key in ["eu.de"] * 3 + ["us.ny"] * 3:
                 bob.sender("bob", exchange="orders", routing_key=key).send("x")
             assert [each.result() for each in read] == [["eu.de"] * 3, ["us.ny"] * 3]
+
+
+@client_only
+@pytest.mark.usefixtures("orders")
+async def test_a_hung_subscription_holds_nothing_from_its_sibling(
+    broker: Broker, bob: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ciphermq.client.receiving.siblings._HUNG_DELAY", 0.05)
+    await bob.update_queue("bob", max_tries=1)
+    go, seen = asyncio.Event(), []
+
+    async def handle(message: Message) -> None:
+        seen.append(message.text)
+        try:
+            await go.wait()
+        finally:
+            await go.wait()
+
+    eu = await bob.subscribe("orders", "eu.#", limit=3)
+    async with eu, await bob.subscribe("orders", "us.#", prefetch=1) as us:
+        running = asyncio.create_task(eu.run(handle, handler_timeout=0.05))
+        try:
+            await publish(bob, "eu.fr")
+            await broker.until(lambda _: eu.source.feed.hung and not eu.source.feed.suspending)
+            await publish(bob, "eu.de", "eu.it", "us.ny")
+            assert texts(await take(us, 1)) == ["us.ny 2"]
+            assert not eu.source.feed.buffered
+        finally:
+            go.set()
+        await running
+    assert sorted(seen) == ["eu.de 0", "eu.fr 0", "eu.it 1"]

@@ -82,6 +82,8 @@ class QueueSubscription:
         self._suspended = False
         self._final = False
         """Whether the suspension is for good, so that no other consumer is started."""
+        self.hung = False
+        """Whether all of the receiver's handlers are overdue. Set by their scheduler."""
         self._must_retire = False
         self._placeholder: ConsumerDeliveries | None = None
         """A consumer without credit, while the real one is replaced. The broker drops the

@@ -266,9 +266,10 @@ class HandlerScheduler:
                 self._note_overdue(call)
                 if call.timed_out and call.on_timeout is not None:
                     self._grace_until = now + _CANCELLATION_GRACE
+        hung = self._source.feed.hung = now >= self._grace_until and self.all_hung
         if now < self._grace_until:
             delay = min(delay, self._grace_until - now)
-        elif self.all_hung:
+        elif hung:
             self._loop.suspended = True
         if not self._loop.suspended or self._source.stopping:
             return delay

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from ciphermq._common import patterns
 from ciphermq._common.telemetry import get_logger
@@ -23,6 +23,10 @@ from ciphermq.client.receiving.consumer import QueueSubscription
 from ciphermq.client.receiving.deliveries import BrokerDelivery, ConsumerDeliveries
 
 _log = get_logger("client")
+
+_HUNG_DELAY: Final = 5.0
+"""Seconds until a message for a hung subscription is delivered again, perhaps to another client.
+Without a delay it would come back at once on the same consumer."""
 
 
 class SubscribedRoute(NamedTuple):
@@ -116,8 +120,15 @@ class SiblingSubscription(QueueSubscription):
         # `max` takes the first of equals, so subscriptions of one binding share as the broker does.
         reader = max(
             [self, *self._siblings.reading],
-            key=lambda each: (not each._withdrawn, each._route.fit(delivery)),
+            key=lambda each: (not each._withdrawn, each._route.fit(delivery), not each._suspended),
         )
+        if (
+            reader.hung
+            and reader is not self
+            and not (delivery.transient or self.counts_every_nack)
+        ):
+            delivery.requeue_later(delivery.live, delay=_HUNG_DELAY, tried=False)
+            return
         delivery.reader = reader
         fit = reader._route.fit(delivery)
         for route in [each for each in self._siblings.ended if each.fit(delivery) > fit]:
