@@ -20,6 +20,27 @@ YIELD_TIME: Final = 0.001
 """Seconds that the event loop gets then. An ack needs more than the one pass of `sleep(0)`."""
 
 
+class _LoopShare:
+    """Makes all slots yield together. Otherwise their times would add up in one pass."""
+
+    def __init__(self) -> None:
+        self.busy = 0.0
+        """Seconds in calls that have not waited, since the slots last yielded."""
+        self._resumed = asyncio.Event()
+        self._resumed.set()
+
+    async def give_way(self) -> None:
+        if not self._resumed.is_set():
+            await self._resumed.wait()
+            return
+        self._resumed.clear()
+        try:
+            await asyncio.sleep(YIELD_TIME)
+        finally:
+            self.busy = 0.0
+            self._resumed.set()
+
+
 async def run_in_tasks(
     handler: Callable[[Message], object],
     scheduler: HandlerScheduler,
@@ -30,13 +51,18 @@ async def run_in_tasks(
     caller = asyncio.current_task()
     cancellations = caller.cancelling() if caller else 0
     ending = asyncio.Event()
+    share = _LoopShare()
 
     async def work(slot: int) -> None:
         await asyncio.sleep(0)  # an eager task begins before `tasks` has it
         task = tasks[slot]
-        busy = 0.0
         # A handler may have swallowed the cancellation that was to end this task.
-        while not ending.is_set() and (call := scheduler.next_call() or await next_call()):
+        while not ending.is_set():
+            if share.busy and share.busy > _LONGEST_BLOCK:
+                await share.give_way()
+                continue
+            if (call := scheduler.next_call() or await next_call()) is None:
+                return
             call.on_timeout = task.cancel
             try:
                 result = call.context.run(handler, call.message)
@@ -58,9 +84,7 @@ async def run_in_tasks(
                 scheduler.returned(call, result)
             while task.uncancel():  # the next handler must not take itself for cancelled
                 pass
-            if not call.has_waited and (busy := busy + call.ended - call.began) > _LONGEST_BLOCK:
-                busy = 0.0
-                await asyncio.sleep(YIELD_TIME)
+            share.busy += 0.0 if call.has_waited else call.ended - call.began
 
     scheduler.start()
     tasks = [asyncio.create_task(work(slot)) for slot in range(count)]
