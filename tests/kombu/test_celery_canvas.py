@@ -14,9 +14,11 @@ from typing import Any
 
 import psycopg
 import pytest
+from billiard.einfo import ExceptionInfo
 from celery import Celery, _state, chord, group, xmap
 from celery.app.trace import build_tracer
 from celery.concurrency.solo import TaskPool
+from celery.exceptions import TimeLimitExceeded
 from celery.utils.imports import symbol_by_name
 from sqlalchemy import create_engine, orm, text
 
@@ -237,9 +239,45 @@ def test_a_chain_follows_a_retry_and_a_replacement_once(shop: Shop) -> None:
 def test_a_task_whose_successor_cannot_be_stored_fails_and_its_errbacks_commit(shop: Shop) -> None:
     large = shop.task(lambda: shop.write("x") * 2**21)
     inline = shop.task(lambda request, error, traceback: shop.write(type(error).__name__))
-    large.apply_async(link=shop.note.s(), link_error=[inline.s(), shop.bill.si("errback")])
+    large.apply_async(link=shop.bill.s(), link_error=[inline.s(), shop.bill.si("errback")])
     assert shop.run_all() == ["reject", "ack"]
     assert shop.effects == ["BatchTooLarge", "errback"]
+
+
+def test_a_large_result_reaches_ordinary_successors_after_the_commit(shop: Shop) -> None:
+    large = shop.task(lambda what: shop.write(what) * 2**20)
+    measure = shop.ordinary(lambda result: shop.noted.append(len("".join(result))))
+    large.apply_async(["x"], link=[measure.s(), shop.bill.s()])
+    assert (shop.run_all(), shop.effects) == (["reject"], [])
+    (large.s("a") | measure.s() | shop.bill.si("last")).delay()
+    chord([large.s("b"), shop.bill.s("c")], measure.s()).delay()
+    shop.task(lambda task: task.replace(measure.s("xy" * 2**20)), bind=True).delay()
+    message = shop.take()
+    assert {shop.run(message), shop.run(message), *shop.run_all()} == {"ack"}
+    assert sorted(shop.noted) == [2**20, 2**20 + 1, 2**21]
+    assert shop.effects == ["a", "b", "c", "last"]
+
+
+def test_a_committed_task_waits_to_send_a_large_successor(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tasks, "time", SimpleNamespace(sleep=lambda _: bind_queue(shop)))
+    (shop.task(lambda: "x" * 2**20).s() | shop.note.s().set(**NO_QUEUE)).delay()
+    assert (shop.run_all(), len(shop.noted)) == (["ack", "ack"], 1)
+
+
+def test_a_hard_time_limit_uses_a_delivery_attempt(shop: Shop) -> None:
+    shop.bill.delay(1)
+    message, settled = shop.take(), []
+    message.channel.qos.append(settled.append, message.delivery_tag)
+    request_class = symbol_by_name(shop.bill.Request)
+    request = request_class(message, app=shop.app, on_reject=message.reject_log_error)
+    try:
+        raise TimeLimitExceeded(1)
+    except TimeLimitExceeded:
+        request.on_failure(ExceptionInfo())
+    request.on_timeout(soft=False, timeout=1)
+    assert settled in ([Message.nack], [Message.reject])  # Celery's versions differ
 
 
 def test_forms_that_would_break_the_guarantee_are_refused(shop: Shop) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from ciphermq.errors import BatchTooLarge
 from ciphermq.kombu.connection import read_settings
 from ciphermq.kombu.payload import encode
 from ciphermq.kombu.publishing import timing
@@ -31,8 +32,12 @@ class OutboxProducer:
         store: Callable[[AddTask], None],
         *,
         receipt: bool = True,
+        too_large: Callable[[Callable[[], None]], None] | None = None,
     ) -> None:
-        """`store` chooses the message's transaction."""
+        """`store` chooses the message's transaction. If the message doesn't fit the Outbox,
+        `too_large` gets a function that publishes it directly; without that, the call fails."""
+        self._too_large = too_large
+        self._published: tuple[Any, dict[str, Any]] = None, {}
         self._app = app
         self._real = real
         self._outbox = outbox
@@ -46,6 +51,7 @@ class OutboxProducer:
         # This event would announce a task that may be rolled back.
         if options.get("routing_key") == "task.sent" and isinstance(body, dict) and "type" in body:
             return
+        self._published = body, options.copy()
         # Workers declare their queues. Until one has, the relay holds the task.
         options |= {"declare": None, "retry": False}
         Producer(self, auto_declare=False).publish(body, **options)
@@ -76,7 +82,7 @@ class OutboxProducer:
         ttl, due = timing(message)
         self._store(
             partial(
-                self._outbox._add_task,  # noqa: SLF001 - not for applications
+                self._add,
                 payload=encode(message),
                 receipt=self._receipt,
                 to=settings.to or self._outbox.sender,
@@ -86,3 +92,16 @@ class OutboxProducer:
                 at=due,
             )
         )
+
+    def _add(self, connection: object, **message: Any) -> None:
+        try:
+            self._outbox._add_task(connection, **message)  # noqa: SLF001 - not for applications
+        except BatchTooLarge:
+            if self._too_large is None:
+                raise
+            self._too_large(self._publish_directly)
+
+    def _publish_directly(self) -> None:
+        body, options = self._published
+        with self._app.producer_or_acquire() as producer:
+            producer.publish(body, **options)

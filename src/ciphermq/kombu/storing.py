@@ -34,6 +34,8 @@ class TaskTransaction:
     connection: object
     retries: list[AddTask] = field(default_factory=list)
     """Messages with the task's own id. They are added last, since a retry rolls back the rest."""
+    too_large: list[Callable[[], None]] = field(default_factory=list)
+    """Functions that publish the ordinary follow-ups which don't fit the Outbox."""
     returned: bool = False
     """Whether the task's body has just returned, so that all calls are its successors."""
     committed: bool = False

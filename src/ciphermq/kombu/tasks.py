@@ -10,6 +10,7 @@ transaction that has the first message's entry and nothing of its effect.
 
 A duplicate doesn't run, and has no result to pass on. So the next step of a chain and the callbacks
 can't wait until after the commit, when Celery would send them: they are stored in the transaction.
+Only an ordinary task that is too large for the Outbox is published after the commit.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database import failures
 from ciphermq.client.database.drivers import ApplicationSide
 from ciphermq.client.inbox.postgres_tables import TABLES as INBOX_TABLES
-from ciphermq.errors import InboxError, StoreError, UsageError
+from ciphermq.errors import BatchTooLarge, InboxError, StoreError, UsageError
 from ciphermq.kombu import celery_hooks, eager
 from ciphermq.kombu.outbox_producer import OutboxProducer
 from ciphermq.kombu.payload import decode_origin
@@ -268,6 +269,7 @@ class TransactionalTask(Task):
         try:
             result = _commit_also_if_ignored(self._once(transaction), with_successors)
         except Retry:
+            transaction.too_large.clear()
             if transaction.retries:
                 with self._once(transaction):
                     pass
@@ -297,6 +299,24 @@ class TransactionalTask(Task):
                 raise
             # As a failure, it would call the errbacks of a task whose chain goes on.
             _log.exception("a task is done, but its `on_commit` hook has failed", task=self.name)
+        for publish in transaction.too_large:
+            self._publish_after_commit(publish)
+
+    def _publish_after_commit(self, publish: Callable[[], None]) -> None:
+        _log.warning(
+            "a follow-up of more than 1 MiB is sent after its task's commit, and is lost if the "
+            "worker ends first: pass an id in place of the large value",
+            task=self.name,
+        )
+        while True:  # after a requeue the task would be a duplicate, which sends nothing
+            try:
+                return publish()
+            except (BatchTooLarge, UsageError):
+                raise
+            except Exception as error:  # noqa: BLE001 - Kombu's errors have no common base
+                reason = failures.reason(error)
+                _log.warning("a task waits to send its follow-up", task=self.name, reason=reason)
+                time.sleep(TASK_REQUEUE_PAUSE)
 
     def _requeue_if_database_failed(self, error: Exception) -> None:
         from ciphermq.kombu.outages import RejectForOutage  # it loads Celery's worker
@@ -356,7 +376,9 @@ def _send_task(
     store = transaction.store(options.get("task_id"))
     with app.producer_or_acquire(options.pop("producer", None)) as real:
         # An ordinary task has no Inbox, so it would run again whenever its receipt is late.
-        producer = OutboxProducer(app, real, outbox, store, receipt=False)
+        producer = OutboxProducer(
+            app, real, outbox, store, receipt=False, too_large=transaction.too_large.append
+        )
         return send(name, args, kwargs, *more, producer=producer, **options)
 
 
