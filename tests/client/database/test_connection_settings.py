@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sqlite3
 import ssl
 from contextlib import closing
 from pathlib import Path
@@ -167,15 +168,19 @@ def test_an_engines_creator_counts(url: str, database: Database, driver: str) ->
         assert place_of(engine) == ("a,public", USER, database.name)
 
 
-def test_a_connection_that_a_creator_shares_is_left_alone(
-    url: str, database: Database, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_creator_whose_settings_cannot_be_read_is_refused(url: str, database: Database) -> None:
     with psycopg.connect(url) as shared:
         options = {"creator": lambda: shared, "poolclass": sqlalchemy.StaticPool}
-        assert place_of(engine_of("psycopg", url, **options))[2] == database.name
-        assert "only the engine's URL" in caplog.text
-        with pytest.raises(UsageError, match="creator"):
-            place_of(engine_of("psycopg", url.rpartition("/")[0], **options))
+        borrowing = {"async_creator": pytest.fail, "poolclass": sqlalchemy.NullPool}
+        unknown = sqlalchemy.QueuePool(lambda: sqlite3.connect(":memory:"))
+        for cause, engine in {
+            "StaticPool": engine_of("psycopg", url, **options),
+            "NullPool": engine_of("asyncpg", url, **borrowing),
+            "driver": engine_of("psycopg", url, pool=unknown, _initialize=False),
+        }.items():
+            with pytest.raises(UsageError, match=f"creator.*{cause}"):
+                place_of(engine)
+            assert place_of(engine.url)[2] == database.name
         assert not shared.closed
 
 

@@ -13,11 +13,8 @@ from importlib import import_module
 from typing import Any, NamedTuple
 
 from ciphermq._common import threads
-from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database import failures
 from ciphermq.errors import UsageError
-
-_log = get_logger("client")
 
 
 class EngineSettings(NamedTuple):
@@ -39,7 +36,7 @@ async def settings_of(engine: Any) -> EngineSettings:
     """Find the engine's present settings. This may run the application's code."""
     arguments = _connect_args(engine)
     if arguments is None and not _makes_new_connections(engine):
-        return EngineSettings(_url_alone(engine), {})
+        raise _unreadable(f"with this {type(engine.pool).__name__}")
     listeners = (*engine.pool.dispatch.connect, *engine.pool.dispatch.checkout)
     built_in = all(getattr(each, "__module__", "").startswith("sqlalchemy.") for each in listeners)
     if engine.dialect.dispatch.do_connect:
@@ -72,13 +69,13 @@ def _makes_new_connections(engine: Any) -> bool:
     return isinstance(engine.pool, pools.QueuePool)
 
 
-def _url_alone(engine: Any) -> dict[str, Any]:
-    remedy = "give a URL with the same server, role, schema and TLS settings in place of the engine"
-    problem = "CipherMQ can't read the settings of the `creator` or listener of SQLAlchemy's engine"
-    if not engine.url.database:
-        raise UsageError(f"{problem}: {remedy}")
-    _log.warning("only the engine's URL is used", reason=f"{problem}: {remedy}")
-    return _connect_args(engine) or {}
+def _unreadable(where: str) -> UsageError:
+    # The URL alone may lead to another server or schema, or there without TLS.
+    return UsageError(
+        "CipherMQ can't read the settings of the `creator` or listener of SQLAlchemy's engine "
+        f"{where}: give a URL with the same server, role, schema and TLS settings in place of the "
+        "engine, or `engine.url` if that has them all"
+    )
 
 
 def _ask(engine: Any, arguments: dict[str, Any] | None) -> EngineSettings:
@@ -87,7 +84,9 @@ def _ask(engine: Any, arguments: dict[str, Any] | None) -> EngineSettings:
     try:
         with closing(pool.connect()) as connection:
             if arguments is None:
-                arguments = _arguments_of(connection.driver_connection) or _url_alone(engine)
+                arguments = _arguments_of(connection.driver_connection)
+            if arguments is None:
+                raise _unreadable(f"with the driver {engine.dialect.driver}")
             cursor = connection.cursor()
             cursor.execute("SELECT current_setting('role'), current_setting('search_path')")
             role, path = cursor.fetchone()
