@@ -70,6 +70,24 @@ def test_a_database_that_only_refuses_new_connections_is_down(
     with PostgresInbox(url_of(database.name, database.server.port, user=role)) as limited:
         assert not limited.is_outage(ValueError())
         assert limited.is_outage(TimeoutError("no connection from the pool"))
+        assert all(limited.is_outage(psycopg.errors.TooManyConnections()) for _ in range(4))
+
+
+def test_only_the_inboxs_own_full_database_is_an_outage(
+    inbox: PostgresInbox, database: Database
+) -> None:
+    disk, slots = psycopg.errors.DiskFull(), psycopg.errors.TooManyConnections()
+    for error in disk, slots:
+        assert [inbox.is_outage(error, repr(error)) for _ in range(4)] == [True, True, True, False]
+    database.execute(
+        "CREATE FUNCTION no_space() RETURNS event_trigger LANGUAGE plpgsql"
+        " AS 'BEGIN RAISE disk_full; END'; CREATE EVENT TRIGGER no_space ON ddl_command_start"
+        " WHEN TAG IN ('CREATE TABLE AS') EXECUTE FUNCTION no_space()"
+    )
+    try:
+        assert inbox.is_outage(disk, repr(disk))
+    finally:
+        database.execute("DROP FUNCTION no_space CASCADE")
 
 
 async def test_only_the_message_that_has_lost_a_connection_is_at_fault(

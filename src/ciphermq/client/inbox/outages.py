@@ -14,6 +14,7 @@ from typing import Final
 from ciphermq._common import clock
 from ciphermq.client.database import failures
 from ciphermq.client.database.connection import OwnConnection
+from ciphermq.client.database.operations import query
 from ciphermq.errors import CipherMQError, InboxError
 
 _RECOVERY: Final = 60.0
@@ -22,6 +23,13 @@ _RECOVERY: Final = 60.0
 _EXCUSED: Final = 3
 """Failures of one message that an interruption excuses while the database answers. Without a bound,
 a message that outlasts an idle timeout of both connections would never become a dead letter."""
+
+_DISK_FULL: Final = "53100"
+_USE_DISK: Final = (
+    "CREATE TEMPORARY TABLE ciphermq_probe ON COMMIT DROP AS"
+    " SELECT repeat('x', 1000) FROM generate_series(1, 1000)"
+)
+"""Takes a megabyte for a moment. A server with a full disk still answers queries."""
 
 _REMEMBERED: Final = 4096
 _BEFORE_BLOCK: Final = "_ciphermq_before_block"
@@ -48,17 +56,22 @@ class OutageProbe:
     def is_outage(self, error: BaseException, message_id: str) -> bool:
         """See `RemoteInbox.is_outage`."""
         errors = failures.causes(error)
-        if any(getattr(each, _BEFORE_BLOCK, False) or failures.is_full(each) for each in errors):
+        if any(getattr(each, _BEFORE_BLOCK, False) for each in errors):
             return True
         disconnected = any(map(failures.is_lost, errors))
+        full = any(map(failures.is_full, errors))
         try:
             # A server that is shutting down, or has no free slot, only refuses new connections.
-            self._own.probe(anew=disconnected)
+            self._own.probe(anew=disconnected or full)
+            if _DISK_FULL in map(failures.sqlstate, errors):
+                self._own.run(query(_USE_DISK))
         except CipherMQError as answer:
             # If our own login is refused, or our address has never worked and may be wrong, the
             # handler's error is the only evidence.
             down = isinstance(answer, InboxError) and answer.temporary and self._own.has_connected
             return down or failures.is_database_failure(error)
+        if full:  # a slot or some space may have become free since
+            return self._excuses(message_id)
         recovering = clock.source.monotonic() - self._own.interrupted_at < _RECOVERY
         return recovering and any(map(failures.is_temporary, errors)) and self._excuses(message_id)
 
