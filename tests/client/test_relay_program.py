@@ -174,6 +174,10 @@ async def test_the_commands_inspect_retry_and_cancel(
     assert command("cancel", sent[0]) == (0, {"messages": 1})
     assert command("retry", *sent[:2]) == (1, {"messages": 1})
     assert command("retry", "--all") == (0, {"messages": 1})
+    assert run(["outbox", "retry", str(stored.where), "--all"]) == 0
+    said = " ".join("".join(capsys.readouterr()).split())
+    assert "1 message can't be retried" in said
+    assert "Only an Outbox with an identity" in said
     status = command("status")[1]
     assert (status["waiting"], status["failed"], status["oldest_age"] > 0) == (2, 1, True)
     assert run(["outbox", "status", str(tmp_path / "mistyped.db")]) == 6

@@ -156,15 +156,24 @@ def retry(
     if everything == bool(message_ids):
         raise UsageError("give the ids of messages, or --all")
     with _open(database) as outbox:
+        entries = outbox.failed() if everything else []
         chosen = message_ids or [
-            each for entry in outbox.failed() if entry.retryable for each in entry.message_ids
+            each for entry in entries if entry.retryable for each in entry.message_ids
         ]
         count = outbox.retry(*chosen)
-    report(f"{counted(count, 'message')} to be sent again", {"messages": count}, as_json=as_json)
+    said = f"{counted(count, 'message')} to be sent again"
+    if others := sum(entry.count for entry in entries if not entry.retryable):
+        said += f"; {_not_retried(others)}"
+    report(said, {"messages": count}, as_json=as_json)
     if (left := len(set(message_ids or ())) - count) > 0:
-        raise Unfinished(
-            f"{counted(left, 'message')} can't be retried: `ciphermq outbox failed` lists which can"
-        )
+        raise Unfinished(_not_retried(left))
+
+
+def _not_retried(count: int) -> str:
+    return (
+        f"{counted(count, 'message')} can't be retried: `ciphermq outbox failed` lists which can. "
+        "Only an Outbox with an identity keeps failed payloads, until they expire or are cancelled"
+    )
 
 
 @group.command()

@@ -291,6 +291,7 @@ class OutboxBase(ABC):
 
         An Outbox with an `identity` keeps a failed message's encrypted payload until its time to
         live is over, or until `cancel` or `forget_failed`. A forged or revoked row is never sent.
+        An Outbox without an `identity` keeps no failed payloads, so nothing can be retried.
 
         Args:
             *message_ids: What `add` has returned, or `FailedMessages.message_ids`.
