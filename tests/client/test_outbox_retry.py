@@ -16,7 +16,7 @@ from ciphermq import Client, Inbox, Outbox, PostgresOutbox, Receipts, connect
 from ciphermq._common.clock import now_ms
 from ciphermq.client.identity import enrol
 from ciphermq.crypto import receipts
-from ciphermq.errors import BatchExpired, KeyMissing, NoReceipt, UsageError
+from ciphermq.errors import BatchExpired, ClockWrong, KeyMissing, NoReceipt, UsageError, WaitTimeout
 from ciphermq.protocol import ids
 from ciphermq.protocol.body import Body
 from ciphermq.protocol.receipt import SettledRange
@@ -109,6 +109,28 @@ async def test_what_ends_a_failed_payload(
     assert payloads_kept(stored) == 1
     stored.outbox.forget_failed(now_ms())
     assert (payloads_kept(stored), stored.outbox.retry(forgotten)) == (0, 0)
+
+
+async def test_the_relays_clock_alone_ends_no_time_to_live(
+    calendar: Calendar, alice: Client, bob: Client, make_outbox: MakeOutbox
+) -> None:
+    stored = make_outbox(receipts=ONCE)
+    failed = stored.add(b"failed", ttl=3600)
+    await relayed(alice, stored)
+    stored = make_outbox(receipts=NEVER_AGAIN)
+    owed = stored.add(b"owed", ttl=3600)
+    async with alice.relay(stored.outbox) as relay:
+        await until(lambda: relay.confirmed)
+    stored.add(b"shows that a whole round has run", ttl=3600)
+    calendar.set_clocks(clients=1)
+    with pytest.raises(ClockWrong):
+        await alice.drain(stored.outbox, limit=TIMEOUT)
+    alice._context.connection.broker_clock = None  # as between two connections
+    with pytest.raises(WaitTimeout):
+        await alice.drain(stored.outbox, limit=0.3)
+    calendar.set_clocks()
+    assert (stored.outbox.state(owed).status, stored.codes()) == ("sent", ["no-receipt"])
+    assert stored.outbox.retry(failed) == 1
 
 
 async def test_a_changed_row_is_not_sent_by_a_retry(

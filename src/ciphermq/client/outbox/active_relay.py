@@ -38,7 +38,6 @@ from ciphermq.errors import (
     BatchError,
     BatchExpired,
     CipherMQError,
-    ClockWrong,
     ConflictingDuplicate,
     ConnectionLost,
     Refused,
@@ -202,7 +201,7 @@ class ActiveRelay:
         self._latest_ms = max(self._latest_ms, now := now_ms())
         if self._latest_ms - now > limits.CLOCK_SKEW * 1000:
             return True  # the clock was set back
-        if not self._times_checked and self._clock_is_confirmed():
+        if not self._times_checked and self._parts.client.confirmed_now_ms():
             await self._in_thread(self._rows.database.write, reset_future_times(now))
             self._times_checked = True
         identity = self._parts.client.context.identity
@@ -212,8 +211,9 @@ class ActiveRelay:
         database, reader = self._rows.database, self._rows.reader
         reader.skipped = {}  # they are logged again, unless they were cancelled
         self.paused.errors.clear()
+        confirmed_ms = self._parts.client.confirmed_now_ms()
         try:
-            for key_id, table in await self._in_thread(reader.outdated_keys):
+            for key_id, table in await self._in_thread(reader.outdated_keys, confirmed_ms):
                 seq: int | None = 0
                 while seq is not None:
                     seq = await self._in_thread(reader.rewrite, key_id, seq, table)
@@ -228,23 +228,13 @@ class ActiveRelay:
         unsent = (row for rows in self._unsent.values() for row in rows)
         return any(row.is_stale for row in (*self.in_flight, *unsent))
 
-    def _clock_is_confirmed(self) -> bool:
-        """Whether the broker's clock agrees. A wrong clock alone must not expire messages."""
-        if (broker_clock := self._parts.client.context.connection.broker_clock) is None:
-            return False
-        try:
-            broker_clock.check(now_ms())
-        except ClockWrong:
-            return False
-        return True
-
     async def _expire_held(self) -> None:
         """End the time to live of rows that don't get as far as being sealed."""
         if self._loop.time() < self._expire_at:
             return
         self._expire_at = self._loop.time() + _EXPIRE_INTERVAL
         held = {*self.paused.until, *filter(self._is_held, {row.route for row in self.in_flight})}
-        if held and self._clock_is_confirmed():
+        if held and self._parts.client.confirmed_now_ms():
             error = BatchExpired(_EXPIRED)
             if count := await self._in_thread(self._rows.expire, held, error):
                 self._written_at = self._loop.time()
@@ -356,7 +346,7 @@ class ActiveRelay:
         this commit leave them, and whether some of their numbers await a confirm."""
         if waiting.error is not None:
             raise waiting.error
-        if 0 < waiting.expires_ms <= now_ms() and self._clock_is_confirmed():
+        if 0 < waiting.expires_ms <= self._parts.client.confirmed_now_ms():
             raise BatchExpired(_EXPIRED)  # before the key is fetched: there may be none
         if waiting.rows[0].receipts:
             await self.tracker.prepare()
@@ -371,7 +361,12 @@ class ActiveRelay:
             if numbered and unconfirmed and waiting.is_last:
                 return None
         route = self._rows.routes[number]
-        batch = await seal_rows(self._parts.sealer, waiting, route, stream, self.tracker.token)
+        try:
+            batch = await seal_rows(self._parts.sealer, waiting, route, stream, self.tracker.token)
+        except BatchExpired:
+            if self._parts.client.confirmed_now_ms():
+                raise
+            return None  # without a connection, the sealer has only this machine's clock
         if batch.stream is not None:
             streams[number] = batch.stream, numbered or streams[number][1]
         return batch

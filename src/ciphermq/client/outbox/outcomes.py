@@ -21,7 +21,7 @@ from ciphermq.client.outbox.resending import (
 )
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.receipts import VerifiedReceipt
-from ciphermq.errors import CipherMQError, ReceiptInvalid
+from ciphermq.errors import BatchExpired, CipherMQError, ReceiptInvalid
 from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.receipt import parse as parse_receipt
@@ -142,7 +142,8 @@ def fail_where(condition: str, error: CipherMQError, now_ms: int) -> Operation[i
         str(error).replace("\0", " "),  # it may quote the broker, and PostgreSQL takes no NUL
         now_ms,
     )
-    yield from retained.retain(condition, now_ms)
+    # With any other error, nothing has confirmed this clock, so expiry is left to `sweep`.
+    yield from retained.retain(condition, now_ms if isinstance(error, BatchExpired) else 0)
     yield Sql(f"DELETE FROM ciphermq_outbox_waiting WHERE {condition}")
     return int(count)
 

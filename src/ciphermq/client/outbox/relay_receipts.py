@@ -23,7 +23,7 @@ from ciphermq.client.outbox.relay_operations import OutboxTables, RelayState
 from ciphermq.client.outbox.resending import Evidence, Receipts, ResendSchedule
 from ciphermq.crypto import receipts
 from ciphermq.crypto.receipts import VerifiedReceipt
-from ciphermq.errors import CipherMQError, NotFound, ReceiptInvalid
+from ciphermq.errors import CipherMQError, ClockWrong, NotFound, ReceiptInvalid
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.receipt import MAX_RECEIPT
@@ -48,6 +48,17 @@ class RelayClient(NamedTuple):
     """`Client.receiver`."""
     speaks_for: Callable[[str, str], Awaitable[bool]]
     """That of the client's `KeyCache`."""
+
+    def confirmed_now_ms(self) -> int:
+        """The time if the broker's clock agrees, otherwise 0. A wrong clock alone must not expire
+        messages."""
+        if (broker_clock := self.context.connection.broker_clock) is None:
+            return 0
+        try:
+            broker_clock.check(now := now_ms())
+        except ClockWrong:
+            return 0
+        return now
 
 
 class ReceiptTracker:
@@ -153,8 +164,13 @@ class ReceiptTracker:
             self._overdue.extend(await self._find_overdue(is_held))
         if not (count := min(len(self._overdue), _REVIEWED_TOGETHER)):
             return []
+        if not (at_ms := self._client.confirmed_now_ms()):
+            self._overdue.clear()
+            return []
         evidence = self._evidence([self._overdue.popleft() for _ in range(count)], is_held)
-        failures: list[tuple[int, int, CipherMQError]] = await self._write(self._review(evidence))
+        failures: list[tuple[int, int, CipherMQError]] = await self._write(
+            self._review(evidence, at_ms)
+        )
         if self._overdue:
             self._wake()
         return failures
@@ -168,8 +184,8 @@ class ReceiptTracker:
         self._review_at = now + self._schedule.interval
         if self._context.connection.current is None or not self._declared:
             self._schedule.not_listening(now)
-        if now >= self._prune_at:
-            before_ms = now_ms() - round(to_seconds(self._policy.keep) * 1000)
+        if now >= self._prune_at and (at_ms := self._client.confirmed_now_ms()):
+            before_ms = at_ms - round(to_seconds(self._policy.keep) * 1000)
             if await self._write(outcomes.prune(before_ms)):
                 self._prune_at = now + _PRUNE_INTERVAL
         read = self._tables.database.read
@@ -197,11 +213,11 @@ class ReceiptTracker:
         return counts
 
     def _review(
-        self, evidence: dict[int, Evidence]
+        self, evidence: dict[int, Evidence], at_ms: int
     ) -> Operation[list[tuple[int, int, CipherMQError]]]:
         failures = []
         for route, found in evidence.items():
-            ended = yield from overdue.review(route, found, self._policy, now_ms())
+            ended = yield from overdue.review(route, found, self._policy, at_ms)
             failures += [(route, count, error) for count, error in ended]
         return failures
 

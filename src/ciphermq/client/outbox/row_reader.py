@@ -259,14 +259,14 @@ class RowReader:
 
     # --- new keys -----------------------------------------------------------------------------
 
-    def outdated_keys(self) -> list[tuple[bytes, str]]:
+    def outdated_keys(self, confirmed_ms: int = 0) -> list[tuple[bytes, str]]:
         """The data keys whose rows would be lost with a former sealing key or certificate.
 
         Each comes with a table that has such rows. This also deletes the keys that have had no rows
-        for long, and the payloads that need not be retained.
+        for long, and the payloads that are not needed or have expired by `confirmed_ms`.
         """
         outdated = []
-        for key_id, table in self._database.write(_used_keys()):
+        for key_id, table in self._database.write(_used_keys(confirmed_ms)):
             try:
                 if self._keys.is_outdated(self._key(key_id)):
                     outdated.append((key_id, table))
@@ -357,10 +357,10 @@ def _grouped(rows: Iterable[StoredRow], batches: int) -> list[BatchGroup[StoredR
     return groups
 
 
-def _used_keys() -> Operation[list[tuple[bytes, str]]]:
+def _used_keys(confirmed_ms: int) -> Operation[list[tuple[bytes, str]]]:
     now, tables = now_ms(), [_WAITING]
     if (yield from retained.has_table()):
-        yield from retained.sweep(now)
+        yield from retained.sweep(confirmed_ms)
         tables.append(_RETAINED)
         unpinned = f" AND id NOT IN (SELECT DISTINCT data_key FROM {_RETAINED})"
     else:
