@@ -7,15 +7,19 @@ import shutil
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from ciphermq.cli.broker import archive
 from ciphermq.cli.main import run
+from ciphermq.client import connect
 from ciphermq.client.identity import enrol, files
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.renewal_agent import run_once
+from ciphermq.crypto import group_records
 from ciphermq.crypto.pki import forgotten, keyfile, renewing
 from ciphermq.crypto.pki.authority import Authority
-from ciphermq.errors import AuthorityError, CertificateError, PreconditionFailed
+from ciphermq.errors import AuthorityError, CertificateError, KeyRecordRevoked, PreconditionFailed
+from ciphermq.protocol import grouprecord
 from ciphermq.protocol.signedrecord import MAX_VERSION
 from ciphermq.server.assembly import assemble
 from ciphermq.server.settings import load_server_settings
@@ -168,3 +172,33 @@ def test_a_restored_ca_learns_a_key_that_was_added_and_revoked_after_its_backup(
         forgotten.revoke_for_revoked_keys(restored, shown, now_ms())
     with pytest.raises(AuthorityError, match="revoked"):
         enrol.renew(made.identity("eve"), authority=restored, now_ms=now_ms())
+
+
+@pytest.mark.parametrize("is_seen", [False, True])
+async def test_a_thiefs_highest_version_does_not_block_a_groups_name(
+    tmp_path: Path, is_seen: bool
+) -> None:
+    made, group = make_deployment(tmp_path, ["alice"]), "alice/team"
+    path, thief = made.identity("alice"), made.load("alice")
+    async with running_broker(made) as broker:
+        keys = broker.server.context.keys
+        async with connect(broker.url, identity=path) as alice:
+            await alice.groups.create(group)
+            first = grouprecord.parse(await keys.get(group)).record
+            highest = group_records.make(thief.signer, replace(first, version=MAX_VERSION))
+            await keys.put_group(group, highest, first.version, now_ms())
+            if is_seen:
+                await alice.groups.show(group)
+        crl = made.authority.issue_crl(now_ms=now_ms(), revoke=[thief.certificate.serial_number])
+        enrol.renew_with_new_key(path, authority=made.authority, now_ms=now_ms(), passphrase=None)
+        await broker.server._tls.adopt([crl])
+        async with connect(broker.url, identity=path) as alice:
+            with pytest.raises(KeyRecordRevoked, match="groups delete"):
+                await alice.groups.renew(group)
+            await alice.groups.delete(group)
+            await alice.groups.create(group)
+            older = await keys.get(group)
+            newer = await alice.groups.renew(group)
+            with pytest.raises(PreconditionFailed):
+                await keys.put_group(group, older, newer.version, now_ms())
+            await alice.sender(group).send("hello")

@@ -22,7 +22,9 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
+
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 
 from ciphermq._common import arguments, limits
 from ciphermq._common.clock import now_ms
@@ -31,8 +33,10 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.records import client_record, group_record
 from ciphermq.client.context import ClientContext
 from ciphermq.client.group_log import MAX_REMOVED, GroupLog, SigningState
+from ciphermq.client.identity.trust import KnownClient
 from ciphermq.crypto import group_records, key_records
 from ciphermq.crypto.group_records import VerifiedGroup
+from ciphermq.crypto.pki.verify import key_sha256
 from ciphermq.crypto.sealing import groups
 from ciphermq.crypto.sealing.groups import GroupKey
 from ciphermq.crypto.sealing.seal import ReceiverKey
@@ -513,7 +517,16 @@ class Groups:
             return _Basis(None if outdated else own, state, 0)
         registered = grouprecord.parse(found).record.version
         if own is None or outdated or registered > own.version:
-            theirs = identity.accept_group(found, name, now_ms(), ended=True)
+            try:
+                theirs = identity.accept_group(found, name, now_ms(), ended=True)
+            except KeyRecordRevoked as error:
+                # Going on from `own` could bring back a member that another copy has removed.
+                raise KeyRecordRevoked(
+                    f"a revoked certificate has signed the newest record of the group {name!r}. "
+                    "Run `ciphermq groups renew` with a new certificate on the copy that signed "
+                    f"it. If a thief did, run `ciphermq groups delete {name}`, which deletes the "
+                    "waiting messages, and create the group again"
+                ) from error
         elif found == identity.groups.read(name):
             if state.pending:  # only the answer was lost
                 with suppress(KeyRecordError):
@@ -582,6 +595,8 @@ class Groups:
         """Sign and store the next record, with these members. It may wait for a token."""
         identity, before = self._context.identity, basis.state
         seen = identity.trust.known(name)
+        if seen is not None and basis.record is None and self._is_of_former_key(seen):
+            seen = None  # a thief of that key may have signed the highest version
         known = max(seen.version if seen else 0, basis.record.version if basis.record else 0)
         held = self._held_keys(basis)
         record = self._next(
@@ -609,6 +624,11 @@ class Groups:
         signed = group_records.make(identity.signer, record)
         self._signed.write_ahead(name, signed, state)
         return signed, state
+
+    def _is_of_former_key(self, seen: KnownClient) -> bool:
+        identity = self._context.identity
+        key = cast("EllipticCurvePublicKey", identity.certificate.public_key())
+        return not identity.trust.allows(seen, key_sha256(key))
 
     def _held_keys(self, basis: _Basis) -> list[GroupKey]:
         """The keys in the records of `basis`, the present one first."""

@@ -358,9 +358,7 @@ class KeyDirectory:
             # Compare and swap: if two records replace the same one, only one is stored, by any
             # server.
             with _refusing("the group's record"), self._writing(group):
-                replaced = await self._catalog.replace_key(
-                    group, verified.version, record, expected=expected
-                )
+                replaced = await self._replace_group(verified, record, expected, now_ms)
             if not replaced:
                 raise PreconditionFailed(
                     f"the group {group!r} has changed meanwhile: another server has just "
@@ -371,6 +369,29 @@ class KeyDirectory:
         self._engine.tell_servers(group)
         _log.info("group registered", group=group, version=verified.version)
         return before is not None and not before.members <= self._groups[group].members
+
+    async def _replace_group(
+        self, new: GroupRecord, record: bytes, expected: bytes | None, now_ms: int
+    ) -> bool:
+        """Store a verified record if `expected` is stored; return whether it is stored now.
+
+        Versions are times. One in the future, as a thief may sign it, must not block the name after
+        the group is deleted. The catalog's version must rise, so it is then ahead of the record's.
+        """
+        group = new.group
+        try:
+            return await self._catalog.replace_key(group, new.version, record, expected=expected)
+        except KeyRecordRolledBack:
+            if expected == record:
+                return True
+            version = (await self._catalog.group_versions()).get(group, 0)
+            if expected:
+                follows = new.version > grouprecord.parse(expected).record.version
+            else:
+                follows = abs(new.version - now_ms) <= limits.CLOCK_SKEW * 1000 < version - now_ms
+            if not follows:
+                raise
+        return await self._catalog.replace_key(group, version + 1, record, expected=expected)
 
     async def delete_group(self, group: str) -> None:
         """Delete the record of a group whose queue is deleted. No error if there is none."""
