@@ -29,6 +29,7 @@ from ciphermq.client.rotation.retention import KeyRetention
 from ciphermq.client.rotation.waiting import oldest_waiting
 from ciphermq.crypto.keystore.keyring import Keyring
 from ciphermq.crypto.pki import dates
+from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.crypto.sealing.groups import open_keys
 from ciphermq.errors import (
     IdentityError,
@@ -490,6 +491,22 @@ async def test_a_jump_of_both_clocks_deletes_nothing_in_a_running_process(scene:
             await retention.check()
             scene.calendar.wait(HOUR)
     assert scene.thief_opens(first)
+
+
+async def test_the_correction_of_a_clock_that_began_behind_counts_once(scene: Scene) -> None:
+    async with scene.client("bob") as bob:
+        scene.calendar.set_clocks(clients=-365)
+        retention = KeyRetention(bob._context, bob.identity.scheduled_keys)
+        scene.calendar.set_clocks()
+        today = scene.calendar.today
+        scene.calendar.set_clocks(clients=200)
+        assert retention._confirmed_ms() // DAY_MS == today - 365
+        scene.calendar.set_clocks()
+        assert retention._confirmed_ms() // DAY_MS == today
+        scene.calendar.set_clocks(clients=200, broker=200)
+        scene.broker.cut()
+        await scene.broker.until(lambda _: bob.connections > 1)
+        assert retention._confirmed_ms() // DAY_MS == today
 
 
 async def test_a_broker_that_stays_away_stops_the_deletion_only_until_the_hard_limit(

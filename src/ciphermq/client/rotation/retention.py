@@ -4,7 +4,8 @@ A key can't be brought back, so three things must agree that its time is over:
 
 1. Two clocks. This machine's time counts if the broker's clock says the same, and the process has
    not seen it jump ahead. Otherwise the last such time counts, plus what the steady clock has
-   measured since: a broker that lies or stays away doesn't stop the deletion.
+   measured since: a broker that lies or stays away doesn't stop the deletion. One jump counts
+   like a restart: the correction of a clock that was visibly behind at the start.
 2. Two checks. Each acts on the time of the one before, which is an hour ago at least. So after an
    absence, receivers have an hour for what waits, and an Outbox's relay for its rows.
 3. The broker, which must have a newer record and report no waiting message that may need the key.
@@ -16,7 +17,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from ciphermq._common import clock
+from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
@@ -32,6 +33,8 @@ from ciphermq.protocol.cmq2 import frames
 _EARLY_MS: Final = 3 * 3_600_000
 """A key is due this long before its retention ends: deleting it takes two hourly checks, and a
 sender's clock may be behind."""
+
+_SKEW_MS: Final = limits.CLOCK_SKEW * 1000
 
 _log = get_logger("client")
 
@@ -54,7 +57,10 @@ class KeyRetention:
         self._keys = keys
         self._steady = clock.SteadyClock()
         certified_ms = dates.to_ms(context.identity.certificate.not_valid_before_utc)
-        self._unconfirmed_ms = max(0, self._steady() - max(keys.checked_ms, certified_ms))
+        known_ms = max(keys.checked_ms, certified_ms)
+        self._started_before_ms = known_ms if self._steady() < known_ms - _SKEW_MS else None
+        """A time that the identity had seen, and that the clock was behind at the start."""
+        self._unconfirmed_ms = max(0, self._steady() - known_ms)
         """How much of the steady clock's time nobody has confirmed."""
         self._alerted: dict[str, int] = {}
         """By message, the day on which it was last logged."""
@@ -133,6 +139,7 @@ class KeyRetention:
 
     def _confirmed_ms(self) -> int:
         """A time that has passed for sure, unless two clocks are wrong alike."""
+        self._follow_correction()
         steady_ms, told_ms = self._steady(), clock.now_ms()
         now_ms = min(steady_ms, told_ms)
         if self._broker_agrees(now_ms):
@@ -145,6 +152,15 @@ class KeyRetention:
                 confirmed=dates.to_text(confirmed_ms),
             )
         return confirmed_ms
+
+    def _follow_correction(self) -> None:
+        """Start the steady clock again, once, when a clock that began behind has been set."""
+        if self._started_before_ms is None:
+            return
+        corrected = clock.SteadyClock()
+        earliest_ms = max(self._started_before_ms, self._steady() + _SKEW_MS)
+        if corrected() >= earliest_ms and self._broker_agrees(corrected()):
+            self._steady, self._started_before_ms, self._overdue_ms = corrected, None, None
 
     def _broker_agrees(self, now_ms: int) -> bool:
         broker_clock = self._context.connection.broker_clock
