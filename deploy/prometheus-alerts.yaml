@@ -116,7 +116,7 @@ groups:
           summary: "{{ $value | humanize }} days left at {{ $labels.instance }}: {{ $labels.what }}"
           action: "`ciphermq status` says what expires, for which clients, and which command renews it."
       - alert: CipherMQRenewalStopped
-        expr: ciphermq_renewal_age_seconds > 6 * 3600
+        expr: ciphermq_renewal_age_seconds > 6 * 3600 unless ciphermq_uptime_seconds < 2 * 3600
         labels: {severity: critical}
         annotations:
           summary: "The CA's timer has not reached {{ $labels.instance }} for {{ $value | humanizeDuration }}"

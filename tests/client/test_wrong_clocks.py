@@ -235,3 +235,11 @@ async def test_a_broker_counts_the_revocations_of_a_clients_postdated_crl(tmp_pa
 def test_an_inbox_that_has_forgotten_the_future_says_how_to_recover(days: int) -> None:
     origin = SimpleNamespace(sender="alice", batch_id=bytes(16))
     assert ("new Inbox" in str(too_old(origin, ago(days), "inbox.db"))) == (days < 0)
+
+
+def test_a_broker_that_was_down_gives_the_timer_two_hours(tmp_path: Path) -> None:
+    made = enrolled_deployment(tmp_path, [], days_ago=1, crl_days=7)
+    tls = TlsReloader(load_server_settings(made.config).tls, now_ms=clock.now_ms)
+    assert "no CRL has come" not in str(tls.warnings(ago(-1)))
+    tls._started_ms -= 2 * 3_600_000
+    assert "no CRL has come" in str(tls.warnings(ago(-1)))

@@ -215,6 +215,18 @@ async def test_a_server_that_was_down_has_the_crl_from_its_start_and_keeps_it(
     await late.refuses_alice_only()
 
 
+async def test_the_revocations_of_a_postdated_crl_count_at_the_other(fleet: Fleet) -> None:
+    one, other = await fleet.add().start(), await fleet.add().start()
+    valid = other.status()
+    fleet.revoke_alice()
+    one.give(fleet.deployment.authority.issue_crl(now_ms=now_ms() + DAY_MS))
+    await until(lambda: other.server._tls.verifier().revocation_lists[0].postdated)
+    with pytest.raises(CipherMQError):
+        await (await other.client("alice")).ask(Ping)
+    assert await (await other.client("bob")).ask(Ping) is None
+    assert other.status() == valid
+
+
 async def test_a_server_that_leaves_the_database_keeps_the_newer_crl(fleet: Fleet) -> None:
     first, leaving = fleet.add(), fleet.add()
     first.give(fleet.revoke_alice())

@@ -4,7 +4,8 @@ None of them is trusted, since every record is signed by its owner. A source can
 or serve an old one to those who have never seen a newer one.
 
 A folder has ``NAME.pem`` for a client, ``OWNER/SECOND.pem`` for a group, and ``crl.pem``, the
-newest CRL. A web server serves the same paths below its address."""
+newest CRL. It may have ``crl.postdated``, of which only the revocations count until its date. A web
+server serves the same paths below its address."""
 
 from __future__ import annotations
 
@@ -50,6 +51,8 @@ AMQP_RECORD_TIMEOUT: Final = 10.0
 T = TypeVar("T")
 
 CRL_FILE: Final = "crl.pem"
+_POSTDATED_FILE: Final = "crl.postdated"
+"""Not part of ``crl.pem``, where earlier releases would use it in place of the valid CRL."""
 _MAX_CRL_FILE: Final = 4 * limits.MAX_CRL
 """Maximum size of ``crl.pem``, which is text and may contain the CRLs of several CAs."""
 _LABELS: Final = ("CIPHERMQ KEY RECORD", "CIPHERMQ GROUP RECORD")
@@ -95,7 +98,7 @@ class FolderRecords:
 
     def revocation_lists(self) -> Sequence[bytes]:
         """See `RecordSource`."""
-        return _published_crls(self._read(self._folder / CRL_FILE, _MAX_CRL_FILE))
+        return _source_crls(lambda name: self._read(self._folder / name, _MAX_CRL_FILE))
 
     def _read(self, path: Path, max_size: int = limits.MAX_GROUP_FILE) -> bytes | None:
         try:
@@ -122,7 +125,7 @@ class WebRecords:
 
     def revocation_lists(self) -> Sequence[bytes]:
         """See `RecordSource`."""
-        return _published_crls(self._read(f"{self._address}/{CRL_FILE}", _MAX_CRL_FILE))
+        return _source_crls(lambda name: self._read(f"{self._address}/{name}", _MAX_CRL_FILE))
 
     def _read(self, url: str, max_size: int = limits.MAX_GROUP_FILE) -> bytes | None:
         try:
@@ -190,6 +193,10 @@ def export_records(identity: Identity, folder: Path) -> list[Path]:
             found[f"{group}.pem"] = armour(_LABELS[1], record)
     if crls := [*_crls_of_others(identity, folder / CRL_FILE), *identity.crl_ders]:
         found[CRL_FILE] = b"".join(pem.block("X509 CRL", der) for der in crls)
+    postdated = _crls_of_others(identity, folder / _POSTDATED_FILE)
+    postdated += [crl.postdated.der for crl in identity.verifier.revocation_lists if crl.postdated]
+    if postdated:
+        found[_POSTDATED_FILE] = b"".join(pem.block("X509 CRL", der) for der in postdated)
     written = []
     for name, text in found.items():
         path = folder / name
@@ -229,6 +236,15 @@ def _crls_of_others(identity: Identity, path: Path) -> list[bytes]:
             with suppress(RevocationListStale):
                 identity.install_crl(der)
     return others
+
+
+def _source_crls(read: Callable[[str], bytes | None]) -> list[bytes]:
+    """A source's CRLs, the postdated ones last. `read` gives the content of a file."""
+    found = list(_published_crls(read(CRL_FILE)))
+    # The file is rare, and some web servers answer 403 for a missing one.
+    with suppress(CipherMQError):
+        found += _crls_in(read(_POSTDATED_FILE))
+    return found
 
 
 def _published_crls(text: bytes | None) -> Sequence[bytes]:

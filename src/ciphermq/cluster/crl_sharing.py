@@ -4,6 +4,9 @@ Each server compares, for each CA that it trusts, the database's CRL with its ow
 one. It overwrites an older one, and anything that is not a CRL of that CA. So the database only
 carries CRLs and decides nothing: a row that was damaged, deleted or restored from a backup is
 repaired at the next comparison.
+
+A CRL that is dated in the future has a second row, so that it doesn't displace the valid one. Only
+its revocations count.
 """
 
 from __future__ import annotations
@@ -55,6 +58,7 @@ class SharedCrls:
         self._now_ms = now_ms
         self._changed = changed
         self._rows: dict[x509.Certificate, _CheckedRow] = {}
+        self._postdated: dict[x509.Certificate, _CheckedRow] = {}
         self._failing = False
 
     async def watch(self) -> None:
@@ -71,7 +75,7 @@ class SharedCrls:
             await self._tls.cache_crls()  # also while the database is down
             await self._read()
             newer = [row.crl for row in self._rows.values() if row.crl and self._current(row.crl)]
-            if await self._tls.adopt(newer):
+            if await self._tls.adopt([*newer, *self._with_postdated()]):
                 await self._changed()
             await self._write()
         except Exception as error:  # noqa: BLE001  (whatever it is, the CRLs in use work)
@@ -90,15 +94,33 @@ class SharedCrls:
     async def _read(self) -> None:
         cas = self._tls.verifier().authorities
         rows = {each: self._rows.get(each, _CheckedRow(b"", None)) for each in cas}
-        found = await self._table.changed({_row_key(each): rows[each].digest for each in rows})
-        for ca in cas:
-            if (stored := found.get(_row_key(ca))) is not None:
+        postdated = {each: self._postdated.get(each, _CheckedRow(b"", None)) for each in cas}
+        places = [(_row_key(ca), rows, ca) for ca in cas]
+        places += [(_postdated_key(ca), postdated, ca) for ca in cas]
+        found = await self._table.changed({key: known[ca].digest for key, known, ca in places})
+        for key, known, ca in places:
+            if (stored := found.get(key)) is not None:
                 crl = await in_thread(_verified, stored.der, [ca]) if stored.der else None
-                rows[ca] = _CheckedRow(stored.digest, crl)
-        self._rows = rows
+                known[ca] = _CheckedRow(stored.digest, crl)
+        self._rows, self._postdated = rows, postdated
+
+    def _with_postdated(self) -> list[RevocationList]:
+        """Return the CRLs in use, with the revocations of the database's postdated ones."""
+        return [
+            own.with_revocations_of(row.crl)
+            for own in self._tls.verifier().revocation_lists
+            if (row := self._postdated.get(own.issuer)) and row.crl
+        ]
+
+    async def _write_postdated(self, crl: RevocationList) -> None:
+        row = self._postdated.get(crl.issuer)
+        if row is not None and (row.crl is None or row.crl.number < crl.number):
+            await self._table.replace(_postdated_key(crl.issuer), row.digest, crl.der)
 
     async def _write(self) -> None:
         for own in self._tls.verifier().revocation_lists:
+            if own.postdated is not None:
+                await self._write_postdated(own.postdated)
             row = self._rows.get(own.issuer)
             if row is None or not self._current(own):
                 continue
@@ -120,6 +142,10 @@ def _row_key(ca: x509.Certificate) -> bytes:
     """Identify a CA by name and key, which stay when its certificate is issued again."""
     key = ca.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return sha256(ca.subject.public_bytes() + key).digest()
+
+
+def _postdated_key(ca: x509.Certificate) -> bytes:
+    return sha256(b"postdated" + _row_key(ca)).digest()
 
 
 def _verified(der: bytes, cas: Sequence[x509.Certificate]) -> RevocationList | None:

@@ -73,6 +73,28 @@ def write_copy(copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
             return
 
 
+def write_postdated(cache: Path, copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
+    """Store the postdated CRLs whose revocations `crls` include. Raises `IdentityError`."""
+    if postdated := [crl.postdated for crl in crls if crl.postdated]:
+        write_copy([_postdated_path(path) for path in copies], postdated)
+        crl_file.write(_postdated_path(cache), postdated)
+
+
+def use_postdated(verifier: ChainVerifier, cache: Path, copies: Sequence[Path]) -> None:
+    """Count the revocations that `write_postdated` has stored, unless a later CRL is in use."""
+    for path in filter(os.path.exists, map(_postdated_path, [cache, *copies])):
+        try:
+            for crl in crl_file.read(path, verifier.authorities):
+                verifier.add_revocations(crl)
+        except IdentityError as error:
+            _log.error("the cached CRLs can't be read", reason=str(error))
+
+
+def _postdated_path(cache: Path) -> Path:
+    # A file of its own, since earlier releases would use such a CRL in place of the valid one.
+    return cache.with_name(cache.name + ".postdated")
+
+
 def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> None:
     """Replace the CRLs in the file `target` with the broker's cached ones, where those are newer.
 

@@ -66,12 +66,12 @@ class CrlIntake:
         return await asyncio.shield(self._adopt(client, crl))
 
     async def _add_revocations(self, client: str, postdated: RevocationList) -> None:
-        """Let the revocations of a CRL count that is dated in the future, until the next start."""
+        """Let the revocations of a CRL count that is dated in the future."""
         in_use = self._tls.verifier().revocation_lists
         crls = [
             crl.with_revocations_of(postdated) for crl in in_use if crl.issuer == postdated.issuer
         ]
-        if await self._tls.adopt(crls, client=client):
+        if await self._tls.adopt(crls, client=client, store=self._store):
             await self._changed()
 
     async def _adopt(self, client: str, crl: RevocationList) -> bool:

@@ -443,7 +443,7 @@ class Server:
 
     def _remind(self) -> None:
         """Log what is about to expire, at the start and every day."""
-        for warning in self._tls.current.warnings(self._now_ms()):
+        for warning in self._tls.warnings(self._now_ms()):
             _log.warning(warning)
         self._reminder = asyncio.get_running_loop().call_later(limits.DAY, self._remind)
 
@@ -531,7 +531,7 @@ class Server:
             **context.transient.counters.snapshot(),
             "transient_waiting_bytes": context.transient.memory,
         }
-        faults = [*tls_state.warnings(now_ms), *self.web.client_certificates.warnings()]
+        faults = [*self._tls.warnings(now_ms), *self.web.client_certificates.warnings()]
         if fault := self._renewal.own.fault:
             faults.append(f"the server's certificate is not renewed: {fault}")
         if self._cluster is not None:

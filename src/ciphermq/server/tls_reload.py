@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Final
 
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
+from ciphermq._common.clock import SteadyClock
 from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.crypto.pki import crl_file, dates, names, pem
 from ciphermq.crypto.pki.crl import RevocationList
@@ -37,7 +38,13 @@ from ciphermq.errors import (
     IdentityError,
     ReceiverFault,
 )
-from ciphermq.server.crl_cache import CRL_CACHE, use_cached_crls, write_copy
+from ciphermq.server.crl_cache import (
+    CRL_CACHE,
+    use_cached_crls,
+    use_postdated,
+    write_copy,
+    write_postdated,
+)
 from ciphermq.server.reloader import Reloader, Stamp, stamp
 from ciphermq.server.settings import TlsSection
 from ciphermq.server.tls_state import (
@@ -82,6 +89,8 @@ class TlsReloader(Reloader):
         """Whether any handshake has ignored dates, so that `renewal.admission` must check them."""
         self._tls_1_2 = tls_1_2
         self._now_ms = now_ms
+        self._steady = SteadyClock()
+        self._started_ms = self._steady()
         # Get the stamps first: files that are replaced while they are read then look new.
         self._seen = self._stamps()
         state = load(files, tls_1_2=tls_1_2, renewed=renewed)
@@ -95,6 +104,7 @@ class TlsReloader(Reloader):
         if cache is not None:
             state = state._replace(verifier=state.verifier.copy())
             use_cached_crls(state.verifier, cache, copies)
+            use_postdated(state.verifier, cache, copies)
         self.current = self.previous = state
         self.counters = Counters("tls_reloads", "tls_reloads_failed", "clients_shut_out")
 
@@ -111,6 +121,10 @@ class TlsReloader(Reloader):
     def verifier(self) -> ChainVerifier:
         """Return the verifier of certificates and signatures."""
         return self.current.verifier
+
+    def warnings(self, now_ms: int) -> list[str]:
+        """Return the present state's warnings for the operator."""
+        return self.current.warnings(now_ms, (self._steady() - self._started_ms) / 1000)
 
     def check_client(self, certificate: bytes, context: ssl.SSLContext) -> None:
         """Raise `CertificateError` if a client must be refused although its handshake succeeded.
@@ -171,6 +185,7 @@ class TlsReloader(Reloader):
         write_copy(self._copies, crls)
         try:
             crl_file.write(self._cache, crls)
+            write_postdated(self._cache, self._copies, crls)
             self._on_disk = crls
             if state.in_context != crls and self._stamps() == stamps:
                 context = make_context(state.files, self._cache, self._tls_1_2)
@@ -314,7 +329,7 @@ class TlsReloader(Reloader):
             revocation_list=new.verifier.crl_number,
         )
         self._audit.note("new certificate files", **new.describe())
-        for warning in new.warnings(self._now_ms()):
+        for warning in self.warnings(self._now_ms()):
             _log.warning(warning)
 
     def _stamps(self) -> _Stamps:

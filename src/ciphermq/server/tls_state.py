@@ -34,6 +34,9 @@ RENEWED: Final = "renewed-server.crt"
 RENEWAL_OVERDUE: Final = 6 * 3600  # limit
 """With self-renewal, a broker warns when no CRL has come for this long."""
 
+_TIMER_WAIT: Final = 2 * 3600
+"""Seconds after a server's start in which a healthy hourly timer may not have reached it yet."""
+
 
 class TlsState(NamedTuple):
     """The server's certificate, and the CAs and CRLs for checking clients."""
@@ -149,7 +152,7 @@ class TlsState(NamedTuple):
             return TIMER_STOPPED
         return "run `ciphermq ca renew --recover` where the CA is"
 
-    def warnings(self, now_ms: int) -> list[str]:
+    def warnings(self, now_ms: int, uptime: float = _TIMER_WAIT) -> list[str]:
         """Return warnings for the operator about everything that expires soon or is revoked."""
         own = dates.certificate_warning(self.certificate, "the server's certificate", now_ms)
         found = [
@@ -157,11 +160,9 @@ class TlsState(NamedTuple):
             *[crl.warning(now_ms) for crl in self.verifier.revocation_lists],
             *[dates.ca_warning(each, now_ms) for each in self.verifier.authorities],
         ]
-        if (age := self.renewal_age(now_ms)) is not None and age > RENEWAL_OVERDUE:
-            found.append(
-                f"no CRL has come for {age // 3600:.0f} hours. Unless this server was down, "
-                + TIMER_STOPPED
-            )
+        age = self.renewal_age(now_ms)
+        if age is not None and age > RENEWAL_OVERDUE and uptime >= _TIMER_WAIT:
+            found.append(f"no CRL has come for {age // 3600:.0f} hours: {TIMER_STOPPED}")
         try:
             self.verifier.check_not_revoked(self.certificate)
         except CertificateError as error:

@@ -146,6 +146,7 @@ def _of_identity(
 ) -> ssl.SSLContext:
     # Imported late: programs with their own files don't need the queue's client.
     from ciphermq.client.connecting import load_identity
+    from ciphermq.client.identity.directory import POSTDATED_CRL
     from ciphermq.client.identity.identity import Identity
 
     if not isinstance(identity, Identity):
@@ -156,7 +157,7 @@ def _of_identity(
     for sentence in identity.warnings(clock.now_ms()):
         _log.warning(sentence, directory=str(identity.path))
     crls, authority = identity.path / files.CRL, identity.path / files.CA_CERTIFICATES
-    follow_crls(context, crls, authority)
+    follow_crls(context, crls, authority, identity.state / POSTDATED_CRL)
     return context
 
 

@@ -13,36 +13,58 @@ import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from cryptography import x509
 
 from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
-from ciphermq.crypto.pki import pem
+from ciphermq.crypto.pki import crl_file, names, pem
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import CipherMQError, RevocationListStale
 
+_REVOKED: Final = 23
+"""OpenSSL's X509_V_ERR_CERT_REVOKED."""
+
 _log = get_logger("zmq")
+
+
+class _CheckedSession(ssl.SSLObject):
+    """Also refuses a peer on a CRL that is dated in the future, which OpenSSL passes over."""
+
+    def do_handshake(self) -> None:
+        super().do_handshake()
+        context, peer = self.context, self.getpeercert(True)
+        if peer and isinstance(context, CrlReloadingContext) and context.is_revoked(peer):
+            error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, "certificate revoked")
+            error.library, error.reason = "SSL", "CERTIFICATE_VERIFY_FAILED"
+            error.verify_code, error.verify_message = _REVOKED, "certificate revoked"
+            raise error
 
 
 class CrlReloadingContext(ssl.SSLContext):
     """A context whose CRLs are in a file that may be replaced. See `follow_crls`."""
 
+    sslobject_class = _CheckedSession
+
     _path: Path
+    _postdated_path: Path | None
+    _postdated: list[RevocationList]
+    _postdated_seen: tuple[int, int, int]
     _authorities: Sequence[x509.Certificate]
     _crls: dict[x509.Certificate, RevocationList]
     _seen: tuple[int, int, int]
     _next_look: float
     _next_warning: float
 
-    def follow(self, path: Path, authority: Path) -> None:
+    def follow(self, path: Path, authority: Path, postdated: Path | None = None) -> None:
         """Load newer CRLs from `path`, of the CAs in `authority`. The caller has read both
         files already, and logged warnings."""
         self._path = path
         self._authorities = x509.load_pem_x509_certificates(authority.read_bytes())
         self._crls = {}
-        self._seen = (0, 0, 0)
+        self._postdated_path, self._postdated = postdated, []
+        self._seen = self._postdated_seen = (0, 0, 0)
         self._next_warning = time.monotonic() + limits.DAY
         self.look()
 
@@ -62,15 +84,38 @@ class CrlReloadingContext(ssl.SSLContext):
         now = time.monotonic()
         self._next_look = now + limits.TRUST_POLL
         try:
-            found = self._path.stat()
-            before, self._seen = self._seen, (found.st_mtime_ns, found.st_ino, found.st_size)
+            before, self._seen = self._seen, _stamp(self._path)
             if self._seen != before:
                 self._take(self._path.read_bytes())
         except (OSError, CipherMQError) as error:
             _log.warning(f"{self._path} was not loaded, and the old CRL stays in use: {error}")
+        self._read_postdated()
         if now >= self._next_warning:
             self._next_warning = now + limits.DAY
             self._warn()
+
+    def is_revoked(self, peer: bytes) -> bool:
+        """Whether a CRL that is dated in the future, or was when it came, lists this peer."""
+        crls = [crl for crl in self._crls.values() if crl.is_postdated(clock.now_ms())]
+        if not (crls := crls + self._postdated):
+            return False
+        try:
+            certificate = names.load(peer)
+        except CipherMQError:
+            return True
+        return any(
+            certificate.serial_number in crl.serials and names.issued_by(certificate, crl.issuer)
+            for crl in crls
+        )
+
+    def _read_postdated(self) -> None:
+        path = self._postdated_path
+        try:
+            if path is not None and path.exists() and (now := _stamp(path)) != self._postdated_seen:
+                self._postdated_seen = now
+                self._postdated += crl_file.read(path, self._authorities)
+        except (OSError, CipherMQError) as error:
+            _log.warning(f"{path} was not loaded: {error}")
 
     def _take(self, text: bytes) -> None:
         fresh = []
@@ -99,8 +144,18 @@ class CrlReloadingContext(ssl.SSLContext):
                 _log.warning(f"{said}. With an expired CRL no client can connect")
 
 
-def follow_crls(context: ssl.SSLContext, path: Path, authority: Path) -> None:
-    """Have `context`, which has read the CRLs in `path`, load newer ones from there."""
+def _stamp(path: Path) -> tuple[int, int, int]:
+    found = path.stat()
+    return found.st_mtime_ns, found.st_ino, found.st_size
+
+
+def follow_crls(
+    context: ssl.SSLContext, path: Path, authority: Path, postdated: Path | None = None
+) -> None:
+    """Have `context`, which has read the CRLs in `path`, load newer ones from there.
+
+    `postdated`: a file that may appear, with CRLs of which only the revocations count.
+    """
     context.__class__ = CrlReloadingContext
     assert isinstance(context, CrlReloadingContext)  # noqa: S101 - for the type checker
-    context.follow(path, authority)
+    context.follow(path, authority, postdated)

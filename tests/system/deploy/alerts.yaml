@@ -141,6 +141,10 @@ tests:
         values: 172800x90
       - series: ciphermq_certificate_on_schedule{instance="stopped", what="revocation_list"}
         values: 0x90
+      - series: ciphermq_renewal_age_seconds{instance="was down"}
+        values: 86400x90
+      - series: ciphermq_uptime_seconds{instance="was down"}
+        values: 0+60x90
       - series: ciphermq_renewal_age_seconds{instance="stopped"}
         values: 432000x90
     promql_expr_test:

@@ -23,11 +23,11 @@ from ciphermq._common import disk, limits
 from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.client.identity import files as layout
 from ciphermq.client.identity import sealing_keys
-from ciphermq.client.identity.directory import IdentityDirectory
+from ciphermq.client.identity.directory import POSTDATED_CRL, IdentityDirectory
 from ciphermq.client.identity.group_files import GROUP_SUFFIX, GroupFiles
 from ciphermq.crypto.keystore import formats, passphrase
 from ciphermq.crypto.keystore.armour import armour, label_of, strip_armour
-from ciphermq.crypto.pki import pem
+from ciphermq.crypto.pki import crl_file, pem
 from ciphermq.errors import IdentityError, PassphraseError
 from ciphermq.protocol import ids
 
@@ -91,6 +91,8 @@ def part_limit(name: str) -> int | None:
         return limits.MAX_KEY_FILE
     if _GROUP.fullmatch(name):
         return limits.MAX_GROUP_FILE
+    if name == POSTDATED_CRL:
+        return PUBLIC_PARTS[layout.CRL]
     return PUBLIC_PARTS.get(name) or _SECRET_PARTS.get(name)
 
 
@@ -98,7 +100,17 @@ def collect(directory: Path) -> dict[str, bytes]:
     """The parts of the identity in `directory`, without lock files and other files. Those of a
     mount are joined with its state."""
     where = IdentityDirectory(directory)
-    return where.between_swaps(lambda: _of_mount(where)) if where.mounted else _parts(directory)
+    parts = where.between_swaps(lambda: _of_mount(where)) if where.mounted else _parts(directory)
+    # Earlier releases refuse this part, so an export has it only while it revokes something more.
+    parts.pop(POSTDATED_CRL, None)
+    if postdated := [
+        pem.block("X509 CRL", crl.der)
+        for crl in where.postdated_crls()
+        for valid in crl_file.signed_by(where.crls(), [crl.issuer])
+        if valid.with_revocations_of(crl) is not valid
+    ]:
+        parts[POSTDATED_CRL] = b"".join(dict.fromkeys(postdated))
+    return parts
 
 
 def write_flat(directory: Path, target: Path, *, sealing: bool = True) -> list[str]:

@@ -52,7 +52,7 @@ LOW_STATE_SPACE: Final = 4 * limits.MIB  # limit
 _GENERATION: Final = "..data"
 """Kubernetes' symbolic link to the present files of a volume. Each file is a link through it."""
 _MEMORY_FILES: Final = Path("/proc/self/fd")
-_POSTDATED: Final = "postdated-crl.pem"
+POSTDATED_CRL: Final = "postdated-crl.pem"
 _FETCHED_CRL: Final = "this identity fetches the broker's when it next connects"
 _NEXT_CRL: Final = (
     "the broker sends the next one, after `ciphermq ca crl` has made it on the CA's machine"
@@ -266,7 +266,7 @@ class IdentityDirectory:
     def postdated_crls(self) -> list[RevocationList]:
         """The CRLs that were set aside for a date in the future. Their revocations count."""
         found = []
-        for path in dict.fromkeys((self.path / _POSTDATED, self.state / _POSTDATED)):
+        for path in dict.fromkeys((self.path / POSTDATED_CRL, self.state / POSTDATED_CRL)):
             found += crl_file.read(path, self._authorities()) if path.exists() else []
         if self.mounted:
             mounted = crl_file.signed_by(files.read_crls(self.path), self._authorities())
@@ -443,9 +443,9 @@ def import_crl(path: Path, crl: RevocationList, now_ms: int) -> None:
 
 
 def _set_aside(path: Path, crl: RevocationList, authorities: Sequence[x509.Certificate]) -> None:
-    found = [*crl_file.read(path / _POSTDATED, authorities), crl]
+    found = [*crl_file.read(path / POSTDATED_CRL, authorities), crl]
     newest = {each.issuer: each for each in sorted(found, key=lambda each: each.number)}
-    crl_file.write(path / _POSTDATED, newest.values())
+    crl_file.write(path / POSTDATED_CRL, newest.values())
 
 
 def _is_mount(path: Path) -> bool:

@@ -116,7 +116,7 @@ class BrokerPage:
         why = await self._not_ready()
         warnings = [f"Not ready: {why}."] if why else []
         await self._certificates.refresh()
-        expiring = [*self._tls.current.warnings(now_ms), *self._certificates.warnings()]
+        expiring = [*self._tls.warnings(now_ms), *self._certificates.warnings()]
         warnings += [f"{each[0].upper()}{each[1:]}." for each in expiring]
         if self._cluster is not None:
             warnings += [f"{each}." for each in self._cluster.warnings()]
