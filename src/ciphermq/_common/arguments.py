@@ -2,7 +2,7 @@
 
 Each function takes the argument's name and its value. It returns the value to use, or raises a
 `UsageError` that names the argument. An error shows no text or bytes, which may be a payload that
-was given in the wrong place.
+was given in the wrong place, except for text in place of a time.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ _LARGEST: Final = (1 << 63) - 1
 """The largest integer that frames and databases hold."""
 
 
-def wrong(argument: str, expected: str, value: object) -> UsageError:
-    """The error for an argument that is not what is `expected`."""
+def wrong(argument: str, expected: str, value: object, *, quote: bool = False) -> UsageError:
+    """The error for an argument that is not what is `expected`. `quote`: show text too."""
     is_small = isinstance(value, int) and abs(value) <= _LARGEST
-    is_shown = value is None or is_small or isinstance(value, float)
-    given = repr(value) if is_shown else f"this {type(value).__name__}"
+    is_shown = value is None or is_small or isinstance(value, float | str if quote else float)
+    given = f"{value!r:.40}" if is_shown else f"this {type(value).__name__}"
     return UsageError(f"`{argument}` must be {expected}, not {given}")
 
 
@@ -90,7 +90,7 @@ def seconds(argument: str, value: object) -> float:
             return float(value)
     except (OverflowError, ValueError, TypeError):
         pass
-    raise wrong(argument, "a number of seconds or a timedelta", value)
+    raise wrong(argument, "a number of seconds or a timedelta", value, quote=True)
 
 
 def optional_seconds(argument: str, value: object) -> float | None:

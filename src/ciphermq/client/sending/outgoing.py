@@ -110,7 +110,7 @@ def due_ms(sent_ms: int, delay: Seconds | None, at: datetime | None, expires_ms:
 
 def _timestamp(at: object) -> int:
     if not isinstance(at, datetime):
-        raise arguments.wrong("at", "a datetime", at)
+        raise arguments.wrong("at", "a datetime", at, quote=True)
     try:
         return round(at.timestamp() * 1000)
     except (ValueError, OverflowError, OSError) as error:
