@@ -345,7 +345,7 @@ def test_a_relay_whose_lease_was_taken_commits_nothing(
         with pytest.raises(StoreError):
             other.write(query("INSERT INTO ciphermq_outbox_sender VALUES ('other')"))
         assert other.acquire()
-    assert database.rows("SELECT * FROM ciphermq_outbox_sender") == []
+    assert database.rows("SELECT * FROM ciphermq_outbox_sender") == [("alice",)]  # its owner
 
 
 async def test_relays_that_keep_deposing_each_other_send_each_message_once_and_in_order(

@@ -106,7 +106,7 @@ def test_events_that_can_not_be_sent_are_logged_once(
     for _ in range(3):
         Producer(connection).publish({}, exchange=events, delivery_mode=1)
     connection.release()  # which waits for what is being sent
-    assert caplog.text.count("'later'") == 1
+    assert caplog.text.count("no client 'later'") == 1
 
 
 def test_short_lived_queues_go_with_their_program(connect: Connect, broker: Broker) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
 from ciphermq._common import limits
@@ -172,7 +172,10 @@ class Broker:
     @property
     def consumers(self) -> int:
         """Count the consumers of all queues."""
-        return int(self.engine.stats()["consumers"])
+        for _ in range(10):
+            with suppress(RuntimeError):  # asked from another thread, while a queue was made
+                return int(self.engine.stats()["consumers"])
+        raise AssertionError("the broker's statistics can't be read")
 
     async def until(self, condition: Callable[[Broker], bool], seconds: float = TIMEOUT) -> None:
         """Wait until `condition` is true for the broker. Fail the test on a timeout."""
