@@ -31,7 +31,16 @@ from ciphermq.server.settings.server import sections
 from ciphermq.server.settings.values import WithUnit
 from ciphermq.v1.client_settings import SenderPart
 
-COUNTING_OPTIONS = {"bits", "count", "max_messages", "max_tries", "messages", "port", "prefetch"}
+COUNTING_OPTIONS = {
+    "bits",
+    "count",
+    "max_attempts",
+    "max_messages",
+    "max_tries",
+    "messages",
+    "port",
+    "prefetch",
+}
 QUANTITY_METAVARS = {"DAYS", "DURATION", "SECONDS", "SIZE", "TIME"}
 QUANTITY_NAME = re.compile(
     r"(^|_)(age|at|bytes|days|delay|interval|linger|mb|ms|seconds|secs|since|timeout|ttl|until|wait)$"

@@ -35,7 +35,7 @@ class KeepAlive:
     def share(self, queue: str, holder: object) -> bool:
         """Keep `queue` for `holder` too, if it is kept already and still exists."""
         kept = self._kept.get(queue)
-        if kept is None or kept.consumer.failure is not None:
+        if kept is None or kept.consumer.feed.failure is not None:
             return False
         kept.holders.add(holder)
         self._kept.move_to_end(queue)
@@ -44,7 +44,7 @@ class KeepAlive:
     def is_consuming(self, queue: str) -> bool:
         """Whether one of the consumers of `queue` is from here."""
         kept = self._kept.get(queue)
-        return kept is not None and kept.consumer.failure is None
+        return kept is not None and kept.consumer.feed.failure is None
 
     async def keep(self, queue: str, holder: object, *, exclusive: bool) -> None:
         """Keep a queue that has just been declared, until its last holder is released."""

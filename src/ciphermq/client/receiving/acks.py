@@ -178,7 +178,7 @@ class BatchAcks:
         """
         if delay is not None and not 0 <= delay <= limits.MAX_REQUEUE_DELAY:
             raise UsageError(
-                f"a message can't be requeued with a delay of {delay} s; 0 to "
+                f"a message can't be requeued with a delay of {delay:g} s; 0 to "
                 f"{limits.MAX_REQUEUE_DELAY} are allowed"
             )
         if delay is None and tried:
