@@ -458,7 +458,8 @@ async def test_records_are_renewed_in_time(
     assert second.key_id != first.key_id
     assert [member.client for member in second.members if member.secret] == ["alice", "carol"]
     # Any CRL is a reason to look at the members again.
-    deployment.authority.issue_crl(now_ms=now_ms() + (limits.CLOCK_SKEW + 2) * 1000)
+    await asyncio.sleep(1)  # a CRL's date has whole seconds, and must not be in the future
+    deployment.authority.issue_crl(now_ms=now_ms() + limits.CLOCK_SKEW * 1000)
     install_crl(deployment, alice)
     await alice.groups.keep()
     third = await alice.groups.show(GROUP)
