@@ -107,7 +107,8 @@ class EngineSection(Section):
         default=(),
         description='a list of URLs of the nodes\' management API, such as ["https://mq1:15671"], '
         "at which the server looks for policies that can lose messages; the user needs the tag "
-        "management",
+        "management; "
+        '"" for none',
     )
 
     _absent = field_validator(
