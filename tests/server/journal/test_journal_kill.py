@@ -15,10 +15,10 @@ import pytest
 from ciphermq._common.limits import KIB
 from ciphermq.server.journal import Journal, Location
 from ciphermq.server.journal.tools import verify
-from support.soak import sized
 
-pytestmark = pytest.mark.timeout(sized(120, soak=600))
-KILLS = sized(6, soak=60)
+LONG = os.environ.get("LONG_TESTS") == "1"
+pytestmark = pytest.mark.timeout(600 if LONG else 120)
+KILLS = 60 if LONG else 6
 
 
 def payload_of(number: int) -> bytes:
