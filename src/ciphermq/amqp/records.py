@@ -238,13 +238,13 @@ def _crls_of_others(identity: Identity, path: Path) -> list[bytes]:
     return others
 
 
-def _source_crls(read: Callable[[str], bytes | None]) -> list[bytes]:
+def _source_crls(read: Callable[[str], bytes | None]) -> Sequence[bytes]:
     """A source's CRLs, the postdated ones last. `read` gives the content of a file."""
     found = list(_published_crls(read(CRL_FILE)))
     # The file is rare, and some web servers answer 403 for a missing one.
     with suppress(CipherMQError):
         found += _crls_in(read(_POSTDATED_FILE))
-    return found
+    return tuple(found)
 
 
 def _published_crls(text: bytes | None) -> Sequence[bytes]:
