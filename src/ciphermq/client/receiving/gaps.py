@@ -359,7 +359,7 @@ class GapWatch:
         passed, timeout = now - self._checked_at, self._options.timeout
         self._waited += passed if self._strict else min(passed, 2 * _SLOWEST)
         self._checked_at = now
-        # Each number has its own deadline: a message that arrives late must not put off the others.
+        # Each number has its own deadline: a message that arrives late must not delay the others.
         if self._waited - self._snapshots[-1][0] >= timeout / _SNAPSHOTS:
             self._snapshots.append((self._waited, missing))
         if look.empty and self._counts.exact:
