@@ -28,7 +28,7 @@ TIMEOUT: Final = 100.0
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _BLOCKED: Final = 900.0
 """Seconds on the real clock, besides its timeout, after which a run counts as blocked."""
-_MOST_RUNS: Final = 500
+_MOST_RUNS: Final = 100
 """Runs after which a worker is replaced, with whatever they have leaked."""
 
 
