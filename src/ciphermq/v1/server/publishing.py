@@ -22,6 +22,6 @@ def note_message(
         )
     v1_catalog(context.catalog).note_message(
         V1Publication(
-            message_id, client, header.exchange, header.routing_key, context.now_ms(), duplicate
+            message_id, client, header.exchange, header.routing_key, header.created_ms, duplicate
         )
     )
