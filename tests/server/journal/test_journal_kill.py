@@ -7,6 +7,7 @@ import random
 import signal
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -31,6 +32,7 @@ def write_for_ever(directory: Path) -> None:
     numbers: dict[int, int] = {}
     places: dict[int, Location] = {}
     first = 0
+    numbering = threading.Lock()  # a record can be durable before `append` has returned
 
     def replay(lsn: int, kind: int, meta: bytes, location: Location | None) -> None:
         nonlocal first
@@ -42,7 +44,8 @@ def write_for_ever(directory: Path) -> None:
             places[number] = location
 
     def on_durable(placed: list[tuple[int, Location | None]]) -> None:
-        confirmed = [numbers[lsn] for lsn, location in placed if location is not None]
+        with numbering:
+            confirmed = [numbers[lsn] for lsn, location in placed if location is not None]
         places.update((numbers[lsn], place) for lsn, place in placed if place is not None)
         if confirmed:
             os.write(1, b"%d\n" % max(confirmed))
@@ -57,7 +60,8 @@ def write_for_ever(directory: Path) -> None:
     )
 
     def append(number: int) -> None:
-        numbers[journal.append(1, b"%d" % number, payload_of(number), essential=True)] = number
+        with numbering:
+            numbers[journal.append(1, b"%d" % number, payload_of(number), essential=True)] = number
 
     for number in range(first + 1, 1 << 30):
         append(number)
