@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.amqp.records import export_records, source_of
 from ciphermq.client import connect
 from ciphermq.client.identity import bundle, enrol, files
 from ciphermq.client.identity.identity import Identity
@@ -18,7 +17,6 @@ from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import CertificateError
 from ciphermq.server.settings import load_server_settings
 from ciphermq.transport import tls_errors
-from ciphermq.zmq import client_context, server_context
 from support.broker import running_broker
 from support.deployment import Deployment, now_ms
 from support.self_renewal import ago, certificate_of, enrolled_deployment, taking_crls
@@ -58,7 +56,10 @@ def test_an_export_has_them_until_a_later_crl_does(made: Deployment, tmp_path: P
     assert "postdated-crl.pem" not in bundle.collect(alice.path)
 
 
+@pytest.mark.needs("amqp")
 def test_a_folder_of_records_has_them(made: Deployment, tmp_path: Path) -> None:
+    from ciphermq.amqp.records import export_records, source_of
+
     alice, bob = made.load("alice"), made.load("bob")
     alice.install_crl(revoking(made, "eve").der)
     export_records(alice, tmp_path / "records")
@@ -76,7 +77,10 @@ def shake_hands(client: ssl.SSLContext, server: ssl.SSLContext) -> None:
     assert all(end.version() for end in ends)
 
 
+@pytest.mark.needs("zmq")
 def test_running_zeromq_contexts_count_them(made: Deployment) -> None:
+    from ciphermq.zmq import client_context, server_context
+
     tls, crl = load_server_settings(made.config).tls, made.server_dir / files.CRL
     server = server_context(
         certificate=tls.cert_path, key=tls.key_path, authority=tls.ca_cert_path, revocations=crl

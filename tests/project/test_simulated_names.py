@@ -39,6 +39,7 @@ RULES = (
         (
             "_common/threads.py",
             "transport/keepalive_thread.py",  # replaced as a whole
+            "client/receiving/watchdog.py",  # likewise
             # Not simulated:
             "client/sync/",
             "crypto/keystore/pkcs11/",
@@ -60,6 +61,7 @@ RULES = (
 REPLACED = re.compile(
     r"ciphermq\._common\.(clock\.source|chance\.\w+|threads\.([A-Z]\w+|shared|standard_pool))"
     r"|ciphermq\.transport\.(sockets\.\w+|keepalive_thread\.keep_alive)"
+    r"|ciphermq\.client\.receiving\.watchdog\.watching"
 )
 """The names that a simulation replaces. A module that imported one would keep the real object."""
 
