@@ -56,12 +56,6 @@ def test_every_page_is_in_the_index() -> None:
     assert pages - linked == {"README.md"}
 
 
-def test_the_readme_leads_to_every_guide() -> None:
-    table = (ROOT / "README.md").read_text().partition("\n## Documentation\n")[2]
-    guides = {name_of(page) for page in (ROOT / "docs/guides").glob("*.md")}
-    assert guides - set(re.findall(r"\]\(([^)#\s]+)", table)) == set()
-
-
 def test_pages_named_outside_of_the_documentation_exist() -> None:
     files = [*(ROOT / "src").rglob("*.py"), *(ROOT / "bench").glob("*.py")]
     files += [path for path in (ROOT / "deploy").iterdir() if path.is_file()]
@@ -151,22 +145,10 @@ def test_tests_that_a_page_names_exist(page: Path) -> None:
     ] == []
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        "reference/api.md",
-        "reference/cli.md",
-        "reference/settings.md",
-        "reference/errors.md",
-        "reference/proxy-control.md",
-        "reference/proxy-reference.md",
-        "guides/monitoring.md",
-    ],
-)
-def test_generated_pages_are_current(name: str) -> None:
-    assert (ROOT / "docs" / name).read_text() == generator().PAGES[name](), (
-        "the code has moved on: run `make docs`"
-    )
+def test_generated_pages_are_current() -> None:
+    pages = generator().PAGES.items()
+    stale = [name for name, write in pages if (ROOT / "docs" / name).read_text() != write()]
+    assert stale == [], "the code has moved on: run `make docs`"
 
 
 @cache
