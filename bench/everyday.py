@@ -15,9 +15,12 @@ The rows, which `--rows` chooses from:
   transient   a request and its reply that nobody stores
   delay       Celery's `delay()` in a loop, with confirms, while a worker runs the tasks
   task        `delay().get()`, with the result backend `rpc://`
+  count, count-delay, count-task
+              CipherMQ's bytecodes and hand-offs between threads, for one message, `delay()` or
+              task that travels alone. `--json` has the bytecodes of each function
 
-Each row takes `--seconds` for each broker, in `--rounds` parts. The brokers alternate, so that
-other load on the machine affects all of them. A broker that is not installed is left out.
+Each timed row takes `--seconds` for each broker, in `--rounds` parts. The brokers alternate, so
+that other load on the machine affects all of them. A broker that is not installed is left out.
 `--newer` is as for the topic `peers`; Debian 12's NATS can't sync each message.
 
 `--floor` adds a column without any queue: the same sealing, TLS and sync, and nothing else.
@@ -27,12 +30,15 @@ from __future__ import annotations
 
 import argparse
 import statistics
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
+from functools import partial
+from itertools import pairwise, starmap
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from bench import everyday_celery, everyday_ends, everyday_floor, machine
+from bench import everyday_celery, everyday_counts, everyday_ends, everyday_floor, machine
 from bench.everyday_clients import Address, CipherMQAddress, NatsAddress, RabbitAddress
 from bench.everyday_ends import PAYLOAD, End
 from bench.peer_brokers import PEERS, Brokers
@@ -47,8 +53,8 @@ class Row(NamedTuple):
 
     title: str
     command: tuple[Any, ...]
-    """The sender's method and its arguments; the seconds follow."""
-    timed: str
+    """The sender's method and its arguments; the seconds follow, or the messages to count."""
+    timed: str = ""
     """What the percentiles are of."""
     celery: bool = False
     paced: bool = False
@@ -71,6 +77,16 @@ ROWS: Final = {
     "delay": Row("Celery's delay() in a loop", ("delays",), "call", celery=True),
     "task": Row("a Celery task and its result", ("results",), "round trip", celery=True),
 }
+COUNTED_ROWS: Final = {
+    "count": Row("a message", ("alone",)),
+    "count-delay": Row("Celery's delay()", ("alone", "delays"), celery=True),
+    "count-task": Row("a task and its result", ("alone", "results"), celery=True),
+}
+_ROW_NAMES: Final = (*ROWS, *COUNTED_ROWS)
+_COUNTED_MESSAGES: Final = 5
+_COUNTED_ROUNDS: Final = 9
+"""The median round leaves out rare work, such as the broker's reload of its configuration."""
+_PROCESSES: Final = ("sender", "broker", "receiver")
 USUAL_PEERS: Final = ("ciphermq", "nats-synced", "rabbitmq-quorum")
 """The brokers whose confirm means that the message is synced."""
 FLOOR: Final = "floor"
@@ -87,9 +103,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--rows",
         type=_rows,
-        default=tuple(ROWS),
+        default=_ROW_NAMES,
         metavar="NAME,…",
-        help=f"of everyday: which of {', '.join(ROWS)} (all)",
+        help=f"of everyday: which of {', '.join(_ROW_NAMES)} (all)",
     )
     parser.add_argument(
         "--seconds",
@@ -102,8 +118,10 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 def _rows(text: str) -> tuple[str, ...]:
     found = tuple(text.split(","))
-    if unknown := set(found) - set(ROWS):
-        raise argparse.ArgumentTypeError(f"no row {min(unknown)!r}: choose from {', '.join(ROWS)}")
+    if unknown := set(found) - set(_ROW_NAMES):
+        raise argparse.ArgumentTypeError(
+            f"no row {min(unknown)!r}: choose from {', '.join(_ROW_NAMES)}"
+        )
     return found
 
 
@@ -150,12 +168,67 @@ class Peer:
         return process
 
 
+class CountingPeer(Peer):
+    """CipherMQ in processes that count their work."""
+
+    def count(self, row: Row) -> dict[str, Any]:
+        """Return what each process does for one message."""
+        sender, receiver = self._pair(celery=row.celery)
+
+        def one_round() -> list[everyday_counts.Counts]:
+            sender.ask(*row.command, _COUNTED_MESSAGES)
+            receiver.ask("handled", _COUNTED_MESSAGES)
+            return [everyday_counts.read(pid) for pid in (sender.pid, self._pid, receiver.pid)]
+
+        by_process = zip(*(one_round() for _ in range(1 + _COUNTED_ROUNDS)), strict=True)
+        return dict(zip(_PROCESSES, map(_median_round, by_process), strict=True))
+
+    def _start(self, end: End) -> Process:
+        return super()._start(partial(everyday_counts.counted, end))
+
+
+def _median_round(readings: Iterable[everyday_counts.Counts]) -> dict[str, Any]:
+    rounds = sorted(starmap(_for_one_message, pairwise(readings)), key=itemgetter("bytecodes"))
+    return rounds[len(rounds) // 2]
+
+
+def _for_one_message(
+    before: everyday_counts.Counts, after: everyday_counts.Counts
+) -> dict[str, Any]:
+    bytecodes = after.bytecodes - before.bytecodes
+    return {
+        "bytecodes": round(bytecodes.total() / _COUNTED_MESSAGES),
+        "hand_offs": round((after.hand_offs - before.hand_offs) / _COUNTED_MESSAGES, 1),
+        "functions": {
+            name: round(count / _COUNTED_MESSAGES)
+            for name, count in bytecodes.most_common()
+            if count >= _COUNTED_MESSAGES
+        },
+    }
+
+
+def _start_ciphermq(
+    directory: Path, stack: ExitStack, module: str = "ciphermq"
+) -> tuple[Address, int]:
+    """Start the broker by `module`; return its address and its process id."""
+    identities = ["alice", "bob", "tasks"]
+    stage = stack.enter_context(TemporaryDeployment(directory, identities, port=free_port()))
+    return CipherMQAddress(stage.deployment.home), stage.broker(module=module).pid
+
+
+def count_rows(directory: Path, names: list[str]) -> dict[str, Any]:
+    """Count the work for one message in each of these rows."""
+    if not names:
+        return {}
+    with ExitStack() as stack:
+        peer = CountingPeer(*_start_ciphermq(directory, stack, everyday_counts.__name__), stack)
+        return {name: peer.count(COUNTED_ROWS[name]) for name in names}
+
+
 def start_peer(name: str, directory: Path, brokers: Brokers, stack: ExitStack) -> Peer:
     """Start a broker, until `stack` ends; `UsageError` when it is not installed."""
     if name == "ciphermq":
-        identities = ["alice", "bob", "tasks"]
-        stage = stack.enter_context(TemporaryDeployment(directory, identities, port=free_port()))
-        return Peer(CipherMQAddress(stage.deployment.home), stage.broker().pid, stack)
+        return Peer(*_start_ciphermq(directory, stack), stack)
     if name == FLOOR:
         port = free_port()
         home = TemporaryDeployment(directory, ["alice", "bob"], port=port).deployment.home
@@ -174,18 +247,19 @@ def start_peer(name: str, directory: Path, brokers: Brokers, stack: ExitStack) -
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Measure each row with every peer that is installed."""
     cores = machine.two_cores()
+    timed = [name for name in options.rows if name in ROWS]
+    counted = [name for name in options.rows if name in COUNTED_ROWS]
     with ExitStack() as stack:
         brokers = Brokers(directory, stack, options.newer, options.rabbitmq)
         peers: dict[str, Peer] = {}
         left_out = {}
-        for name in (*(options.peers or USUAL_PEERS), *[FLOOR] * options.floor):
+        for name in (*(options.peers or USUAL_PEERS), *[FLOOR] * options.floor) if timed else ():
             try:
                 peers[name] = start_peer(name, directory / name, brokers, stack)
             except UsageError as error:
                 left_out[name] = str(error)
         results = {
-            name: measure_row(ROWS[name], peers, options.seconds, options.rounds)
-            for name in options.rows
+            name: measure_row(ROWS[name], peers, options.seconds, options.rounds) for name in timed
         }
     return {
         "measured": "single messages under TLS, each broker with its usual Python client; sender, "
@@ -198,6 +272,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         "peers": list(peers),
         "left_out": left_out,
         "results": results,
+        "counts": count_rows(directory / "counted", counted),
         "disk": {"fdatasync_of_4096_bytes": machine.percentiles(machine.sync_times(directory))},
     }
 
@@ -221,7 +296,7 @@ def summary(rounds: list[Round]) -> dict[str, Any]:
     rates = [round(each["messages"] / each["seconds"]) for each in rounds]
     cpu = {
         process: round(sum(each["cpu"][index] for each in rounds) / messages * 1e6)
-        for index, process in enumerate(("sender", "broker", "receiver"))
+        for index, process in enumerate(_PROCESSES)
     }
     return {
         "messages": messages,
@@ -245,6 +320,15 @@ def table(result: dict[str, Any]) -> str:
         for title, cell in _lines(ROWS[name]):
             cells = [cell(found[peer]) if peer in found else "–" for peer in names]
             lines.append(line(title, cells))
+    if result["counts"]:
+        lines += ["", line("CipherMQ, counted", [*_PROCESSES, "together"])]
+    for name, found in result["counts"].items():
+        for title, what in (
+            (f"bytecodes for {COUNTED_ROWS[name].title}", "bytecodes"),
+            ("  hand-offs to the event loop", "hand_offs"),
+        ):
+            counts = [found[process][what] for process in _PROCESSES]
+            lines.append(line(title, [f"{count:,g}" for count in (*counts, sum(counts))]))
     sync = result["disk"]["fdatasync_of_4096_bytes"]
     versions = "".join(f"{name} {version}; " for name, version in result["versions"].items())
     lines += ["", *(f"{name}: {_TITLES[name]}" for name in names)]

@@ -14,7 +14,7 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from bench.everyday_clients import Address
-from bench.everyday_ends import PAYLOAD
+from bench.everyday_ends import PAUSE, PAYLOAD
 
 
 def _application(address: Address, on_task: Callable[[], None]) -> tuple[Any, Any]:
@@ -41,14 +41,24 @@ def send(pipe: Connection, address: Address) -> None:
     }
     pipe.send("ready")
     while True:
-        method, seconds = pipe.recv()
-        times: list[float] = []
-        now = began = time.monotonic()
-        while now < began + seconds:
-            calls[method]()
-            before, now = now, time.monotonic()
-            times.append(now - before)
-        pipe.send({"messages": len(times), "seconds": now - began, "times": times})
+        match pipe.recv():
+            case "alone", method, count:
+                for _ in range(count):
+                    calls[method]()
+                    time.sleep(PAUSE)
+                pipe.send(None)
+            case method, seconds:
+                pipe.send(_in_a_loop(calls[method], seconds))
+
+
+def _in_a_loop(call: Callable[[], object], seconds: float) -> dict[str, Any]:
+    times: list[float] = []
+    now = began = time.monotonic()
+    while now < began + seconds:
+        call()
+        before, now = now, time.monotonic()
+        times.append(now - before)
+    return {"messages": len(times), "seconds": now - began, "times": times}
 
 
 def receive(pipe: Connection, address: Address) -> None:

@@ -18,6 +18,8 @@ import uvloop
 from bench.everyday_clients import Address, SendingClient
 
 PAYLOAD: Final = 200
+PAUSE: Final = 0.1
+"""Seconds after a message that travels alone: it shares no write and no ack with the next one."""
 _STAMP: Final = struct.Struct(f"d{PAYLOAD - 8}x")
 """A payload: when it was sent, by the machine's steady clock."""
 _TIMER_GRAIN: Final = 0.002
@@ -37,6 +39,11 @@ class _Sender:
 
     async def loops(self, at_once: int, seconds: float) -> dict[str, Any]:
         return await _in_loops(self._client.send, at_once, seconds)
+
+    async def alone(self, messages: int) -> None:
+        for _ in range(messages):
+            await self._client.send(_STAMP.pack(time.monotonic()))
+            await asyncio.sleep(PAUSE)
 
     async def requests(self, durable: bool, seconds: float) -> dict[str, Any] | None:
         if durable not in self._client.durabilities:
