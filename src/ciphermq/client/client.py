@@ -227,6 +227,7 @@ class Client(Administration):
         limit: int | None = None,
         timeout: Seconds | None = None,
         name: str | None = None,
+        exclusive: bool = False,
         max_payload: int = limits.PAYLOAD_IN_MEMORY,
         directory: str | Path | None = None,
         senders: Senders | None = None,
@@ -251,6 +252,9 @@ class Client(Administration):
             timeout: How long to wait for a message before `WaitTimeout` is raised. None: forever.
             name: The consumer's name. A receiver replaces this client's earlier one of the same
                 name.
+            exclusive: Whether to be the queue's only consumer. While the queue has another, this
+                receiver is a standby, and then takes over in the queue's order. At a server that
+                can't guarantee this, receiving raises `PreconditionFailed`.
             max_payload: The largest payload to keep in memory, in bytes. A larger one is in
                 `Message.file`.
             directory: Where those files are. They are not encrypted. The default is `payloads` in
@@ -283,12 +287,14 @@ class Client(Administration):
             limit,
             timeout,
             max_payload,
+            exclusive,
         )
         receiver = Receiver(
             self._context,
             self._unsealer,
             options.queue,
             name=options.name,
+            exclusive=options.exclusive,
             prefetch=options.prefetch,
             inbox=inbox,
             limit=options.limit,
@@ -335,6 +341,7 @@ class Client(Administration):
         *,
         prefetch: int = limits.DEFAULT_PREFETCH,
         name: str | None = None,
+        exclusive: bool = False,
         on_ending: Callable[[], None] = lambda: None,
         senders: Senders | None = None,
         routes: Routes | None = None,
@@ -348,6 +355,7 @@ class Client(Administration):
             queue: The queue. The default is this client's inbox queue.
             prefetch: How many unacked messages it may hold.
             name: The consumer's name.
+            exclusive: Whether to be the queue's only consumer.
             on_ending: Called when a connection is about to end, while acks can still be sent.
             senders: The senders to accept: clients, groups whose members count, and patterns of
                 clients such as `"web-*"`. None accepts every client of the CA.
@@ -370,6 +378,7 @@ class Client(Administration):
             prefetch,
             on_ending,
             Acceptance.of(routes, senders, max_size),
+            exclusive=exclusive,
         )
         return self._made(source)
 
@@ -676,7 +685,7 @@ class Client(Administration):
             exchange: The exchange.
             routing_key: The binding's key, or its pattern for a topic exchange.
             queue: Another queue of this client, instead of its inbox queue.
-            **options: The keyword arguments of `receiver`.
+            **options: The keyword arguments of `receiver`, except `exclusive`.
 
         Returns:
             A `Receiver`, which starts to consume at its first use.

@@ -17,6 +17,7 @@ class ReceiverOptions(NamedTuple):
     limit: int | None
     timeout: float | None
     max_payload: int
+    exclusive: bool
 
 
 def receiver_options(
@@ -27,6 +28,7 @@ def receiver_options(
     limit: object,
     timeout: object,
     max_payload: object,
+    exclusive: object,
 ) -> ReceiverOptions:
     """Raises `UsageError` for a wrong argument."""
     if inbox is not None and not isinstance(inbox, InboxBase):
@@ -40,4 +42,5 @@ def receiver_options(
         most,
         arguments.optional_seconds("timeout", timeout),
         arguments.size("max_payload", max_payload),
+        arguments.flag("exclusive", exclusive),
     )

@@ -73,11 +73,12 @@ class Receiver:
         directory: Path,
         acceptance: Acceptance,
         gaps: GapOptions,
+        exclusive: bool = False,
     ) -> None:
         self.queue = queue
         self._context = context
         self._source = Subscription(
-            context, unsealer, queue, name, prefetch, lambda: None, acceptance
+            context, unsealer, queue, name, prefetch, lambda: None, acceptance, exclusive=exclusive
         )
         self._source.call_on_ending(self._flush_acks)
         self._arrivals = ArrivalQueue(

@@ -19,6 +19,7 @@ from ciphermq.client.receiving.unseal import Unsealer
 from ciphermq.errors import (
     CipherMQError,
     TokenAway,
+    UsageError,
     WaitTimeout,
 )
 
@@ -37,6 +38,8 @@ class Subscription:
         prefetch: int,
         on_ending: Callable[[], None],
         acceptance: Acceptance = EVERYTHING,
+        *,
+        exclusive: bool = False,
     ) -> None:
         """See `QueueSubscription`."""
         self.stopping = False
@@ -49,6 +52,7 @@ class Subscription:
         self.feed = QueueSubscription(
             context, queue, name=name, prefetch=prefetch, on_ending=on_ending
         )
+        self.feed.exclusive = exclusive
         self.counts = self.feed.counts
         self.on_settled = context.on_settled
         """Sends this client's receipts."""
@@ -91,6 +95,11 @@ class Subscription:
 
     def bound_to(self, route: SubscribedRoute, siblings: Siblings) -> None:
         """Make this the subscription of `route`, among `siblings`. Called before `start`."""
+        if self.feed.exclusive:
+            raise UsageError(
+                "a subscription shares its queue with this client's others, so it can't be "
+                "exclusive: call `bind`, and then `receiver(exclusive=True)`"
+            )
         self.feed = SiblingSubscription(
             self._context,
             self.queue,

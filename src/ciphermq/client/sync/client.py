@@ -118,6 +118,7 @@ class Client(BlockingAdministration):
         limit: int | None = None,
         timeout: Seconds | None = None,
         name: str | None = None,
+        exclusive: bool = False,
         max_payload: int = limits.PAYLOAD_IN_MEMORY,
         directory: str | Path | None = None,
         senders: Senders | None = None,
@@ -142,6 +143,9 @@ class Client(BlockingAdministration):
             timeout: How long to wait for a message before `WaitTimeout` is raised. None: forever.
             name: The consumer's name. A receiver replaces this client's earlier one of the same
                 name.
+            exclusive: Whether to be the queue's only consumer. While the queue has another, this
+                receiver is a standby, and then takes over in the queue's order. At a server that
+                can't guarantee this, receiving raises `PreconditionFailed`.
             max_payload: The largest payload to keep in memory, in bytes. A larger one is in
                 `Message.file`.
             directory: Where those files are. They are not encrypted. The default is `payloads` in
@@ -173,6 +177,7 @@ class Client(BlockingAdministration):
             limit,
             timeout,
             max_payload,
+            exclusive,
         )
         source = self._loop.run(
             called(
@@ -180,6 +185,7 @@ class Client(BlockingAdministration):
                 options.queue,
                 prefetch=options.prefetch,
                 name=options.name,
+                exclusive=options.exclusive,
                 senders=senders,
                 routes=routes,
                 max_size=max_size,
@@ -450,7 +456,7 @@ class Client(BlockingAdministration):
             exchange: The exchange.
             routing_key: The binding's key, or its pattern for a topic exchange.
             queue: Another queue of this client, instead of its inbox queue.
-            **options: The keyword arguments of `receiver`.
+            **options: The keyword arguments of `receiver`, except `exclusive`.
 
         Returns:
             A `Receiver`, which starts to consume at its first use.
