@@ -20,9 +20,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import disk
 from ciphermq.client.identity import enrol
-from ciphermq.client.identity.files import IdentitySettings
+from ciphermq.client.identity.files import IdentitySettings, RotationSettings
 from ciphermq.crypto.keystore.passphrase import STRONG, Cost
-from ciphermq.crypto.pki import certificate_file, keyfile, names
+from ciphermq.crypto.pki import certificate_file, keyfile, names, production
 from ciphermq.crypto.pki.authority import (
     CERTIFICATE,
     REVOCATION_LIST,
@@ -107,6 +107,7 @@ def make(
     admin_passphrase: str | None = None,
     suite: Suite | None = None,
     cost: Cost = STRONG,
+    for_production: bool = False,
 ) -> Deployment:
     """Make a deployment in the new directory `home`, completely or not at all.
 
@@ -122,6 +123,8 @@ def make(
         disk.keep_out_of_git(directory)
         new = Deployment(directory)
         authority = Authority.create(new.ca, passphrase=passphrase, now_ms=now_ms, cost=cost)
+        if for_production:
+            production.switch_on(authority, hosts, now_ms)
         _make_server(new, authority, hosts, Address(listen or _interface(hosts), port), now_ms)
         disk.make_private_directory(new.identities)
         enrol.create(
@@ -135,6 +138,17 @@ def make(
             cost=cost,
         )
     return Deployment(home)
+
+
+def prepare_identity(authority: Authority, name: str) -> RotationSettings | None:
+    """In a production deployment, enrol the new identity `name` and return its key schedule.
+
+    The administrator gets neither: a person uses that identity, too rarely to keep it renewed.
+    """
+    if name == ADMINISTRATOR or not production.is_on(authority):
+        return None
+    production.enrol_client(authority, names.check_issuable(name))
+    return RotationSettings()
 
 
 def renew_server(
@@ -157,6 +171,8 @@ def renew_server(
     if authority.revoked_keys().find(None, key.public_key()):
         key = keyfile.new_key(enrol.KEY_CURVE)
         keyfile.write_key(key_path, key, None, replace=True)
+    if production.is_on(authority) and authority.is_enrolled(old):
+        production.enrol_hosts(authority, hosts)
     new = authority.issue_server(hosts or server_hosts(old), key.public_key(), now_ms=now_ms)
     certificate_file.replace(path, new)
     return new

@@ -49,7 +49,7 @@ def test_a_cluster_s_configuration_is_checked_without_a_connection(
         listener.setblocking(False)
         with pytest.raises(BlockingIOError):
             listener.accept()
-    good, caveat = capsys.readouterr().out.splitlines()
+    good, caveat = capsys.readouterr().out.partition("\nProtections:")[0].splitlines()
     assert "RabbitMQ" in good
     assert "PostgreSQL" in caveat
 

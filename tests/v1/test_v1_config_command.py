@@ -43,6 +43,8 @@ def test_a_valid_configuration(one_x: Path, capsys: pytest.CaptureFixture[str]) 
     assert "1.x" in said
     assert run(["config", "check", "--config", str(one_x), "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
+    protections = found.pop("protections")
+    assert not any(protections[name] for name in ("access_rules", "revocation", "signed_only"))
     assert found == {
         "good": True,
         "config": str(one_x),

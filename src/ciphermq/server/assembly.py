@@ -65,15 +65,16 @@ def assemble(settings: ServerSettings, logs: Logging | None, config: Path | None
 
 def check_dates(
     settings: ServerSettings, config: Path | None = None, *, lists: bool = True
-) -> None:
+) -> tls_state.TlsState:
     """Refuse to start with a wrong clock or an expired certificate: no client could connect.
 
-    `lists`: whether an expired CRL is refused, too.
+    `lists`: whether an expired CRL is refused, too. Returns what it has checked.
     """
     state = tls_state.load(settings.tls, renewed=tls_state.renewed_path(settings))
     if cache := crl_cache.crl_cache_path(settings, config, shared=_shares_crls(settings)):
         crl_cache.use_cached_crls(state.verifier, cache, crl_cache.copy_paths(settings, config))
     state.check_start(settings.tls.cert_path, now_ms(), lists=lists)
+    return state
 
 
 def _shares_crls(settings: ServerSettings) -> bool:

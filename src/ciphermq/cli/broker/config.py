@@ -26,8 +26,10 @@ def check(
 
     Reads the files that it names too, and opens no journal. Warns of settings that can have no
     effect, and if RabbitMQ or PostgreSQL is reached over a network without verified TLS. Connects
-    only to engine.management_urls, to warn of RabbitMQ's policies that can lose messages.
+    only to engine.management_urls, to warn of RabbitMQ's policies that can lose messages. Lists
+    which protections are on and off.
     """
+    from ciphermq.cli.common import protections
     from ciphermq.server.assembly import check_dates
     from ciphermq.server.catalog.configured import configured_catalog
     from ciphermq.server.cluster_extension import (
@@ -48,7 +50,7 @@ def check(
     check_cluster_extension(settings)
     if (zmq := settings.server.zmq_address) is not None:
         TRANSPORTS.get(ZMQ_SCHEME, needed_by="server.zmq_address", extension="zmq")
-    check_dates(settings, path)
+    protected = protections.of_broker(settings, check_dates(settings, path))
     policies = None
     if settings.engine.kind == "rabbitmq":
         policies = run(cluster_extension(RABBITMQ_ENGINE).check_config(settings.engine))
@@ -70,6 +72,7 @@ def check(
             "address": str(settings.server.address),
             "zmq_address": over_zmq,
             "one_x": settings.one_x.enabled,
+            **protections.as_json(protected),
         }
         if policies is not None:
             found["policies_checked"] = policies.checked
@@ -94,6 +97,7 @@ def check(
         )
     for sentence in settings.left_out:
         typer.echo(sentence)
+    protections.print_list(protected)
 
 
 def show(config: ConfigOption = None, home: HomeOption = None, as_json: JsonOption = False) -> None:

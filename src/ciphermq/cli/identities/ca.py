@@ -88,7 +88,7 @@ def sign(
         request_key,
     )
     from ciphermq.crypto.pki.verify import key_sha256
-    from ciphermq.deployment import Deployment
+    from ciphermq.deployment import Deployment, prepare_identity
     from ciphermq.transport.address import parse_url
 
     deployment = Deployment(home_directory(home))
@@ -116,6 +116,8 @@ def sign(
     if companion is not None:
         check_companion(asked, companion)
     second = None
+    # A program that takes PEM files can't renew them.
+    rotation = None if plain else prepare_identity(authority, found)
     with distributing_crl(deployment, authority):
         if host:
             certificate = authority.issue_server(host, request_key(asked), now_ms=now)
@@ -126,7 +128,9 @@ def sign(
     if plain:
         write_new(file, certificate.public_bytes(Encoding.PEM) + authority.certificate_pem)
     else:
-        write_new(file, enrol.answer(authority, certificate, *broker, second=second))
+        write_new(
+            file, enrol.answer(authority, certificate, *broker, second=second, rotation=rotation)
+        )
     end = certificate.not_valid_after_utc
     if as_json:
         print_json(

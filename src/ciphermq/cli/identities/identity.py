@@ -52,7 +52,8 @@ def add(
     """Make an identity where the CA is: certificate, keys, and all else that a client
     needs."""
     from ciphermq.client.identity import enrol
-    from ciphermq.deployment import Deployment
+    from ciphermq.crypto.pki import production
+    from ciphermq.deployment import Deployment, prepare_identity
     from ciphermq.transport.address import parse_url
 
     deployment = Deployment(home_directory(home))
@@ -92,6 +93,7 @@ def add(
                 suite=suite_named(suite),
                 replace=replace,
                 plan=plan,
+                rotation=prepare_identity(authority, name),
             )
         made.append(describe(path))
     unencrypted = [repr(entry["name"]) for entry in made if not entry["encrypted"]]
@@ -111,7 +113,10 @@ def add(
         print(f"\nNot enrolled, so the timer won't renew: {', '.join(others)}. To change that:")
         print(f"  ciphermq ca enrol {shlex.join(others)}{at}")
     print(f"\nNext:\n  ciphermq receive --identity {name}{at}")
-    print(f"  ciphermq identity export {name}{at}       to take it to another machine")
+    move = f"export {name}"
+    if production.is_on(authority):  # a copy of rotating keys would never delete them
+        move = f"mount {name} {name}/identity --state {name}/state"
+    print(f"  ciphermq identity {move}{at}       to take it to another machine")
 
 
 def list_(home: HomeOption = None, as_json: JsonOption = False) -> None:
@@ -153,18 +158,22 @@ def show(
     home: HomeOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Show an identity's certificate, keys and dates. Needs no passphrase."""
+    """Show an identity's certificate, keys, dates and protections. Needs no passphrase."""
+    from ciphermq.cli.common import protections
     from ciphermq.client.identity import lookup
 
-    entry = describe(lookup.find(name, home_directory(home)))
+    path = lookup.find(name, home_directory(home))
+    entry = describe(path)
+    protected = protections.of_identity(path, entry)
     if as_json:
-        print_json(entry)
+        print_json(entry | protections.as_json(protected))
         return
     warnings = entry.pop("warnings")
     keys = entry.pop("sealing_keys")
     if (token := entry["token"]) is not None:
         entry["token"] = f"{token['label'] or token['serial']}: {', '.join(token['keeps'])}"
     print_fields({**entry, "sealing_keys": f"{len(keys)}: {', '.join(keys)}"})
+    protections.print_list(protected)
     for sentence in warnings:
         print(f"warning: {sentence}", file=sys.stderr)
 

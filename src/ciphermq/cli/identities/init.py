@@ -54,6 +54,14 @@ def init(
         ),
     ] = False,
     as_json: JsonOption = False,
+    production: Annotated[
+        bool,
+        typer.Option(
+            "--production",
+            help="Switch on certificates of 30 days that renew themselves, CRLs of 7 days and "
+            "sealing keys that rotate, also for identities that are added later.",
+        ),
+    ] = False,
 ) -> None:
     """Make a certificate authority (CA), a broker's directory and an administrator's identity."""
     from ciphermq import deployment
@@ -62,6 +70,11 @@ def init(
 
     if directory.is_dir() and any(directory.iterdir()):
         raise UsageError(f"{directory} is not empty: nothing is overwritten; choose another name")
+    if production and no_passphrase:
+        raise UsageError(
+            "--production needs a passphrase for the CA's key: leave out --no-passphrase, and "
+            "type one or give --passphrase-file"
+        )
     hosts = tuple(host or deployment.DEFAULT_HOSTS)
     ca_passphrase = admin_passphrase = None
     if not no_passphrase:
@@ -79,6 +92,7 @@ def init(
         listen=listen,
         port=port,
         admin_passphrase=admin_passphrase,
+        for_production=production,
     )
     if admin_passphrase is None and not no_passphrase:
         passphrases.warn_unprotected("the administrator's keys")
@@ -94,6 +108,7 @@ def init(
                 "admin": str(made.admin),
                 "authority_fingerprint": digest.hex(),
                 "authority_encrypted": ca_passphrase is not None,
+                "production": production,
             }
         )
         return
@@ -102,11 +117,19 @@ def init(
         protection = "its key is NOT ENCRYPTED (--no-passphrase): not for production"
     at = "" if directory == _DEFAULT else home_option(directory)
     server = "" if directory == _DEFAULT else f" --config {shlex.quote(str(made.config))}"
+    care = "It is needed only to issue. Keep it offline, and back it up."
+    steps = f"""Next:
+  ciphermq server{server}
+  ciphermq identity add alice{at}
+  ciphermq identity add bob{at}"""
+    if production:
+        care = "Its machine must reach the broker, and should run nothing else."
+        steps = _production_steps(made.server, hosts[0], passphrase_file, at)
     print(
         f"""Made a deployment in {made.home}:
 
   ca/           the certificate authority; {protection}.
-                It is needed only to issue. Keep it offline, and back it up.
+                {care}
   server/       all that the broker's machine needs. Copy this there, and nothing else.
   admin/        the administrator's identity
   identities/   will hold those that you add
@@ -116,8 +139,20 @@ Clients find the broker at {url}
 The CA's fingerprint, to compare by telephone:
   {fingerprint(digest)}
 
-Next:
-  ciphermq server{server}
-  ciphermq identity add alice{at}
-  ciphermq identity add bob{at}"""
+{steps}"""
     )
+
+
+def _production_steps(server: Path, host: str, passphrase_file: Path | None, at: str) -> str:
+    from ciphermq.crypto.pki.production import CRL_DAYS
+
+    ca = f" --passphrase-file {shlex.quote(str(passphrase_file or 'FILE'))}{at}"
+    return f"""Remaining steps:
+  1. Copy {server} to {host} as /etc/ciphermq/server, and start the broker there:
+       ciphermq service install --config /etc/ciphermq/server/config.toml --now
+  2. Start the renewal timer here. Without the timer, no client can connect after {CRL_DAYS} days:
+       ciphermq service install renewal{ca} --now
+  3. Make each service's identity, and move the directory NAME to the service's machine:
+       ciphermq identity add NAME{ca}
+       ciphermq identity mount NAME NAME/identity --state NAME/state{at}
+  4. Load the alert rules, and back up the CA and the broker daily (docs/guides/production.md)."""

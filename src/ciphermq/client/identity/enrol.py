@@ -22,7 +22,7 @@ from ciphermq._common import disk
 from ciphermq.client.identity import bundle, files
 from ciphermq.client.identity.bundle import Bundle
 from ciphermq.client.identity.directory import IdentityDirectory, import_crl, store_crl
-from ciphermq.client.identity.files import IdentitySettings
+from ciphermq.client.identity.files import IdentitySettings, RotationSettings
 from ciphermq.client.identity.identity import read_secret
 from ciphermq.client.identity.scheduled_keys import ScheduledKeys
 from ciphermq.client.identity.sealing_keys import SealingKeys
@@ -72,6 +72,7 @@ def create(
     replace: bool = False,
     cost: Cost = STRONG,
     plan: TokenPlan | None = None,
+    rotation: RotationSettings | None = None,
 ) -> x509.Certificate:
     """Make the identity `name` in the new directory `path`, certified by `authority`.
 
@@ -96,7 +97,7 @@ def create(
                 replace=replace,
                 only_connects=True,
             )
-        parts = _public_parts(authority, certificate, made.settings, second)
+        parts = _public_parts(authority, certificate, _scheduled(made.settings, rotation), second)
         for part, data in parts.items():
             disk.write_file(directory / part, data, mode=disk.PUBLIC, replace=True)
     return certificate
@@ -171,13 +172,15 @@ def answer(
     url: str,
     server_name: str = "",
     second: x509.Certificate | None = None,
+    rotation: RotationSettings | None = None,
 ) -> bytes:
     """The CA's answer to a request or a renewal: everything but secrets.
 
-    `second`: the certificate for TLS alone, where there is one.
+    `second`: the certificate for TLS alone, where there is one. `rotation`: the key schedule that a
+    new identity takes with its first certificate.
     """
     name = names.client_id_of(certificate)
-    settings = IdentitySettings(name, url, server_name)
+    settings = IdentitySettings(name, url, server_name, rotation=rotation)
     parts = _public_parts(authority, certificate, settings, second)
     return bundle.pack("certificate", name, parts)
 
@@ -332,7 +335,9 @@ def install_certificate(
         if not settings.url:
             offered = IdentitySettings.parse(answered.files[files.SETTINGS], "the answer")
             settings = msgspec.structs.replace(
-                settings, url=offered.url, server_name=offered.server_name
+                _scheduled(settings, offered.rotation),
+                url=offered.url,
+                server_name=offered.server_name,
             )
         if settings != before:
             settings.write(path)
@@ -346,6 +351,13 @@ def install_certificate(
                 (path / files.NEXT_KEY).replace(path / files.KEY)
         _write_certificate(path, certificate, second)
     return certificate
+
+
+def _scheduled(settings: IdentitySettings, rotation: RotationSettings | None) -> IdentitySettings:
+    """Add a key schedule, unless the identity has one or its sealing key is on a token."""
+    if settings.rotation is not None or settings.custody == files.PKCS11:
+        return settings
+    return msgspec.structs.replace(settings, rotation=rotation)
 
 
 def _requested(path: Path, certificate: x509.Certificate) -> bool:

@@ -23,7 +23,7 @@ directory: see `ciphermq.client.identity.directory`.
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -207,6 +207,20 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def signs_on_token(self) -> bool:
         """Whether the certificate's key is on the token; then TLS has a second certificate."""
         return self.token is not None and self.token.signing_id is not None
+
+    def numbers_messages(self, authorities: Iterable[x509.Certificate]) -> bool:
+        """Whether the identity numbers its messages, by its own choice or else by its CAs'."""
+        if self.numbering is not None:
+            return self.numbering
+        return all(
+            any(extension.oid == names.NUMBERING for extension in authority.extensions)
+            for authority in authorities
+        )
+
+    def sends_number_of(self, crl: RevocationList) -> bool:
+        """Whether the identity's batches carry this CRL's number."""
+        chosen = self.crl_number_in_batches
+        return crl.number_in_batches if chosen is None else chosen
 
     @classmethod
     def read(cls, directory: Path, schedule: Mapping[str, int] | None = None) -> IdentitySettings:
