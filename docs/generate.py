@@ -503,16 +503,15 @@ def proxy_page() -> str:
     return f"# Proxy reference\n\n{NOTICE.rstrip()}\n" + "".join(part() for part in parts)
 
 
-def monitoring_page() -> str:
-    """What the page says by hand, then the broker's metrics."""
-    text = (DOCS / "guides/monitoring.md").read_text(encoding="utf-8")
-    by_hand, heading, _ = text.partition("\n## The broker's metrics\n")
+def metrics_page() -> str:
+    """Every metric of the broker, from the tables that the broker uses."""
     families = [*broker_metrics.FAMILIES, *broker_metrics.QUEUE_FAMILIES]
     table = _metric_table(broker_metrics.PREFIX, families)
-    return f"{by_hand}{heading}\n{NOTICE}{_BROKER_METRICS}{table}\n"
+    return f"# The broker's metrics\n\n{NOTICE}{_BROKER_METRICS}{table}\n"
 
 
 _BROKER_METRICS = f"""\
+The broker serves these metrics at `/metrics`, for [Prometheus](../guides/monitoring.md).
 Totals begin at 0 when the broker starts. Metrics with the label `queue` exist for the first
 {HTTP_METRIC_QUEUES:,} queues, and for none with `http.names = false`; the others cover all
 queues.
@@ -527,7 +526,7 @@ PAGES = {
     "reference/errors.md": error_page,
     "reference/proxy-control.md": control_page,
     "reference/proxy-reference.md": proxy_page,
-    "guides/monitoring.md": monitoring_page,
+    "reference/metrics.md": metrics_page,
 }
 
 
