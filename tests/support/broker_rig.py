@@ -304,6 +304,7 @@ class Rig:
         connection: Connection | None = None,
         instance: str = "",
         shares: bool = False,
+        exclusive: bool = False,
         v1: bool = False,
     ) -> tuple[int, Connection]:
         connection = connection or Connection()
@@ -316,6 +317,7 @@ class Rig:
             now=self.now,
             instance=instance,
             shares=shares,
+            exclusive=exclusive,
             kind=foreign_kind() if v1 else None,
         )
         return consumer.number, connection

@@ -22,6 +22,7 @@ from ciphermq.errors import (
     ConnectionLost,
     MessageDropped,
     NotFound,
+    PreconditionFailed,
     ResourceLimit,
     Unavailable,
 )
@@ -201,6 +202,8 @@ class ConsumerHandler:
             raise BadRequest(
                 f"a consumer's name has {len(frame.name)} characters; {limits.MAX_NAME} at most"
             )
+        if frame.exclusive and not context.engine.guarantees.exclusive:
+            raise PreconditionFailed("this server's engine has no exclusive consumers")
         credit = _checked_credit(frame.credit)
         before = context.engine.queue(frame.queue) if context.engine.guarantees.counts else None
         self._starting += 1
@@ -213,6 +216,7 @@ class ConsumerHandler:
                 sink=self,
                 instance=_instance(frame),
                 shares=frame.shares,
+                exclusive=frame.exclusive,
             )
         except BaseException:
             self._starting -= 1

@@ -236,6 +236,7 @@ async def test_the_hello_says_what_the_server_offers(rig: Rig) -> None:
         "delay": True,
         "keeps_place": True,
         "counts": True,
+        "exclusive": True,
     }
 
 

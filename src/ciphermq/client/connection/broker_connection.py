@@ -239,6 +239,7 @@ class BrokerConnection:
         *,
         instance: str = "",
         shares: bool = False,
+        exclusive: bool = False,
     ) -> None:
         """Start a consumer. Deliveries go to `sink`, even those that arrive before the caller runs
         again. The consumer is ended if the caller is cancelled or the answer comes too late."""
@@ -248,6 +249,7 @@ class BrokerConnection:
             "credit": credit,
             "instance": instance,
             "shares": shares,
+            "exclusive": exclusive,
         }
         number = self._send_request(frames.Consume, members)
         self._consuming[number] = sink

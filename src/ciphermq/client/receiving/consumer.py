@@ -4,6 +4,9 @@ A consumer belongs to one connection. `QueueSubscription` starts a new one on ea
 the same name (so the broker ends the old one at once and takes back its unacked messages), and
 buffers deliveries until they are taken. When a connection is replaced, the old consumer is
 cancelled before the new one starts; its deliveries can still be settled on the old connection.
+
+An *exclusive* subscription is a standby while the broker refuses its consumer, and asks again and
+again. It also becomes a standby when the broker ends its consumer after an ack timeout.
 """
 
 from __future__ import annotations
@@ -29,6 +32,8 @@ from ciphermq.client.receiving.queue_evidence import QueueEvidence
 from ciphermq.errors import (
     CipherMQError,
     ConnectionLost,
+    NotFound,
+    PreconditionFailed,
     Refused,
     TokenAway,
     Unavailable,
@@ -38,6 +43,9 @@ from ciphermq.errors import (
 _QUIET_REFUSALS: Final = 4
 """A broker that restarts refuses a consumer for a moment. After this many refusals the log says
 why."""
+
+STANDBY_INTERVAL: Final = 1.0  # limit
+"""The longest time between two attempts of an exclusive receiver's standby to take the queue."""
 
 _log = get_logger("client")
 _token_log = get_logger("client.token")
@@ -54,10 +62,14 @@ class QueueSubscription:
         name: str | None,
         prefetch: int,
         on_ending: Callable[[], None],
+        exclusive: bool = False,
     ) -> None:
         """`on_ending` is called when a connection is about to end, and acks can still be sent on
         it."""
         self.queue = queue
+        self.exclusive = exclusive
+        self.standby = False
+        """Whether it is exclusive, and waits for the broker to give it the queue."""
         self.name = name or f"receiver-{chance.ids.randbytes(6).hex()}"
         """The consumer's name: unique to the receiver, and constant across connections."""
         self._instance = chance.ids.randbytes(8).hex()
@@ -98,7 +110,12 @@ class QueueSubscription:
     @property
     def consuming(self) -> bool:
         """Whether the broker has a consumer for this now."""
-        return bool(self._consumers) and self._consumers[-1].connection.alive
+        return bool(self._consumers) and self._consumers[-1].connection.alive and not self.standby
+
+    @property
+    def credit(self) -> CreditWindow:
+        """The credit of the present consumer, from which that of the next one is made."""
+        return self._credit
 
     def start(self) -> None:
         """Begin to consume, as soon as there is a connection."""
@@ -160,7 +177,8 @@ class QueueSubscription:
         """Ask for no deliveries until `resume`. Those that have arrived can still be settled.
 
         Credit can't be taken back, so the consumer is cancelled. Unless that is `final`, one
-        without credit replaces it: the broker can still end that one, and keeps its queue.
+        without credit replaces it: the broker can still end that one, and keeps its queue. An
+        exclusive consumer is not replaced, so that a standby can take over.
         """
         self._suspended = self._must_retire = True
         self._final = final
@@ -175,6 +193,7 @@ class QueueSubscription:
         """Ask for deliveries again."""
         self._suspended = False
         QueueSubscription.set_prefetch(self, self._prefetch)
+        self._changed.set()
 
     def _all_consumers(self) -> list[ConsumerDeliveries]:
         return self._consumers
@@ -255,7 +274,10 @@ class QueueSubscription:
                 if self._must_retire:
                     await self._retire_for_suspension()
                     continue
-                if connection is None or connection is self._served or self._final:
+                if self.standby and self._served is not None:  # its consumer was revoked
+                    await self._yield_to_standbys()
+                    continue
+                if connection is None or connection is self._served or not self._wants_consumer:
                     self._end_placeholder()
                     await self._change(None)
                     continue
@@ -267,9 +289,7 @@ class QueueSubscription:
                     await self._change(backoff.next())
                 except Unavailable as error:
                     refusals += 1
-                    if refusals == _QUIET_REFUSALS:
-                        _log.warning("receiving waits for the broker", reason=str(error))
-                    await self._change(backoff.next())
+                    await self._wait_after_refusal(error, refusals, backoff.next())
                 except TokenAway as error:
                     # The token must sign the client's key record before it can receive.
                     if not token_is_unavailable:
@@ -285,6 +305,27 @@ class QueueSubscription:
         finally:
             self._end_placeholder()
 
+    @property
+    def _wants_consumer(self) -> bool:
+        return not (self._final or (self.exclusive and (self._suspended or self.failure)))
+
+    async def _wait_after_refusal(self, error: Unavailable, refusals: int, delay: float) -> None:
+        if self.exclusive:
+            if not self.standby:
+                _log.info("the receiver is a standby", queue=self.queue, reason=str(error))
+            # A connection that is being replaced need not wait for this subscription to move.
+            self.standby, self._served = True, None
+            delay = min(delay, STANDBY_INTERVAL)
+        elif refusals == _QUIET_REFUSALS:
+            _log.warning("receiving waits for the broker", reason=str(error))
+        await self._change(delay)
+
+    async def _yield_to_standbys(self) -> None:
+        """Let every standby ask before this receiver does, whose application may be stuck."""
+        self._served = None
+        self._changed.clear()
+        await self._change(2 * STANDBY_INTERVAL)
+
     async def _start_placeholder(self, connection: BrokerConnection) -> None:
         if self._placeholder is None and connection.hello.takes_transient:
             placeholder = ConsumerDeliveries(connection, CreditWindow(0))
@@ -298,7 +339,7 @@ class QueueSubscription:
             self._placeholder = None
 
     async def _retire_for_suspension(self) -> None:
-        if self.consuming and not self._final:
+        if self.consuming and self._wants_consumer:
             await self._start_placeholder(self._consumers[-1].connection)
         for consumer in self._consumers:
             try:
@@ -319,6 +360,8 @@ class QueueSubscription:
         self._changed.clear()
 
     async def _consume_on(self, connection: BrokerConnection) -> None:
+        if self.exclusive:
+            _require_exclusive(connection)
         connection.clock.check(now_ms())
         await self._context.register(connection)
         for former in self._consumers:
@@ -338,6 +381,7 @@ class QueueSubscription:
             consumer,
             instance=self._instance,
             shares=self._shares,
+            exclusive=self.exclusive,
         )
         self._consumers.append(consumer)
         consumer.set_prefetch(self._allowed)  # it may have changed while the broker answered
@@ -348,6 +392,9 @@ class QueueSubscription:
     def _started(self, consumer: ConsumerDeliveries) -> None:
         # The application may get its first message before `_consume_on` goes on.
         self.ack_timeout = consumer.ack_timeout
+        if self.standby:
+            self.standby = False
+            _log.info("the standby has taken over", queue=self.queue)
         placeholder = self._placeholder
         if placeholder and placeholder.connection.alive and consumer.switches is not None:
             # The broker has deducted a switch for the placeholder, which takes no messages.
@@ -359,7 +406,17 @@ class QueueSubscription:
         self.arrived.set()
 
     def _cancelled(self, consumer: ConsumerDeliveries, error: Refused) -> None:
-        self.fail(error)
+        if self.exclusive:
+            consumer.revoked = consumer.retired = True
+            consumer.held.clear()
+            self.detach(consumer.connection)
+        if self.exclusive and isinstance(error, Unavailable):
+            self.standby = True
+            _log.warning(
+                "the exclusive receiver has lost its queue", queue=self.queue, reason=str(error)
+            )
+        else:
+            self.fail(error)
 
     def fail(self, error: Exception) -> None:
         """No more deliveries will come, because of `error`."""
@@ -405,5 +462,20 @@ class QueueSubscription:
 async def _retire(consumer: ConsumerDeliveries) -> None:
     """Cancel a consumer, and keep its unacked messages."""
     if consumer.connection.alive and not consumer.retired:
-        await consumer.connection.cancel(consumer.number, release=False)
+        with suppress(NotFound):  # the broker has just ended it, and has said why
+            await consumer.connection.cancel(consumer.number, release=False)
     consumer.retired = True
+
+
+def _require_exclusive(connection: BrokerConnection) -> None:
+    """Raise `PreconditionFailed` for a broker that would ignore or refuse `exclusive`."""
+    hello = connection.hello
+    if "exclusive" not in hello.guarantees:
+        raise PreconditionFailed(
+            f"this broker ({hello.software}) has no exclusive receivers: upgrade it"
+        )
+    if not hello.guarantees["exclusive"]:
+        raise PreconditionFailed(
+            "a cluster has no exclusive receivers, because RabbitMQ can't keep a queue's order "
+            "when a standby takes over: use a broker with the embedded engine for this queue"
+        )

@@ -51,6 +51,8 @@ class ConsumerDeliveries:
         """The broker's number for the consumer; 0 before it is known, and for fetches."""
         self.retired = False
         """A consumer on another connection has taken over; deliveries are still settled here."""
+        self.revoked = False
+        """It was exclusive, and the broker has ended it and taken its deliveries back."""
         self.held: dict[int, BrokerDelivery] = {}
         """Unsettled deliveries by tag, oldest first."""
         self.max_tries: int | None = None
@@ -244,8 +246,8 @@ class BrokerDelivery:
 
     @property
     def lost(self) -> bool:
-        """Whether its connection has ended, so that the messages are redelivered."""
-        return not self._consumer.connection.alive
+        """Whether its consumer or connection is lost, so that the messages are redelivered."""
+        return self._consumer.revoked or not self._consumer.connection.alive
 
     async def read_chunk(self, number: int) -> bytes:
         """A chunk of the payload whose manifest this delivery is, sealed.

@@ -585,6 +585,7 @@ class RabbitEngine:
         sink: EngineSink,
         instance: str = "",
         shares: bool = False,
+        exclusive: bool = False,
         kind: MessageKind | None = None,
     ) -> int:
         """Start a consumer, which replaces an older one of the same client and name."""
@@ -597,6 +598,7 @@ class RabbitEngine:
             sink=sink,
             instance=instance,
             shares=shares,
+            exclusive=exclusive,
             kind=kind,
         )
         reader.adjust()

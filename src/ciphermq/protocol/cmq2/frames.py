@@ -326,6 +326,8 @@ class Consume(Packed, frozen=True):
     shares: bool = False
     """The receiver wants few messages at a time, and leaves the rest of a batch to other
     receivers."""
+    exclusive: bool = False
+    """The consumer must have the queue to itself. Only for a broker with that guarantee."""
 
 
 class Cancel(Packed, frozen=True):

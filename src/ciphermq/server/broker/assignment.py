@@ -25,6 +25,7 @@ from ciphermq._common import limits
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.server.broker.dead_letters import DeadLetters
+from ciphermq.server.broker.exclusive import admit
 from ciphermq.server.broker.history import CRASHES_BEFORE_ISOLATION
 from ciphermq.server.broker.merging import first_reason, merge_siblings
 from ciphermq.server.broker.message_kinds import MessageKind
@@ -119,6 +120,7 @@ class Assignment:
         `kind`: deliver only foreign messages, as this kind prescribes.
         """
         queue, deliveries = self._state.queue(name), self._state.deliveries
+        admit(queue, exclusive=False)
         only_foreign = kind is not None
         untimed = kind is not None and not kind.has_ack_timeout
         found: list[Unacked] = []

@@ -25,6 +25,7 @@ from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.envelope import Header
 from ciphermq.server.broker.assignment import Assignment
 from ciphermq.server.broker.dead_letters import DeadLetters
+from ciphermq.server.broker.exclusive import admit
 from ciphermq.server.broker.history import DeliveryHistory
 from ciphermq.server.broker.merging import merge_siblings
 from ciphermq.server.broker.message_kinds import MessageKind
@@ -271,6 +272,7 @@ class Broker:
         now: int,
         instance: str = "",
         shares: bool = False,
+        exclusive: bool = False,
         kind: MessageKind | None = None,
     ) -> tuple[Consumer, list[Consumer]]:
         """Add a consumer; return it and the consumers that it supersedes.
@@ -279,6 +281,7 @@ class Broker:
         ready before it gets any. A consumer without a name supersedes none.
 
         `instance`: the same on all connections of one receiver, see `Retries.reconnected`.
+        `exclusive`: see `ciphermq.server.broker.exclusive`.
         `kind`: the consumer takes only foreign messages, as this kind prescribes.
         """
         queue = self.state.queue(name)
@@ -287,6 +290,7 @@ class Broker:
             for each in queue.consumers
             if consumer_name and each.client == client and each.name == consumer_name
         ]
+        admit(queue, exclusive=exclusive, superseded=superseded)
         for old in superseded:
             self._end(old, now)
         consumer = self.state.deliveries.add_consumer(
@@ -509,14 +513,14 @@ class Broker:
                 soonest = at_ms
         return None if soonest == math.inf else int(soonest)
 
-    def sweep(self, now: int) -> None:
+    def sweep(self, now: int) -> list[Consumer]:
         """Handle a limited number of due timeouts, back-offs, expiries and old dedup entries.
 
-        There is more to do while `next_deadline` is not in the future.
+        There is more to do while `next_deadline` is not in the future. Returns the exclusive
+        consumers that an ack timeout has ended.
         """
         state = self.state
-        for held in state.deliveries.overdue(now, _SWEEP):
-            self._retries.timed_out(held, now)
+        ended = self._time_out(now)
         state.deliveries.end_isolations(now, _SWEEP)
         for entry, until_ms in state.backoffs.due(now, _SWEEP):
             self._retries.backed_off(entry, until_ms, now)
@@ -537,6 +541,20 @@ class Broker:
             self.topology.delete_queue(queue.spec.name, if_empty=False, if_unused=False)
         for payload in unfinished:
             state.port.abandoned(payload)
+        return ended
+
+    def _time_out(self, now: int) -> list[Consumer]:
+        """Take back the overdue deliveries; return the exclusive consumers that end with them."""
+        stalled: dict[Queue, None] = {}
+        for held in self.state.deliveries.overdue(now, _SWEEP):
+            if held.entry.queue.exclusive:
+                stalled[held.entry.queue] = None
+            self._retries.timed_out(held, now)
+        # Otherwise they would get these messages again behind newer ones, and a standby never.
+        ended = [consumer for queue in stalled for consumer in queue.consumers]
+        for consumer in ended:
+            self._end(consumer, now)
+        return ended
 
     def _expired(self, until_ms: int) -> list[QueueEntry]:
         """Return some expired entries, from memory or from a page: those that expired first."""

@@ -62,6 +62,8 @@ class Queue:
         self.last_consumer = 0
         """The number of the consumer that has had the last delivery; 0: none."""
         self.consumers: ConsumerRotation[Consumer] = ConsumerRotation()
+        self.exclusive = False
+        """Whether its consumer and its unacked deliveries, if it has any, are exclusive."""
         self.held: dict[int, Unacked] = {}
         """The unacked deliveries, by tag."""
         self.parked: dict[QueueEntry, dict[int, Bitmap]] = {}

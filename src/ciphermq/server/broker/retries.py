@@ -172,8 +172,9 @@ class Retries:
         for before, those in bitmap.by_level(entry.crashes, bits).items():
             crashes = before + 1
             self._record_crashes(entry, those, crashes)
-            pause = CANDIDATE_PAUSE if crashes >= CRASHES_BEFORE_PAUSE else 0
-            self._requeue_after(entry, those, int(pause * 1000), now)
+            # For exclusive consumers the order matters more than the messages that wait behind.
+            pauses = crashes >= CRASHES_BEFORE_PAUSE and not entry.queue.exclusive
+            self._requeue_after(entry, those, int(CANDIDATE_PAUSE * 1000) if pauses else 0, now)
 
     def _record_crashes(self, entry: QueueEntry, bits: Bitmap, crashes: int) -> None:
         if self._state.observer is not None:

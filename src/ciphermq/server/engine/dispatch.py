@@ -144,9 +144,12 @@ class Dispatch:
         if self._stopped or self._store.failure is not None:
             return
         try:
-            self._broker.sweep(self._clock())
+            ended = self._broker.sweep(self._clock())
         except Unavailable:
             return
+        for consumer in ended:
+            reason = f"a message had no ack within {consumer.ack_timeout_ms / 1000:g} s"
+            self.notify_ended(consumer, reason, Unavailable.code)
         self.wake()
 
     # --- consumers ----------------------------------------------------------------------------
@@ -161,6 +164,7 @@ class Dispatch:
         sink: EngineSink,
         instance: str,
         shares: bool,
+        exclusive: bool,
         kind: MessageKind | None,
     ) -> int:
         """Start a consumer and cancel those that it supersedes; return its number."""
@@ -180,6 +184,7 @@ class Dispatch:
             now=self._clock(),
             instance=instance,
             shares=shares,
+            exclusive=exclusive,
             kind=kind,
         )
         for old in superseded:

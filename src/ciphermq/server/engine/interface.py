@@ -43,6 +43,8 @@ class Guarantees(msgspec.Struct, frozen=True):
     counts: bool = True
     """A queue's counts are exact. Otherwise a waiting batch counts as one message, and the counts
     lag a moment."""
+    exclusive: bool = False
+    """A consumer can have a queue to itself, and its successor gets the rest in order."""
 
 
 class PublishRequest(msgspec.Struct, frozen=True):
@@ -251,6 +253,7 @@ class Engine(Protocol):
         sink: EngineSink,
         instance: str = "",
         shares: bool = False,
+        exclusive: bool = False,
         kind: MessageKind | None = None,
     ) -> int:
         """Start a consumer; return its number.
@@ -262,6 +265,9 @@ class Engine(Protocol):
           receiver whose connection was lost is alive.
         `shares`: the consumer leaves part of a batch to later consumers, even while it is the only
           one.
+        `exclusive`: the consumer has the queue to itself, and an ack timeout ends it. While it or
+          its unacked messages remain, others get `Unavailable`; so does it while others remain.
+          Only for an engine with that guarantee.
         `kind`: the consumer takes only foreign messages, as this kind prescribes.
         """
 

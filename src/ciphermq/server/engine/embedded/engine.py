@@ -78,6 +78,7 @@ _GUARANTEES: Final = Guarantees(
     order=True,
     payloads=True,
     delay=True,
+    exclusive=True,
 )
 
 _log = get_logger("engine")
@@ -412,6 +413,7 @@ class EmbeddedEngine:
         sink: EngineSink,
         instance: str = "",
         shares: bool = False,
+        exclusive: bool = False,
         kind: MessageKind | None = None,
     ) -> int:
         """Start a consumer, which replaces an older one of the same client and name on this queue.
@@ -426,6 +428,7 @@ class EmbeddedEngine:
             sink=sink,
             instance=instance,
             shares=shares,
+            exclusive=exclusive,
             kind=kind,
         )
 

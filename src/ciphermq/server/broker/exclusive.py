@@ -1,0 +1,32 @@
+"""Decides whether a queue takes a consumer, if that consumer or a present one is exclusive.
+
+An exclusive consumer has its queue to itself until it has ended *and* its last delivery is settled
+or back in the queue. A successor that began earlier would get newer messages before those.
+
+The broker keeps no list of standbys: it refuses them, and they ask again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from ciphermq.errors import Unavailable
+from ciphermq.server.broker.queues import Consumer, Queue
+
+
+def admit(queue: Queue, *, exclusive: bool, superseded: Collection[Consumer] = ()) -> None:
+    """Let a consumer or a fetch begin, or raise `Unavailable`.
+
+    `superseded`: the consumers that it replaces, which don't count.
+    """
+    if not (exclusive or queue.exclusive):
+        return
+    has_consumers = len(queue.consumers) > len(superseded)
+    if has_consumers or any(each.consumer not in superseded for each in queue.held.values()):
+        name = queue.spec.name
+        raise Unavailable(
+            f"queue {name!r} has an exclusive consumer"
+            if queue.exclusive
+            else f"queue {name!r} has consumers that are not exclusive, or their unacked messages"
+        )
+    queue.exclusive = exclusive
