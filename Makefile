@@ -22,7 +22,7 @@ LOCK   := $(VENV)/lock/bin/pip-compile --quiet --strip-extras --generate-hashes 
 SHELL       := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo check test soak test-without test-versions test-pythons test-lowest test-fips test-deploy faults simulate simulate-years simulate-history simulate-branches fuzz services lint format bench docs lock clean
+.PHONY: help demo check test soak test-without test-versions test-pythons test-lowest test-fips test-deploy faults simulate simulate-years simulate-history simulate-branches fuzz services lint format bench docs site drill lock clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -64,6 +64,9 @@ test-deploy: $(VENV)/.dev services ## the tests that need Vault or Helm, which `
 faults: $(VENV)/.dev services ## random kills, cuts, full disks and restarts in a cluster (ARGS='--faults 200')
 	@PYTHONPATH=tests $(BIN)/python -m cluster.faults $(ARGS)
 
+drill: $(VENV)/.dev services ## the example shop through kills, deploys, wrong clocks and the runbooks (ARGS=--help)
+	@PYTHONPATH=tests $(BIN)/python -m drill $(ARGS)
+
 simulate: $(VENV)/.dev ## the queue under seeded faults, on virtual time, until Ctrl-C (ARGS='--replay 17')
 	@PYTHONPATH=tests $(BIN)/python -m simulation $(ARGS)
 
@@ -100,6 +103,9 @@ bench: $(VENV)/.run ## measure, and print the figures (ARGS=queue for one of the
 docs: $(VENV)/.dev ## write the generated pages anew, then check every page
 	@$(BIN)/python docs/generate.py
 	@$(BIN)/python -m pytest --quiet tests/manual/test_docs.py
+
+site: $(VENV)/.dev ## the documentation as a website, in build/site; a broken link fails
+	@$(BIN)/python docs/build_site.py
 
 lock: pyproject.toml | $(BIN)/python ## choose versions anew and lock them
 	@test -x $(VENV)/lock/bin/pip-compile || { $(PYTHON) -m venv $(VENV)/lock; $(VENV)/lock/bin/pip install --quiet pip-tools; }
