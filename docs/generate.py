@@ -331,7 +331,7 @@ All values are sums over all workers.
 ### Prometheus
 
 `--metrics [HOST:]PORT`, `METRICS START port` or `[metrics]` in the file make the proxy serve
-`/metrics`, [health checks and a page for operators](../guides/monitoring.md).
+`/metrics`, [health checks and a page for operators](monitoring.md).
 The metrics have no password;
 the proxy serves them on loopback unless you give another host. The `vhost` label is empty for
 clients that named no virtual host which is mapped. Totals begin at 0 when the proxy starts. After

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 
 from simulation.checkers import violations
 from simulation.ledger import Ledger
 from simulation.promises import WITH_AN_HONEST_BROKER, WITH_ANY_BROKER, Checker
+from support.threat_model import clauses
 
 SHARED = {
     "read a message": "the_broker_sees_no_plaintext",
@@ -34,10 +34,8 @@ SHARED = {
 )
 def test_each_clause_has_a_checker(adversary: str, subject: str, checkers: list[Checker]) -> None:
     violations(Ledger(), hostile=False)  # loads all checkers
-    lines = (Path(__file__).parents[2] / "SECURITY.md").read_text(encoding="utf-8").splitlines()
-    (row,) = (line for line in lines if line.startswith(f"| **{adversary}**"))
     wanted = set()
-    for clause in row.strip("| ").split(" | ")[-1].split("; "):
+    for clause in clauses()[adversary]:
         beginning = clause.partition(",")[0]
         words = re.findall("[a-z]+", beginning.replace("'", ""))
         wanted.add(SHARED.get(beginning, "_".join([subject, "cant", *words])))

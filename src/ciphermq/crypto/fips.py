@@ -33,7 +33,7 @@ def active() -> bool:
     if required and others:
         raise ConfigError(
             f"{VARIABLE}=1, but {' and '.join(others)} {'is' if len(others) == 1 else 'are'} not "
-            "in FIPS mode: docs/guides/operations.md, section FIPS 140, says how to install them"
+            "in FIPS mode: docs/guides/fips.md says how to install them"
         )
     return not others
 

@@ -11,7 +11,7 @@ from ciphermq.errors import IdentityError, PinError, TokenAway, TokenError, Usag
 from support.pages import DOCS, blocks
 from support.softhsm import PIN, SoftHsm, make_softhsm
 
-PAGE = DOCS / "guides/tokens.md"
+PAGE = DOCS / "reference/tokens.md"
 SECRET = b"This is my secret"
 
 

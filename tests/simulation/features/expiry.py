@@ -24,7 +24,7 @@ from simulation.senders import OutboxSender
 
 _EXPIRED: Final = excuse(
     a_confirmed_message_is_not_lost,
-    "docs/guides/operations.md",
+    "docs/reference/dead-letters.md",
     "the time to live of the queue or the sender passed",
 )
 _LATE_MS: Final = 1000

@@ -23,7 +23,9 @@ from simulation.promises import excuse
 from simulation.world import World
 
 _PRUNED: Final = excuse(
-    a_confirmed_message_is_not_lost, "SECURITY.md", "You lose the messages that have waited longer"
+    a_confirmed_message_is_not_lost,
+    "docs/reference/threat-model.md",
+    "You lose the messages that have waited longer",
 )
 
 

@@ -226,7 +226,7 @@ def copy_rotating_keys(node):
         each.name: each.read_bytes() for each in Path(mount[0]).iterdir()
     }
     (volume := top / "client/var/lib/ciphermq").mkdir(parents=True)
-    guide = (CHART.parents[2] / "docs/guides/kubernetes.md").read_text()
+    guide = (CHART.parents[2] / "docs/guides/kubernetes-client.md").read_text()
     pack, unpack = re.search(r"\$ (tar .*) \| kubectl .* -- (.*)", guide).groups()
     subprocess.run(f"{pack} | (cd {volume} && {unpack})", shell=True, cwd=top, check=True)
 

@@ -111,7 +111,7 @@ def test_the_dashboard_counts_each_message_once(
 
 
 def test_the_manual_lists_every_alert() -> None:
-    page = (DEPLOY.parent / "docs/guides/monitoring.md").read_text()
+    page = (DEPLOY.parent / "docs/reference/alerts.md").read_text()
     assert set(re.findall(r"alert: (\w+)", RULES.read_text())) == set(
         re.findall(r"`(CipherMQ\w+)`", page)
     )

@@ -123,7 +123,7 @@ def _where_next(keep: Path | None) -> str:
         return f"The logs of all processes are in {keep / 'run'}."
     return """Where to look next:
   docs/guides/exactly-once.md             says why nothing was lost, and has the code
-  docs/guides/operations.md               "Start from nothing": what an operator does
+  docs/guides/start-empty.md              says what an operator does after such a loss
   ciphermq demo --lose-broker --keep DIR  keeps the logs, and SQLite's databases"""
 
 
