@@ -10,6 +10,7 @@
             async for message in messages:
                 print(message.sender, message.text)
 
+`Service` handles and sends messages exactly once, in a database's transactions.
 `ciphermq.sync` has the blocking client, `ciphermq.errors` the exceptions, and `ciphermq.testing` a
 temporary broker for tests.
 """
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from ciphermq.crypto.keystore.guarded import Guarded
     from ciphermq.errors import CipherMQError, Requeue
     from ciphermq.protocol.message import OutgoingMessage
+    from ciphermq.service.service import Service
 
 __all__ = [
     "Batch",
@@ -65,6 +67,7 @@ __all__ = [
     "Receiver",
     "Requeue",
     "Sender",
+    "Service",
     "__version__",
     "connect",
     "errors",
@@ -96,6 +99,7 @@ _HOMES: Final = {
     "PostgresOutbox": "ciphermq.client.outbox.postgres_outbox",
     "Receipts": "ciphermq.client.outbox.resending",
     "Requeue": "ciphermq.errors",
+    "Service": "ciphermq.service.service",
     "verify_receipt": "ciphermq.client.outbox.proofs",
 }
 _MODULES: Final = frozenset({"errors", "hsm", "sync"})

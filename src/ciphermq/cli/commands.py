@@ -28,6 +28,7 @@ PANELS: Final[Mapping[str, Mapping[str, str]]] = {
         "send": "messages.send:send",
         "receive": "messages.receive:receive",
         "request": "messages.request:request",
+        "run": "messages.run:run",
         "outbox": "messages.outbox:group",
     },
     "As CipherMQ 1.x did": {"sender": "v1", "receiver": "v1"},

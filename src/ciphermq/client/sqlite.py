@@ -44,12 +44,14 @@ class SqliteStore:
         timeout: float = limits.STORE_TIMEOUT,
         guest: bool = False,
         claim: Callable[[Path], None] | None = None,
+        joins: bool = False,
     ) -> None:
         """`name` is the prefix of the tables. `schema` has one script for each version, oldest
         first; a database gets the scripts that it lacks. `guest`: one more connection to a database
         of another, perhaps the application, so its mode stays as it is; the caller ensures that
         only one thread uses it at a time. `claim` is called with the file before any table is
-        changed, and may refuse."""
+        changed, and may refuse. `joins`: the store lasts only for the connection's open
+        transaction, so its tables may be made there."""
         _check_place(where, name)
         self._name = name
         self._failure = failure
@@ -67,7 +69,7 @@ class SqliteStore:
                 self.path = _path_of(self._connection)
                 if claim is not None and self.path is not None:
                     claim(self.path)
-                self._migrate(schema)
+                self._migrate(schema, joins=joins)
             except BaseException:
                 self.close()
                 raise
@@ -180,14 +182,14 @@ class SqliteStore:
         except (sqlite3.Error, OSError) as error:
             raise self._failure(f"{what} ({self.place}): {error}") from error
 
-    def _migrate(self, schema: Sequence[str]) -> None:
+    def _migrate(self, schema: Sequence[str], *, joins: bool) -> None:
         table = f"ciphermq_{self._name}_schema"
         found = self.connection.execute(
             "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = ?", (table,)
         ).fetchone()
         if found and self._version(table) == len(schema):
             return
-        with self.transaction():
+        with self.joined() if joins else self.transaction():
             # Another process may have done it while this one waited for the lock.
             self.run(f"CREATE TABLE IF NOT EXISTS {table} (version INTEGER NOT NULL)")
             version = self._version(table)
@@ -237,6 +239,13 @@ def _begin(connection: sqlite3.Connection) -> None:
             clock.source.sleep(0.005)
 
 
+def begin_as_a_write_would(connection: sqlite3.Connection) -> bool:
+    """Begin a transaction unless `connection` autocommits. Returns whether one is open."""
+    if not connection.in_transaction and not _begins_nothing(connection):
+        _begin(connection)
+    return connection.in_transaction
+
+
 def _check_place(where: object, name: str) -> None:
     """Refuse what was meant for PostgreSQL, without quoting it: its password would get into an
     error, or into the name of a new file."""
@@ -270,7 +279,10 @@ def _begins_nothing(connection: sqlite3.Connection) -> bool:
 def _connect(path: Path, timeout: float, *, guest: bool) -> sqlite3.Connection:
     # Created here because SQLite would apply the umask only: a process that opened the file before
     # its mode was changed could read it forever.
-    os.close(ownership.open_file(path, os.O_RDWR | os.O_CLOEXEC, disk.PRIVATE))
+    # A usable file is left alone. Closing it would drop the locks of this process's other
+    # connections, and another process would then delete the log that they still write to.
+    if not (path.is_file() and os.access(path, os.R_OK | os.W_OK)):
+        os.close(ownership.open_file(path, os.O_RDWR | os.O_CLOEXEC, disk.PRIVATE))
     connection = sqlite3.connect(
         path,
         timeout=timeout,

@@ -9,13 +9,17 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
+from ciphermq._common import arguments
 from ciphermq.errors import UsageError
 
 # pytest imports this module at every start, so all else is imported when a broker is used.
 if TYPE_CHECKING:
     from ciphermq import sync
+    from ciphermq._common.quantities import Seconds
     from ciphermq.client.connecting import ConnectContext
+    from ciphermq.service.service import Service
     from ciphermq.testing.deployment import InProcessDeployment
+    from ciphermq.testing.services import ServiceThread
 
 
 class TemporaryBroker:
@@ -26,7 +30,7 @@ class TemporaryBroker:
     use it. It ignores the `CIPHERMQ_` environment variables and leaves logging as it is. At the end
     of the block it stops, and its directory is deleted.
 
-    The methods are not coroutines. They block briefly, never wait for a client of the test, and may
+    The methods are not coroutines. They block, but never wait for a client of the test, and may
     be called from async code and from any thread. They raise `UsageError` outside of the block.
 
     Args:
@@ -46,6 +50,7 @@ class TemporaryBroker:
         # Strong references: a dropped client would close in the background, and could still write
         # to its identity while the directory is deleted.
         self._sync_clients: list[sync.Client] = []
+        self._services: list[ServiceThread] = []
 
     @property
     def url(self) -> str:
@@ -128,6 +133,51 @@ class TemporaryBroker:
             self._sync_clients.append(client)
         return client
 
+    def run(self, service: Service, *, database: object, timeout: Seconds = 60.0) -> None:
+        """Run a service in a thread until the end of the broker's block, and wait until it's ready.
+
+        Args:
+            service: The service. Its identity is created as by `identity`.
+            database: The test's database, which replaces the service's own while it runs.
+            timeout: How long to wait.
+
+        Raises:
+            WaitTimeout: The service is not ready in time. The error says why.
+            CipherMQError: The service has failed at its start.
+        """
+        from ciphermq.testing.services import ServiceThread, wait_while
+
+        seconds = arguments.seconds("timeout", timeout)
+        thread = ServiceThread(service, database, self.identity(service.name), self.url)
+        with self._lock:
+            self._services.append(thread)
+        wait_while(thread.why_not_ready, seconds)
+
+    def wait_until_idle(
+        self, *others: Service, timeout: Seconds = 60.0, allow_errors: bool = False
+    ) -> None:
+        """Wait until the services of `run` have handled and sent all messages that are due.
+
+        The receipts that they owe each other have arrived then.
+
+        Args:
+            *others: Services that run in another thread otherwise, as in FastAPI's `TestClient`.
+            timeout: How long to wait.
+            allow_errors: Whether to go on waiting when a message has failed in a service of `run`.
+                By default the exception of its handler, or of its decoding, is raised here.
+
+        Raises:
+            WaitTimeout: Something is left to do after `timeout`. The error says what.
+            CipherMQError: A service has failed.
+        """
+        from ciphermq.testing.services import wait_while, why_busy
+
+        seconds = arguments.seconds("timeout", timeout)
+        with self.connect_sync("admin") as admin:
+            wait_while(
+                lambda: why_busy(self._services, others, admin, allow_errors=allow_errors), seconds
+            )
+
     def stop(self) -> None:
         """Drop all connections and stop the broker, unless it is stopped. Its files stay."""
         with self._lock:
@@ -193,3 +243,5 @@ class TemporaryBroker:
             for client in self._sync_clients:
                 # As after a cancellation: a stopped broker would never confirm what is in flight.
                 stack.callback(client.close, asyncio.CancelledError())
+            for service in self._services:
+                stack.callback(service.close)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -88,6 +87,7 @@ def relay(
     standard error, and ends with an error that waiting can't fix.
     """
     from ciphermq.cli.common.connecting import load_identity
+    from ciphermq.cli.common.logs import logging_to_stderr
     from ciphermq.client.outbox.program import run_relay
     from ciphermq.client.outbox.resending import RECEIPTS_KEPT, Receipts
 
@@ -98,7 +98,7 @@ def relay(
     if plaintext and _is_postgres(database):
         raise UsageError("an Outbox in PostgreSQL is always encrypted: leave out --plaintext")
     opened = _open(database) if plaintext else _open(database, identity, policy)
-    with opened as outbox, _logging():
+    with opened as outbox, logging_to_stderr():
         run_relay(outbox, access.url, http, identity=identity, timeout=access.timeout)
 
 
@@ -225,21 +225,3 @@ def _connect(path: Path) -> sqlite3.Connection:
             raise StoreError(f"no outbox can be opened in {path}: {error}") from error
         stack.pop_all()
     return connection
-
-
-@contextmanager
-def _logging() -> Iterator[None]:
-    import logging
-
-    from ciphermq._common.telemetry.formats import ConsoleFormatter
-
-    logger, handler = logging.getLogger("ciphermq"), logging.StreamHandler(sys.stderr)
-    handler.setFormatter(ConsoleFormatter())
-    former = logger.level
-    logger.setLevel(logging.INFO)
-    logger.addHandler(handler)
-    try:
-        yield
-    finally:
-        logger.removeHandler(handler)
-        logger.setLevel(former)

@@ -1,0 +1,114 @@
+"""``ciphermq run``: run an application's `Service`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from ciphermq.cli.common.connection_options import ConnectionOptions, with_access
+from ciphermq.cli.common.errors import OTHER
+from ciphermq.errors import CipherMQError, UsageError
+
+if TYPE_CHECKING:
+    from ciphermq.service.service import Service
+
+# ruff: noqa: SLF001 - a service shows its runner only to this command and to `ciphermq.testing`
+
+
+@with_access
+def run(
+    access: ConnectionOptions,
+    target: Annotated[
+        str,
+        typer.Argument(
+            metavar="MODULE:NAME", help="The module, and its Service: by default `service`."
+        ),
+    ],
+    *,
+    http: Annotated[
+        str | None,
+        typer.Option("--http", metavar="HOST:PORT", help="Serve health and metrics here."),
+    ] = None,
+    database: Annotated[
+        str | None,
+        typer.Option(
+            "--database",
+            metavar="DATABASE",
+            help="A SQLite file or PostgreSQL's address, in place of the service's own.",
+        ),
+    ] = None,
+) -> None:
+    """Run a service's handlers and its relay until SIGTERM.
+
+    It waits for the database and for the broker, and logs to standard error. It ends with an
+    error that waiting can't fix, and when a handler is hung.
+    """
+    import traceback
+
+    try:
+        _run(_load(target), access, database, http)
+    except (CipherMQError, typer.Abort):
+        raise
+    except Exception:  # noqa: BLE001 - the application's error, whose author needs to see where
+        traceback.print_exc()
+        raise typer.Exit(OTHER) from None
+
+
+def _load(target: str) -> Service:
+    from ciphermq.service.service import Service
+
+    module, _, name = target.strip().partition(":")
+    directory, name = Path.cwd(), name or "service"
+    if module.endswith(".py") or os.sep in module:
+        directory, module = Path(module).absolute().parent, Path(module).stem
+    if not all(module.split(".")):
+        raise UsageError(
+            f"name the service as MODULE:NAME, such as billing:service, not {target!r}"
+        )
+    sys.path.insert(0, str(directory))
+    try:
+        found = getattr(import_module(module), name, None)
+    except ModuleNotFoundError as error:
+        if not f"{module}.".startswith(f"{error.name}."):
+            raise
+        raise UsageError(f"no module {module!r} is installed or in {directory}") from None
+    if not isinstance(found, Service):
+        raise UsageError(f"the module {module!r} has no `ciphermq.Service` named {name!r}")
+    return found
+
+
+def _run(
+    service: Service, access: ConnectionOptions, database: str | None, http: str | None
+) -> None:
+    from ciphermq._common.signals import stopping_on_signals
+    from ciphermq.cli.common import loop
+    from ciphermq.cli.common.connecting import load_identity
+    from ciphermq.cli.common.logs import logging_to_stderr
+    from ciphermq.client.connecting import IDENTITY_VARIABLE, URL_VARIABLE
+    from ciphermq.client.identity.identity import Identity
+
+    # As in Python, what the program names comes before the environment.
+    who = _option(access.identity, IDENTITY_VARIABLE) or service._identity or service.name
+    url = _option(access.url, URL_VARIABLE)
+    if not isinstance(who, Identity):
+        who = load_identity(access._replace(identity=str(who)))
+
+    async def main() -> None:
+        with (
+            service._running(database, who, url, request_timeout=access.timeout) as runner,
+            stopping_on_signals(runner.stop),
+        ):
+            await runner.run(http)
+
+    with logging_to_stderr():
+        loop.run(main())
+
+
+def _option(value: str | None, variable: str) -> str | None:
+    """The option's value, unless it comes from the environment."""
+    return None if value == os.environ.get(variable) else value

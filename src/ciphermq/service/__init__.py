@@ -1,0 +1,6 @@
+"""`Service`: Inbox, Outbox, receipts, relay and receivers, assembled with every protection on.
+
+``service`` is the public face, and ``handlers`` and ``payloads`` check what the application has
+defined. ``runner`` starts and watches the parts: the relay, and a ``worker`` for each queue, which
+makes ``attempts``. ``database`` hides whether they use ``sqlite`` or ``postgres``.
+"""

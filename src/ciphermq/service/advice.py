@@ -1,0 +1,58 @@
+"""Warns of set-ups in which a service works, but can't keep its promise."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from ciphermq._common import clock
+from ciphermq._common.quantities import to_seconds
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
+from ciphermq.client.client import Client
+from ciphermq.client.database.operations import query
+from ciphermq.errors import CipherMQError
+from ciphermq.service.database import ServiceDatabase
+
+_LONGEST_INTERVAL: Final = 60.0
+_REPEAT_AFTER: Final = 3600.0
+
+_SILENT_PEERS: Final = (
+    "SELECT DISTINCT receivers FROM ciphermq_outbox_route r WHERE (SELECT attempts"
+    " FROM ciphermq_outbox_waiting WHERE route = r.id AND receipts = 1 ORDER BY seq LIMIT 1) > 1"
+)
+"""When no receipts come, only a route's oldest row is sent again."""
+
+_NO_RECEIPTS: Final = (
+    "a peer returns no receipts, so its messages are sent again: it is down or refuses them, or it "
+    "has no Inbox and needs `receipts=False`"
+)
+_OTHER_CONSUMER: Final = (
+    "the queue has another consumer: unless that uses the same SQLite file, a message can have its "
+    "effect twice. Replicas need PostgreSQL"
+)
+
+_log = get_logger("client")
+
+
+async def keep_advising(client: Client, database: ServiceDatabase, queues: Sequence[str]) -> None:
+    """Look for both mistakes until cancelled."""
+    quiet_until: dict[tuple[str, ...], float] = {}
+
+    def warn(text: str, **names: str) -> None:
+        now, key = clock.source.monotonic(), (text, *names.values())
+        if now >= quiet_until.get(key, now):
+            quiet_until[key] = now + _REPEAT_AFTER
+            _log.warning(text, **names)
+
+    while True:
+        with suppress(CipherMQError):  # the relay and the receivers log their errors
+            for (peer,) in await in_thread(database.read, query(_SILENT_PEERS)):
+                warn(_NO_RECEIPTS, peer=peer)
+        for queue in queues if database.is_local else ():
+            with suppress(CipherMQError):
+                if (await client.queue_info(queue))["consumers"] > 1:
+                    warn(_OTHER_CONSUMER, queue=queue)
+        await asyncio.sleep(min(to_seconds(database.receipts.resend_after), _LONGEST_INTERVAL))

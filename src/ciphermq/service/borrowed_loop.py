@@ -1,0 +1,56 @@
+"""Lets blocking receivers in threads use an async client, so that a service has one connection."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from ciphermq.client.sync.loop import Loop
+from ciphermq.errors import UsageError
+
+T = TypeVar("T")
+
+
+class BorrowedLoop(Loop):
+    """The running event loop, in place of a thread of the blocking client's own."""
+
+    def __init__(self) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.returned = False
+        """Set when the service no longer waits for its threads: a hung one may wake up later."""
+
+    @property
+    def over(self) -> bool:
+        return self.returned
+
+    @property
+    def inside(self) -> bool:
+        try:
+            return asyncio.get_running_loop() is self.loop
+        except RuntimeError:
+            return False
+
+    def check(self) -> None:
+        if self.returned:
+            raise UsageError("the service has ended")
+
+    def start(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+        try:
+            self.check()
+            return asyncio.run_coroutine_threadsafe(work, self.loop)
+        except BaseException:
+            work.close()
+            raise
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        return self.start(work).result()
+
+    def call(self, function: Callable[..., object], *args: object) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            self.loop.call_soon_threadsafe(function, *args)
+
+    def when_dropped(self, close: Callable[[], Coroutine[Any, Any, object]]) -> None:
+        """Do nothing: the service closes the client."""

@@ -1,0 +1,99 @@
+"""What a service needs of its database, whether that is SQLite or PostgreSQL."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import Any, ClassVar, TypeVar
+
+from ciphermq.client.database import failures
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.outbox.base import OutboxBase
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.receiving.handling import HandlerFailure, failure_of
+from ciphermq.client.receiving.messages import Message
+from ciphermq.errors import InboxError, StoreError, UsageError
+from ciphermq.protocol.message import Payload
+
+T = TypeVar("T")
+
+
+class ServiceDatabase(ABC):
+    """Making one opens nothing. Any thread may call it, and plain methods may block."""
+
+    default_concurrency: ClassVar[int]
+    is_local: ClassVar[bool]
+    """Whether only processes on this machine can share its Inbox."""
+
+    def __init__(self, identity: Callable[[], Identity], receipts: Receipts) -> None:
+        self.identity = identity
+        self.receipts = receipts
+
+    @abstractmethod
+    def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
+        """Raise `UsageError` if such a function can't get a connection."""
+
+    @abstractmethod
+    def open(self) -> OutboxBase:
+        """Make or check the tables, and return the Outbox for a relay."""
+
+    @abstractmethod
+    def pooling(self, size: int) -> AbstractAsyncContextManager[object]:
+        """Keep connections for `size` concurrent handlers, and close all at the block's end."""
+
+    @abstractmethod
+    def read(self, operation: Operation[T]) -> T:
+        """Perform an operation on the Outbox's tables that changes nothing."""
+
+    @abstractmethod
+    def inbox(self) -> AbstractContextManager[Any]:
+        """The Inbox for a receiver in this thread."""
+
+    @abstractmethod
+    def handling(self, inbox: Any, message: Message) -> AbstractContextManager[Any]:
+        """A connection inside the Inbox's transaction."""
+
+    @abstractmethod
+    def handling_async(self, inbox: Any, message: Message) -> AbstractAsyncContextManager[Any]:
+        """An asynchronous connection inside the Inbox's transaction."""
+
+    @abstractmethod
+    def transaction(self, *, alone: bool = False) -> AbstractContextManager[Any]:
+        """A connection inside a transaction. Those that are `alone` wait for each other."""
+
+    @abstractmethod
+    def transaction_async(self, *, alone: bool = False) -> AbstractAsyncContextManager[Any]:
+        """An asynchronous connection inside a transaction."""
+
+    @abstractmethod
+    def add(self, db: object, payload: Payload, *, receipts: bool, **options: Any) -> str:
+        """Store a message in the transaction of `db`, and return its id."""
+
+    @abstractmethod
+    async def add_async(
+        self, db: object, payload: Payload, *, receipts: bool, **options: Any
+    ) -> str:
+        """Store a message in the transaction of an asynchronous `db`, and return its id."""
+
+
+def claim_outbox(name: str, remedy: str) -> Operation[None]:
+    """Record whose Outbox this is. It has one active relay, which sends only its own rows."""
+    owners = [row[0] for row in (yield Sql("SELECT name FROM ciphermq_outbox_sender"))]
+    if not owners:
+        yield Sql(
+            "INSERT INTO ciphermq_outbox_sender VALUES ($1::text) ON CONFLICT DO NOTHING", name
+        )
+    elif name not in owners:
+        raise UsageError(
+            f"the Outbox in this database belongs to {owners[0]!r}, and two services can't share "
+            f"one: give {name!r} {remedy}"
+        )
+
+
+def is_unavailable(error: BaseException) -> bool:
+    """Whether an error of the Inbox or the Outbox can end without a change to the service."""
+    if not isinstance(error, InboxError | StoreError):
+        return False
+    return error.temporary or HandlerFailure.OUTAGE in map(failure_of, failures.causes(error))

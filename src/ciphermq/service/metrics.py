@@ -1,0 +1,63 @@
+"""What a service counts."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final
+
+from ciphermq._common.http.metrics import Family, Values, render
+from ciphermq._common.telemetry import Histogram
+
+PREFIX: Final = "ciphermq_service_"
+FAMILIES: Final = (
+    Family("ready", "gauge", "1 when /health/ready says so, 0 otherwise"),
+    Family("handled_messages", "counter", "Messages whose effects were committed", ("queue",)),
+    Family("failed_attempts", "counter", "Calls that raised or timed out", ("queue",)),
+    Family("rejected_messages", "counter", "Messages that were rejected", ("queue", "reason")),
+    Family("missing_messages", "counter", "Messages that were reported in gaps", ("queue",)),
+    Family("handler_seconds", "histogram", "Duration of a call, with its transaction"),
+)
+
+_REASONS: Final = ("invalid-payload", "tries", "timeout")
+_SECONDS: Final = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0)
+
+
+class ServiceMetrics:
+    """The counts of one run. Any thread may change them."""
+
+    def __init__(self, queues: Iterable[str]) -> None:
+        self._lock = threading.Lock()
+        self._durations = Histogram(_SECONDS)
+        self._counts: dict[str, Counter[tuple[str, ...]]] = {
+            family.name: Counter() for family in FAMILIES if family.kind == "counter"
+        }
+        # Prometheus sees no increase in a series that begins at 1.
+        for queue in queues:
+            for name in ("handled_messages", "failed_attempts", "missing_messages"):
+                self.count(name, queue, amount=0)
+            for reason in _REASONS:
+                self.count("rejected_messages", queue, reason, amount=0)
+
+    @property
+    def calls(self) -> int:
+        """How many calls of handlers have ended."""
+        return sum(self._durations.counts)
+
+    def count(self, name: str, *labels: str, amount: int = 1) -> None:
+        """Raise a counter."""
+        with self._lock:
+            self._counts[name][labels] += amount
+
+    def add_duration(self, seconds: float) -> None:
+        """A call has ended."""
+        with self._lock:
+            self._durations.add(seconds)
+
+    def page(self, *, ready: bool) -> bytes:
+        """The metrics in Prometheus' text format."""
+        values: dict[str, Values | Histogram] = {"ready": [((), ready)]}
+        with self._lock:
+            values |= {name: list(counts.items()) for name, counts in self._counts.items()}
+            return render(PREFIX, FAMILIES, values | {"handler_seconds": self._durations})

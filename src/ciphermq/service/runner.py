@@ -1,0 +1,187 @@
+"""One run of a service: starts its parts in order, watches them, and ends them in reverse order."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from typing import Any, Final
+
+from ciphermq._common.http.probes import serving_probes
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_daemon_thread
+from ciphermq.client.client import Client
+from ciphermq.client.connecting import ConnectContext
+from ciphermq.client.outbox.monitoring import RelayMonitor
+from ciphermq.client.outbox.relay import Relay
+from ciphermq.client.receiving.handling import check_result
+from ciphermq.service.advice import keep_advising
+from ciphermq.service.attempts import Attempts
+from ciphermq.service.database import ServiceDatabase
+from ciphermq.service.handlers import HandlerDefinition, is_async
+from ciphermq.service.metrics import ServiceMetrics
+from ciphermq.service.waiting import is_temporary, retrying
+from ciphermq.service.worker import QueueWorker
+
+_STARTING_POLL: Final = 0.05
+_HUNG_POLL: Final = 1.0
+_CANCEL_TIMEOUT: Final = 30.0
+"""Seconds for a cancelled part to end. A handler may ignore its cancellation."""
+
+_log = get_logger("client")
+
+
+class ServiceRunner:
+    """Made and run in one event loop."""
+
+    def __init__(
+        self,
+        database: ServiceDatabase,
+        handlers: Sequence[HandlerDefinition],
+        on_start: Sequence[Callable[[Any], Any]],
+        connect: Callable[..., ConnectContext],
+    ) -> None:
+        self.database = database
+        self.queues = [each.queue for each in handlers]
+        self.metrics = ServiceMetrics(self.queues)
+        self.on_error: Callable[[Exception], object] = lambda _: None
+        """Is told why a message has failed. Only tests listen: the error may quote the payload."""
+        self._loop = asyncio.get_running_loop()
+        self.opened: asyncio.Future[None] = self._loop.create_future()
+        """Done once the application can use the database."""
+        self._workers = [
+            QueueWorker(
+                each, Attempts(each, database, self.metrics, self._failed), database, self.metrics
+            )
+            for each in handlers
+        ]
+        self._on_start = on_start
+        self._connect = connect
+        self._monitor: RelayMonitor | None = None
+        self._stack = AsyncExitStack()
+        self._ending = asyncio.Event()
+        self._error: BaseException | None = None
+
+    def _failed(self, error: Exception) -> None:
+        self.on_error(error)
+
+    def stop(self) -> None:
+        """Make `run` return. Any thread and any signal handler may call this."""
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._ending.set)
+
+    def why_not_ready(self) -> str | None:
+        """See `Service.why_not_ready`."""
+        if self._ending.is_set():
+            return "the service is stopping"
+        if self._monitor is None:
+            return "the database is not open"
+        waiting = (each.handler.queue for each in self._workers if not each.ready)
+        reasons = (f"the service doesn't consume from {queue}" for queue in waiting)
+        return self._monitor.why_not_ready() or next(reasons, None)
+
+    async def metrics_page(self) -> bytes:
+        """See `Service.metrics`."""
+        outbox = b"" if self._monitor is None else await self._monitor.metrics()
+        return self.metrics.page(ready=self.why_not_ready() is None) + outbox
+
+    async def run(self, http: str | None) -> None:
+        """Run until `stop`, or raise the error of the first part that fails."""
+        async with self._stack as stack:
+            if http is not None:
+                probes = serving_probes(http, self.why_not_ready, self.metrics_page)
+                await stack.enter_async_context(probes)
+            slots = sum(each.concurrency for each in self._workers)
+            await stack.enter_async_context(self.database.pooling(slots))
+            supervisor = self._spawn(self._supervise())
+            try:
+                await self._ending.wait()
+            finally:
+                self._ending.set()
+                await _cancel(supervisor)
+        if self._error is not None:
+            raise self._error
+        _log.info("the service has stopped")
+
+    def _spawn(self, part: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self._loop.create_task(part, name="ciphermq service")
+        task.add_done_callback(self._part_ended)
+        return task
+
+    def _part_ended(self, task: asyncio.Task[None]) -> None:
+        error = None if task.cancelled() else task.exception()
+        # What an outage leaves unfinished at the end is in the queue or in the Outbox.
+        if not (self._ending.is_set() and isinstance(error, Exception) and is_temporary(error)):
+            self._error = self._error or error
+        self._ending.set()
+
+    async def _supervise(self) -> None:
+        client = await self._start()
+        announced = False
+        while True:
+            for worker in self._workers:
+                worker.check_not_hung()
+            if not announced and self.why_not_ready() is None:
+                announced = True
+                _log.info("the service is ready", service=client.name, queues=self.queues)
+                advice = self._spawn(keep_advising(client, self.database, self.queues))
+                self._stack.push_async_callback(_cancel, advice)
+            await asyncio.sleep(_HUNG_POLL if announced else _STARTING_POLL)
+
+    async def _start(self) -> Client:
+        stack = self._stack
+        outbox = await retrying("its database", partial(in_daemon_thread, self.database.open))
+        for function in self._on_start:
+            await retrying("its database", partial(self._call_at_start, function))
+        monitor = self._monitor = RelayMonitor(outbox)
+        stack.push_async_callback(self._close_monitor, monitor)
+        self.opened.set_result(None)
+
+        connect = partial(self._connect, identity=self.database.identity())
+        client = await stack.enter_async_context(await retrying("the broker", connect))
+        await retrying("the broker", client.register_key)
+
+        async def relay() -> None:
+            monitor.relay = made = client.relay(outbox, standby=True)
+            await _run_relay(made)
+
+        stack.push_async_callback(_cancel, self._spawn(retrying("its Outbox", relay)))
+        tasks = {worker: self._spawn(worker.run(client)) for worker in self._workers}
+        stack.push_async_callback(_stop_workers, tasks)
+        return client
+
+    async def _call_at_start(self, function: Callable[[Any], Any]) -> None:
+        def call() -> None:
+            with self.database.transaction(alone=True) as db:
+                check_result(function(db))
+
+        if is_async(function):
+            async with self.database.transaction_async(alone=True) as db:
+                await function(db)
+        else:
+            await in_daemon_thread(call)
+
+    async def _close_monitor(self, monitor: RelayMonitor) -> None:
+        self._monitor = None
+        await monitor.close()
+
+
+async def _run_relay(relay: Relay) -> None:
+    """Do what `Relay.run` does, but leave the signals to the program."""
+    async with AsyncExitStack() as stack:
+        task = await relay._start(waits=True)  # noqa: SLF001
+        stack.push_async_exit(relay)
+        await relay._supervise(task)  # noqa: SLF001
+
+
+async def _stop_workers(tasks: dict[QueueWorker, asyncio.Task[None]]) -> None:
+    try:
+        await asyncio.gather(*(worker.stop(task) for worker, task in tasks.items()))
+    finally:
+        await asyncio.gather(*map(_cancel, tasks.values()))
+
+
+async def _cancel(task: asyncio.Task[None]) -> None:
+    task.cancel()
+    await asyncio.wait((task,), timeout=_CANCEL_TIMEOUT)

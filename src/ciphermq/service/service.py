@@ -1,0 +1,536 @@
+"""`Service`: what an application defines, and the ways to run it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import signal
+import threading
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Hashable,
+    Iterable,
+    Iterator,
+    Mapping,
+)
+from contextlib import asynccontextmanager, contextmanager
+from datetime import datetime
+from functools import cache, partial
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+from ciphermq._common import arguments, textfile
+from ciphermq._common.quantities import Seconds
+from ciphermq._common.signals import stopping_on_signals
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.connecting import connect, load_identity
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.outbox import outcomes
+from ciphermq.client.outbox.outcomes import MessageState
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.receiving.acceptance import Senders
+from ciphermq.errors import UsageError
+from ciphermq.protocol import ids
+from ciphermq.service import handlers, payloads
+from ciphermq.service.database import ServiceDatabase
+from ciphermq.service.handlers import SERVICE_MAX_SIZE, SERVICE_TIMEOUT, HandlerDefinition
+from ciphermq.service.metrics import ServiceMetrics
+from ciphermq.service.runner import ServiceRunner
+from ciphermq.service.sqlite import SqliteDatabase
+
+_Result = Awaitable[None] | None
+H = TypeVar("H", bound=Callable[[Any, Any], _Result] | Callable[[Any, Any, Any], _Result])
+S = TypeVar("S", bound=Callable[[Any], _Result])
+
+_log = get_logger("client")
+
+
+class Service:
+    """Handles and sends messages exactly once, in the transactions of one database.
+
+    A service is an Inbox, an Outbox with receipts, a relay, and a receiver for each `handler`. Run
+    it with `ciphermq run`, `run` or `lifespan`. Making one opens nothing, and threads may share it.
+
+    Args:
+        name: The service's client id, which is also the name of its inbox queue.
+        database: A SQLite file; or PostgreSQL, as a URL, a pool of psycopg or asyncpg, or
+            SQLAlchemy's engine or `sessionmaker`. Replicas share it, and other services don't.
+        identity: The `Identity` of `name`, or its directory. By default it is found by `name`, as
+            in `connect`.
+        url: The broker's address. The default is `$CIPHERMQ_URL`, else the identity's URL.
+        receipts: When to send a message again. The default never stops trying.
+
+    Attributes:
+        name: The service's client id.
+
+    Raises:
+        UsageError: An argument is invalid.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        database: object,
+        identity: Identity | str | Path | None = None,
+        url: str | None = None,
+        receipts: Receipts | None = None,
+    ) -> None:
+        self.name = arguments.name("name", name)
+        if not ids.is_client_id(self.name):
+            raise arguments.wrong("name", "a client id, such as 'billing'", name, quote=True)
+        if not isinstance(cast("object", receipts), Receipts | None):
+            raise arguments.wrong("receipts", "a `ciphermq.Receipts`", receipts)
+        self._receipts = receipts or Receipts(max_attempts=None)
+        self._where = database
+        self._identity = identity
+        self._url = None if url is None else arguments.text("url", url)
+        self._database = self._database_at(database, identity)
+        self._handlers: dict[str, HandlerDefinition] = {}
+        self._on_start: list[Callable[[Any], Any]] = []
+        self._runner: ServiceRunner | None = None
+
+    # --- defining -------------------------------------------------------------------------------
+
+    def handler(
+        self,
+        *,
+        senders: Senders,
+        queue: str | None = None,
+        group: str | None = None,
+        exchange: str | None = None,
+        routing_key: str = "",
+        concurrency: int | None = None,
+        key: Callable[[Any], Hashable] | None = None,
+        timeout: Seconds = SERVICE_TIMEOUT,
+        max_size: int = SERVICE_MAX_SIZE,
+    ) -> Callable[[H], H]:
+        """Make the decorated function the handler of a queue, by default of the service's inbox.
+
+        The function takes `(payload, db)` or `(payload, db, message)`. The payload's annotation is
+        `bytes`, `str`, `Message`, or a type to decode JSON as. `db` is a connection inside the
+        Inbox's transaction, which commits when the function returns. If the function raises, the
+        message is retried, and is rejected after the queue's `max_tries`.
+
+        Args:
+            senders: The senders to accept: clients, groups whose members count, and patterns such
+                as `"web-*"`. `"*"` accepts every client of the CA.
+            queue: A named queue, which is declared unless it exists.
+            group: A group of which the service is a member, instead of `queue`.
+            exchange: An exchange to bind the queue to, and to accept messages from.
+            routing_key: The binding's key, or its pattern for a topic exchange.
+            concurrency: How many messages are handled at a time. The default is 4 with PostgreSQL.
+                SQLite allows only 1.
+            key: A function of the payload. Messages with the same key are handled in order, and
+                only one replica consumes at a time.
+            timeout: How long a call may take. A later one is rolled back, and counts as failed.
+            max_size: The largest payload to accept, in bytes.
+
+        Returns:
+            A decorator, which returns the function unchanged.
+
+        Raises:
+            UsageError: The function or an argument is invalid, or the queue has a handler already.
+        """
+
+        def register(function: H) -> H:
+            with handlers.naming(function):
+                self._check_not_running()
+                new = handlers.define(
+                    function,
+                    self.name,
+                    senders=senders,
+                    queue=queue,
+                    group=group,
+                    exchange=exchange,
+                    routing_key=routing_key,
+                    concurrency=concurrency,
+                    key=key,
+                    timeout=timeout,
+                    max_size=max_size,
+                )
+                if (first := self._handlers.setdefault(new.queue, new)) is not new:
+                    raise UsageError(
+                        f"the queue {new.queue!r} has the handler `{first.name}` already: take a "
+                        "tagged union in one handler, or give this one another `queue`"
+                    )
+            return function
+
+        return register
+
+    def on_start(self, function: S) -> S:
+        """Call the decorated function at each start, before any handler: to create tables, say.
+
+        Args:
+            function: Takes a connection inside a transaction. Replicas call it one at a time.
+
+        Returns:
+            The function, unchanged.
+
+        Raises:
+            UsageError: The function doesn't take one argument, or the service is running.
+        """
+        with handlers.naming(function):
+            self._check_not_running()
+            if not handlers.accepts(function, 1):
+                raise UsageError("its only parameter must be `db`")
+        self._on_start.append(function)
+        return function
+
+    # --- sending --------------------------------------------------------------------------------
+
+    def transaction(self) -> ServiceTransaction:
+        """Begin a transaction outside of a handler. It commits unless its block raises.
+
+        Returns:
+            A context manager that yields a connection: by `with` like that of a plain handler, and
+            by `async with` like that of an async one.
+        """
+        return ServiceTransaction(self._database)
+
+    def send(
+        self,
+        db: object,
+        payload: object,
+        *,
+        to: str | Iterable[str],
+        queue: str | None = None,
+        exchange: str = "",
+        routing_key: str = "",
+        headers: Mapping[str, str] | None = None,
+        content_type: str | None = None,
+        ttl: Seconds | None = None,
+        delay: Seconds | None = None,
+        at: datetime | None = None,
+        receipts: bool = True,
+    ) -> str:
+        """Store a message, encrypted, in the transaction of `db`. This needs no broker.
+
+        After the commit, any process that runs this service sends it.
+
+        Args:
+            db: A handler's `db`, or any other blocking connection to the service's database.
+            payload: Bytes or text, which are sent as they are. Anything else is sent as JSON.
+            to: The client or group that can open the message, or up to 32 of them. Without
+                `queue` and `exchange`, the message goes to the inbox queue of each.
+            queue: The queue to send to instead.
+            exchange: The exchange to send through instead. It needs `receipts=False`.
+            routing_key: The routing key for `exchange`.
+            headers: Application headers, sealed like the payload.
+            content_type: The payload's media type. JSON has `application/json` by default.
+            ttl: The time to live, counted from now. None: no expiry.
+            delay: How long the broker waits before it delivers, at most 365 days.
+            at: When the broker delivers, instead of `delay`.
+            receipts: Whether to send it again until its receiver returns a receipt. Give False
+                for a receiver without an Inbox, which would handle each attempt anew.
+
+        Returns:
+            The `Message.id` that its receivers will see.
+
+        Raises:
+            UsageError: An argument is invalid, or `db` is in autocommit mode and has no open
+                transaction.
+            BatchTooLarge: The message has more than 1 MiB with its headers.
+            OutboxFull: Too many messages for this destination lack a receipt.
+            StoreError: The database can't be used.
+            IdentityError: The identity can't be opened, or its certificate is not valid.
+        """
+        data, media_type = payloads.encode(payload)
+        return self._database.add(
+            db,
+            data,
+            to=to,
+            queue=queue,
+            exchange=exchange,
+            routing_key=routing_key,
+            headers=headers,
+            content_type=media_type if content_type is None else content_type,
+            ttl=ttl,
+            delay=delay,
+            at=at,
+            receipts=_asks_for_receipt(receipts, exchange),
+        )
+
+    async def send_async(
+        self,
+        db: object,
+        payload: object,
+        *,
+        to: str | Iterable[str],
+        queue: str | None = None,
+        exchange: str = "",
+        routing_key: str = "",
+        headers: Mapping[str, str] | None = None,
+        content_type: str | None = None,
+        ttl: Seconds | None = None,
+        delay: Seconds | None = None,
+        at: datetime | None = None,
+        receipts: bool = True,
+    ) -> str:
+        """Store a message as `send` does, in the transaction of an asynchronous connection.
+
+        Args:
+            db: A handler's `db`, or any other asynchronous connection to the service's PostgreSQL.
+            payload: Bytes or text, which are sent as they are. Anything else is sent as JSON.
+            to: The client or group that can open the message, or up to 32 of them. Without
+                `queue` and `exchange`, the message goes to the inbox queue of each.
+            queue: The queue to send to instead.
+            exchange: The exchange to send through instead. It needs `receipts=False`.
+            routing_key: The routing key for `exchange`.
+            headers: Application headers, sealed like the payload.
+            content_type: The payload's media type. JSON has `application/json` by default.
+            ttl: The time to live, counted from now. None: no expiry.
+            delay: How long the broker waits before it delivers, at most 365 days.
+            at: When the broker delivers, instead of `delay`.
+            receipts: Whether to send it again until its receiver returns a receipt. Give False
+                for a receiver without an Inbox, which would handle each attempt anew.
+
+        Returns:
+            The `Message.id` that its receivers will see.
+
+        Raises:
+            UsageError: An argument is invalid, or `db` is in autocommit mode and has no open
+                transaction.
+            BatchTooLarge: The message has more than 1 MiB with its headers.
+            OutboxFull: Too many messages for this destination lack a receipt.
+            StoreError: The database can't be used.
+            IdentityError: The identity can't be opened, or its certificate is not valid.
+
+        Cancellation:
+            The message may have been stored: roll the transaction back.
+        """
+        data, media_type = payloads.encode(payload)
+        return await self._database.add_async(
+            db,
+            data,
+            to=to,
+            queue=queue,
+            exchange=exchange,
+            routing_key=routing_key,
+            headers=headers,
+            content_type=media_type if content_type is None else content_type,
+            ttl=ttl,
+            delay=delay,
+            at=at,
+            receipts=_asks_for_receipt(receipts, exchange),
+        )
+
+    def state(self, message_id: str) -> MessageState:
+        """Look up what has become of a message that asks for a receipt. This blocks.
+
+        Args:
+            message_id: What `send` has returned.
+
+        Returns:
+            Its state, with the receipts that have come.
+
+        Raises:
+            UsageError: This is no message id.
+            StoreError: The database can't be read.
+        """
+        return self._database.read(outcomes.state(message_id))
+
+    # --- running --------------------------------------------------------------------------------
+
+    async def run(
+        self,
+        *,
+        http: str | None = None,
+        database: object = None,
+        identity: Identity | str | Path | None = None,
+        url: str | None = None,
+    ) -> None:
+        """Run until SIGTERM, Ctrl-C or `stop`, and then let the running handlers finish.
+
+        It waits while the database or the broker is unavailable. It handles the signals only in
+        the main thread.
+
+        Args:
+            http: `HOST:PORT` at which to serve `/health/live`, `/health/ready` and `/metrics`.
+            database: Replaces the service's own while it runs.
+            identity: Replaces the service's own while it runs.
+            url: Replaces the service's own while it runs.
+
+        Raises:
+            UsageError: A handler doesn't suit the database, the database is another service's, or
+                this service is running already.
+            Unfinished: A handler is hung. End the process.
+            CipherMQError: A part has failed, and waiting doesn't help.
+
+        Cancellation:
+            Ends the service as `stop` does.
+        """
+        with self._running(database, identity, url) as runner, stopping_on_signals(runner.stop):
+            await runner.run(http)
+
+    @asynccontextmanager
+    async def lifespan(
+        self,
+        app: object = None,
+        *,
+        http: str | None = None,
+        database: object = None,
+        identity: Identity | str | Path | None = None,
+        url: str | None = None,
+    ) -> AsyncIterator[None]:
+        """Run in a web server for the time of a block: `FastAPI(lifespan=service.lifespan)`.
+
+        Entering waits for the database, but not for the broker. If the service fails later, it
+        sends SIGTERM to its own process, so that the server doesn't go on without it. Outside of
+        the main thread, as in a test, it sends no signal.
+
+        Args:
+            app: The web application, which is not used.
+            http: `HOST:PORT` at which to serve `/health/live`, `/health/ready` and `/metrics`.
+            database: Replaces the service's own while it runs.
+            identity: Replaces the service's own while it runs.
+            url: Replaces the service's own while it runs.
+
+        Yields:
+            Nothing.
+
+        Raises:
+            CipherMQError: What `run` raises, on entering or at the end of the block.
+
+        Cancellation:
+            Ends the service as `stop` does.
+        """
+        with self._running(database, identity, url) as runner:
+            task = asyncio.create_task(runner.run(http), name="ciphermq service")
+            try:
+                await asyncio.wait((task, runner.opened), return_when=asyncio.FIRST_COMPLETED)
+                if task.done():
+                    task.result()
+                task.add_done_callback(_end_server)
+                yield
+            finally:
+                task.remove_done_callback(_end_server)
+                runner.stop()
+                await task
+
+    def stop(self) -> None:
+        """Make `run` return. Any thread and any signal handler may call this."""
+        if (runner := self._runner) is not None:
+            runner.stop()
+
+    def why_not_ready(self) -> str | None:
+        """Answer a readiness probe.
+
+        Returns:
+            None if the service can handle and send messages now, otherwise the reason.
+        """
+        runner = self._runner
+        return "the service is not running" if runner is None else runner.why_not_ready()
+
+    async def metrics(self) -> bytes:
+        """Make the page `/metrics`. Call it in the event loop that runs the service.
+
+        Returns:
+            The metrics of the handlers and the Outbox, in Prometheus' text format.
+
+        Cancellation:
+            Has no effect on the service.
+        """
+        if self._runner is None:
+            return ServiceMetrics(self._handlers).page(ready=False)
+        return await self._runner.metrics_page()
+
+    @contextmanager
+    def _running(
+        self, where: object, identity: Identity | str | Path | None, url: str | None, **options: Any
+    ) -> Iterator[ServiceRunner]:
+        """Make a runner, whose database is the service's in the block. `options`: of `connect`."""
+        self._check_not_running()
+        database = self._database_at(
+            self._where if where is None else where, identity or self._identity
+        )
+        defined = list(self._handlers.values())
+        functions = [(each.function, each.concurrency) for each in defined]
+        for function, slots in (*functions, *((each, None) for each in self._on_start)):
+            with handlers.naming(function):
+                database.check_function(is_async=handlers.is_async(function), concurrency=slots)
+        connecting = partial(connect, url or self._url, **options)
+        self._runner = ServiceRunner(database, defined, self._on_start, connecting)
+        former, self._database = self._database, database
+        try:
+            yield self._runner
+        finally:
+            self._runner, self._database = None, former
+
+    def _check_not_running(self) -> None:
+        if self._runner is not None:
+            raise UsageError(f"the service {self.name!r} is running already")
+
+    def _database_at(self, where: object, who: Identity | str | Path | None) -> ServiceDatabase:
+        if not isinstance(cast("object", who), Identity | str | Path | None):
+            raise arguments.wrong("identity", "an `Identity` or its directory", who)
+        identity = cache(partial(_identity_of, self.name, who))
+        if (path := _sqlite_file(where)) is not None:
+            return SqliteDatabase(path, identity, self._receipts)
+        from ciphermq.service.postgres import PostgresDatabase
+
+        return PostgresDatabase(where, identity, self._receipts)
+
+
+class ServiceTransaction:
+    """The context manager of `Service.transaction`, for `with` or for `async with`."""
+
+    def __init__(self, database: ServiceDatabase) -> None:
+        self._database = database
+        self._block: Any = None
+
+    def __enter__(self) -> Any:
+        self._block = self._database.transaction()
+        return self._block.__enter__()
+
+    def __exit__(self, *error: object) -> None:
+        self._block.__exit__(*error)
+
+    async def __aenter__(self) -> Any:
+        self._block = self._database.transaction_async()
+        return await self._block.__aenter__()
+
+    async def __aexit__(self, *error: object) -> None:
+        await self._block.__aexit__(*error)
+
+
+def _sqlite_file(where: object) -> Path | None:
+    """The file that `where` names; None if it is meant for PostgreSQL."""
+    if isinstance(where, str):
+        where = where.strip().removeprefix("sqlite:///")
+        if re.match(r"[\w+]+://|\w+\s*=", where):
+            return None
+    elif not isinstance(where, os.PathLike):
+        return None
+    path = arguments.path("database", where)
+    if not path.name or path.name == ":memory:":
+        raise UsageError("`database` must name a file: a database in memory would lose messages")
+    if re.search(r"postgres(ql)?(\+\w+)?:/", str(path)):  # errors about a file would quote it
+        raise UsageError("give PostgreSQL's URL as text that begins with postgresql://")
+    return textfile.with_home(path).absolute()
+
+
+def _identity_of(name: str, who: Identity | str | Path | None) -> Identity:
+    identity = who if isinstance(who, Identity) else load_identity(who or name, None)
+    if identity.name != name:
+        raise UsageError(f"the service {name!r} can't use the identity of {identity.name!r}")
+    return identity
+
+
+def _asks_for_receipt(receipts: object, exchange: object) -> bool:
+    if (asks := arguments.flag("receipts", receipts)) and exchange:
+        raise UsageError(
+            "nobody owes a receipt for a message through an `exchange`, so it is lost if the "
+            "broker loses it: give `receipts=False` to accept that, or name each receiver in `to`"
+        )
+    return asks
+
+
+def _end_server(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        _log.error("the service has failed", exc_info=error)
+        if threading.current_thread() is threading.main_thread():
+            signal.raise_signal(signal.SIGTERM)

@@ -1,0 +1,184 @@
+"""A service's database in SQLite. Each thread has a connection of its own."""
+
+from __future__ import annotations
+
+import copy
+import sqlite3
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext
+from contextvars import ContextVar
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Final, NoReturn, TypeVar, cast
+
+from ciphermq._common import clock
+from ciphermq.client.database.operations import Operation
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.inbox.sqlite_inbox import Inbox
+from ciphermq.client.outbox.base import OutboxBase
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.outbox.sqlite_outbox import Outbox, adding_key
+from ciphermq.client.outbox.sqlite_tables import SCHEMA, perform_on
+from ciphermq.client.receiving.messages import Message
+from ciphermq.client.sqlite import SqliteStore, begin_as_a_write_would
+from ciphermq.errors import StoreError, UsageError
+from ciphermq.protocol.message import Payload
+from ciphermq.service.database import ServiceDatabase, claim_outbox
+
+T = TypeVar("T")
+
+_LONGEST_RUN: Final = 2.0
+_PAUSE: Final = 0.11
+"""SQLite has no queue for its write lock: a waiting writer looks every 0.1 s. So handlers pause
+after each `_LONGEST_RUN`, or a backlog would lock out the relay and the application."""
+
+_writing: ContextVar[Path | None] = ContextVar("ciphermq_writing", default=None)
+
+
+class SqliteDatabase(ServiceDatabase):
+    """One file, with the application's tables, the Inbox and the Outbox."""
+
+    default_concurrency = 1
+    is_local = True
+
+    def __init__(self, path: Path, identity: Callable[[], Identity], receipts: Receipts) -> None:
+        super().__init__(identity, receipts)
+        self._path = path
+        self._busy_since = self._busy_until = 0.0
+
+    @cached_property
+    def _outbox(self) -> _SharedOutbox:
+        return _SharedOutbox(self._path.resolve(), self.identity(), self.receipts)
+
+    def _connect(self) -> closing[SqliteStore]:
+        if not self._path.parent.is_dir():
+            raise UsageError(f"the directory of the database {self._path} doesn't exist")
+        return closing(SqliteStore(self._path, name="outbox", schema=SCHEMA, failure=StoreError))
+
+    def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
+        if is_async:
+            _refuse_async("define it without `async`")
+        if concurrency not in (None, 1):
+            raise UsageError("SQLite has one writer: leave out `concurrency`, or use PostgreSQL")
+
+    def open(self) -> OutboxBase:
+        name = self.identity().name
+        with self._connect() as store, store.transaction():
+            perform_on(store, claim_outbox(name, "a file of its own"))
+        return self._outbox
+
+    def pooling(self, size: int) -> AbstractAsyncContextManager[object]:
+        return nullcontext()
+
+    def read(self, operation: Operation[T]) -> T:
+        with self._connect() as store:
+            return perform_on(store, operation)
+
+    def inbox(self) -> Inbox:
+        return Inbox(self._path)
+
+    @contextmanager
+    def handling(self, inbox: Inbox, message: Message) -> Iterator[sqlite3.Connection]:
+        now = clock.source.monotonic()
+        if now - self._busy_until > _PAUSE:
+            self._busy_since = now
+        elif now - self._busy_since > _LONGEST_RUN:
+            clock.source.sleep(_PAUSE)
+            self._busy_since = now
+        try:
+            with self._only_writer(), inbox.transaction(message) as db, _rows_as_tuples(db):
+                yield db
+        finally:
+            self._busy_until = clock.source.monotonic()
+
+    @contextmanager
+    def transaction(self, *, alone: bool = False) -> Iterator[sqlite3.Connection]:
+        with self._only_writer(), self._connect() as store, store.transaction() as db:
+            yield db
+
+    @contextmanager
+    def _only_writer(self) -> Iterator[None]:
+        if (former := _writing.get()) == self._path:
+            raise UsageError("this transaction would wait for the one around it: use that `db`")
+        _writing.set(self._path)
+        try:
+            yield
+        finally:
+            _writing.set(former)
+
+    def add(self, db: object, payload: Payload, *, receipts: bool, **options: Any) -> str:
+        if not isinstance(db, sqlite3.Connection):
+            raise UsageError(
+                f"`db` must be a sqlite3 connection to {self._path}, not this {type(db).__name__}: "
+                "give the handler's `db`, or that of `with service.transaction() as db:`"
+            )
+        with _rows_as_tuples(db):
+            return self._outbox.add_on(db, payload, receipts=receipts, **options)
+
+    def handling_async(self, inbox: Inbox, message: Message) -> NoReturn:
+        _refuse_async("define the handler without `async`")
+
+    def transaction_async(self, *, alone: bool = False) -> NoReturn:
+        _refuse_async("write `with`, in a plain function")
+
+    async def add_async(
+        self, db: object, payload: Payload, *, receipts: bool, **options: Any
+    ) -> NoReturn:
+        _refuse_async("call `send`")
+
+
+def _refuse_async(remedy: str) -> NoReturn:
+    raise UsageError(f"SQLite has no asynchronous connections: {remedy}, or use PostgreSQL")
+
+
+@contextmanager
+def _rows_as_tuples(db: sqlite3.Connection) -> Iterator[None]:
+    """Begin the block without a row factory, and restore the former one afterwards."""
+    former, db.row_factory = db.row_factory, None
+    try:
+        yield
+    finally:
+        db.row_factory = former
+
+
+class _SharedOutbox(Outbox):
+    """An Outbox without a connection. One for each connection would sign a data key each time."""
+
+    def __init__(self, path: Path, identity: Identity, receipts: Receipts) -> None:
+        OutboxBase.__init__(self, adding_key(identity), receipts, clock.from_source(time.time))
+        self._file = path
+
+    @property
+    def path(self) -> Path:
+        return self._file
+
+    def add_on(
+        self, db: sqlite3.Connection, payload: Payload, *, receipts: bool, **options: Any
+    ) -> str:
+        """Store a message in the transaction of `db`."""
+        outbox = copy.copy(self)
+        outbox._attach(db, receipts=receipts)  # noqa: SLF001
+        message_id = outbox.add(payload, **options)
+        self._held_key = outbox._held_key  # noqa: SLF001
+        return cast("str", message_id)
+
+    def _attach(self, db: sqlite3.Connection, *, receipts: bool) -> None:
+        if not begin_as_a_write_would(db):
+            raise UsageError(
+                "`db` is in autocommit mode and has no open transaction, so the message and your "
+                "own changes would not be committed together: execute BEGIN first"
+            )
+        self._store = SqliteStore(
+            db, name="outbox", schema=SCHEMA, failure=StoreError, claim=self._check, joins=True
+        )
+        self._check(self._store.path)
+        if not receipts:
+            self._receipts = None
+
+    def _check(self, path: Path | None) -> None:
+        if path is None or (path != self._file and path.resolve() != self._file):
+            raise UsageError(
+                f"`db` is a connection to {path or 'a database in memory'}, and the service sends "
+                f"only what is in {self._file}"
+            )

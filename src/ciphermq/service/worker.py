@@ -1,0 +1,155 @@
+"""Runs one handler on its queue: a coroutine function in tasks, a plain function in threads."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from ciphermq._common import clock
+from ciphermq._common.threads import in_daemon_thread
+from ciphermq.client import sync
+from ciphermq.client.client import Client
+from ciphermq.client.receiving.gaps import MessageGap
+from ciphermq.client.receiving.receiver import Receiver
+from ciphermq.errors import AccessRefused, PreconditionFailed, Refused, Unfinished
+from ciphermq.service.attempts import Attempts
+from ciphermq.service.borrowed_loop import BorrowedLoop
+from ciphermq.service.database import ServiceDatabase
+from ciphermq.service.handlers import HandlerDefinition, is_async
+from ciphermq.service.metrics import ServiceMetrics
+from ciphermq.service.waiting import retrying
+
+SERVICE_PREFETCH: Final = 16  # limit
+"""A service's prefetch for each concurrent call. With more, replicas would share less evenly."""
+
+SERVICE_KEYED_PREFETCH: Final = 1024  # limit
+"""The least prefetch of a service's handler with a key, so that other keys can pass a slow one."""
+
+_ALL_HUNG: Final = 2
+"""Timeouts after which calls that fill every slot end the service."""
+_ONE_HUNG: Final = 5
+"""Timeouts after which a single call ends it. The call's transaction locks its message."""
+_LAST_ACKS: Final = 10.0
+"""Seconds that a stopping receiver gets after its last call."""
+_POLL: Final = 0.1
+
+
+class QueueWorker:
+    """One handler's receiver, which is made anew after each temporary error."""
+
+    def __init__(
+        self,
+        handler: HandlerDefinition,
+        attempts: Attempts,
+        database: ServiceDatabase,
+        metrics: ServiceMetrics,
+    ) -> None:
+        self.handler = handler
+        self.concurrency = handler.concurrency or database.default_concurrency
+        self._attempts = attempts
+        self._database = database
+        self._metrics = metrics
+        self._receiver: Receiver | sync.Receiver | None = None
+        self._receiving = False
+        self._stopping = False
+
+    @property
+    def ready(self) -> bool:
+        """Whether it consumes, or stands by for an exclusive queue."""
+        if (receiver := self._receiver) is None or receiver.closed:
+            return False
+        stands_by = self.handler.key is not None and not receiver.source.feed.starting
+        return receiver.source.consuming or stands_by
+
+    def check_not_hung(self) -> None:
+        """Raise `Unfinished` if only a new process can help: a thread can't be cancelled."""
+        ages = self._ages()
+        all_hung = len(ages) >= self.concurrency and min(ages) > _ALL_HUNG
+        if all_hung or max(ages, default=0) > _ONE_HUNG:
+            raise Unfinished(
+                f"handler `{self.handler.name}` is hung: a call has not returned for "
+                f"{max(ages) * self.handler.timeout:.0f} s, and its timeout is "
+                f"{self.handler.timeout:g} s"
+            )
+
+    def _ages(self) -> list[float]:
+        """How long each running call has taken, in timeouts."""
+        now, running = clock.source.monotonic(), self._attempts.running.copy()
+        return [(now - began) / self.handler.timeout for began in running.values()]
+
+    async def run(self, client: Client) -> None:
+        """Receive until `stop`."""
+        handler = self.handler
+        # The broker doesn't tell a client whether another's group or exchange exists.
+        also = (AccessRefused,) if handler.is_group or handler.binding else ()
+        try:
+            await retrying(f"the queue {handler.queue}", partial(self._receive, client), also=also)
+        except Refused as error:
+            error.args = (f"handler `{handler.name}`: {error}",)
+            raise
+
+    async def stop(self, task: asyncio.Task[None]) -> None:
+        """Let the running calls end within their timeout. `task` is that of `run`."""
+        self._stopping = True
+        if self._receiver is not None:
+            self._receiver.stop()
+        while not task.done() and min(self._ages(), default=1) < 1:
+            await asyncio.wait((task,), timeout=_POLL)
+        if self._receiving and min(self._ages(), default=0) < _ALL_HUNG:
+            await asyncio.wait((task,), timeout=_LAST_ACKS)
+
+    async def _receive(self, client: Client) -> None:
+        await self._declare(client)
+        self._receiving, loop = True, BorrowedLoop()
+        try:
+            if not is_async(self.handler.function):
+                await in_daemon_thread(partial(self._receive_blocking, sync.Client(loop, client)))
+                return
+            with self._database.inbox() as inbox:
+                await self._run_receiver(client, inbox, self._attempts.call_async)
+        finally:
+            self._receiving, loop.returned = False, True
+
+    def _receive_blocking(self, client: sync.Client) -> None:
+        with self._database.inbox() as inbox:
+            self._run_receiver(client, inbox, self._attempts.call)
+
+    async def _declare(self, client: Client) -> None:
+        handler = self.handler
+        if handler.queue != client.name and not handler.is_group:
+            # The queue may exist, with other properties or another owner. If the service may not
+            # use it, the receiver says so.
+            with suppress(PreconditionFailed, AccessRefused):
+                await client.declare_queue(handler.queue)
+        # Only a group's owner may bind its queue.
+        may_bind = not handler.is_group or handler.queue.startswith(f"{client.name}/")
+        if handler.binding is not None and may_bind:
+            await client.bind(handler.binding[0], handler.queue, handler.binding[1])
+
+    def _run_receiver(self, client: Client | sync.Client, inbox: Any, call: Any) -> Any:
+        """Returns what the receiver's `run` does: for an async client, a coroutine."""
+        handler, prefetch = self.handler, SERVICE_PREFETCH * self.concurrency
+        receiver = self._receiver = client.receiver(
+            handler.queue,
+            inbox=inbox,
+            prefetch=prefetch if handler.key is None else max(prefetch, SERVICE_KEYED_PREFETCH),
+            senders=handler.senders,
+            routes=handler.routes,
+            max_size=handler.max_size,
+            max_payload=handler.max_size,  # a file would have the plaintext
+            whole_stream=True,
+            on_gap=self._count_gap,
+        )
+        receiver._on_timeout = self._attempts.timed_out  # noqa: SLF001
+        if self._stopping:
+            receiver.stop()
+        return receiver.run(
+            partial(call, inbox),
+            concurrency=self.concurrency,
+            handler_timeout=handler.timeout,
+        )
+
+    def _count_gap(self, gap: MessageGap) -> None:
+        self._metrics.count("missing_messages", self.handler.queue, amount=gap.count)

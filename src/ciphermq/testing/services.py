@@ -1,0 +1,129 @@
+"""Runs a `Service` for a test, and finds out when services have nothing left to do."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from ciphermq import sync
+from ciphermq._common.clock import now_ms
+from ciphermq.client.database.operations import query
+from ciphermq.errors import UsageError, WaitTimeout
+from ciphermq.service.runner import ServiceRunner
+from ciphermq.service.service import Service
+
+# ruff: noqa: SLF001 - a service shows its runner only to this helper and to `ciphermq run`
+
+_POLL: Final = 0.02
+_CLOSE_TIMEOUT: Final = 2.0
+"""A test may end while its broker is stopped."""
+
+_UNSETTLED: Final = (
+    "SELECT DISTINCT receivers, routing_key, again_ms = 0 FROM ciphermq_outbox_waiting"
+    " JOIN ciphermq_outbox_route r ON r.id = route WHERE due_ms <= $1::bigint"
+    " UNION SELECT receivers, routing_key, 1 = 1 FROM ciphermq_outbox_sealed"
+    " JOIN ciphermq_outbox_route r ON r.id = route"
+)
+"""The destinations with messages in the Outbox, and whether the broker still lacks some."""
+
+
+class ServiceThread:
+    """A service with an event loop of its own, so that blocking and async tests can use it."""
+
+    def __init__(self, service: Service, database: object, identity: Path, url: str) -> None:
+        self.service = service
+        self.handler_errors: list[Exception] = []
+        self._failure: BaseException | None = None
+        self._runner: ServiceRunner | None = None
+        begun = threading.Event()
+
+        async def run() -> None:
+            try:
+                with service._running(
+                    database, identity, url, close_timeout=_CLOSE_TIMEOUT
+                ) as self._runner:
+                    self._runner.on_error = self.handler_errors.append
+                    begun.set()
+                    await self._runner.run(None)
+            except BaseException as error:  # noqa: BLE001 - `check` raises it in the test
+                self._failure = error
+            finally:
+                begun.set()
+
+        self._thread = threading.Thread(target=lambda: asyncio.run(run()), daemon=True)
+        self._thread.start()
+        begun.wait()
+
+    def why_not_ready(self) -> str | None:
+        """Raises the error that has ended the service."""
+        self.check()
+        return self.service.why_not_ready()
+
+    def check(self) -> bool:
+        """Whether the service runs. Raises the error that has ended it, once."""
+        running = self._thread.is_alive()
+        if (failure := self._failure) is not None:
+            self._failure = None
+            raise failure
+        return running
+
+    def close(self) -> None:
+        """Stop the service, and wait for its end."""
+        if self._runner is not None:
+            self._runner.stop()
+        self._thread.join()
+        self.check()
+
+
+def wait_while(reason: Callable[[], str | None], timeout: float) -> None:
+    """Wait until there is no reason to, or raise `WaitTimeout` with the last one."""
+    deadline = time.monotonic() + timeout
+    while (found := reason()) is not None:
+        if time.monotonic() >= deadline:
+            raise WaitTimeout(f"after {timeout:g} s, {found}")
+        time.sleep(_POLL)
+
+
+def why_busy(
+    threads: Sequence[ServiceThread],
+    others: Sequence[Service],
+    admin: sync.Client,
+    *,
+    allow_errors: bool,
+) -> str | None:
+    """What the services still have to do; None: nothing."""
+    if not (threads or others):
+        raise UsageError("no service runs: call the broker's `run`, or name the services")
+    services = [*(each.service for each in threads if each.check()), *others]
+    runners = {each.name: each._runner for each in services if each._runner is not None}
+    calls = [each.metrics.calls for each in runners.values()]
+    reasons = (f"{each.name}: {why}" for each in services if (why := each.why_not_ready()))
+    reason = next(reasons, None) or next(_work_left(runners, admin), None)
+    for thread in threads:
+        if thread.handler_errors and not allow_errors:
+            raise thread.handler_errors.pop(0)
+        if allow_errors:
+            thread.handler_errors.clear()
+    # A handler may have added to an Outbox after that was looked at.
+    if reason is None and calls != [each.metrics.calls for each in runners.values()]:
+        return "the handlers are still busy"
+    return reason
+
+
+def _work_left(runners: dict[str, ServiceRunner], admin: sync.Client) -> Iterator[str]:
+    """Looks in the direction in which messages move, so that none is missed on its way."""
+    queues = [queue for runner in runners.values() for queue in runner.queues]
+    for name, runner in runners.items():
+        for to, queue, unsent in runner.database.read(query(_UNSETTLED, now_ms())):
+            if unsent:
+                yield f"{name} has not sent all to {to}: has the test named that identity?"
+            elif (queue or to) in queues:
+                yield f"{name} lacks a receipt of {to}: is it among that handler's senders?"
+    for queue in queues:
+        info = admin.queue_info(queue)
+        if count := info["messages_ready"] + info["messages_unacked"]:
+            yield f"the queue {queue} still has {count} messages"

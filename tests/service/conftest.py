@@ -1,0 +1,41 @@
+"""A broker, a service that sends, and each kind of database."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from ciphermq import Service
+from ciphermq._common import limits
+from ciphermq.client.receiving import handling
+from ciphermq.testing import TemporaryBroker
+
+
+@pytest.fixture
+def broker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[TemporaryBroker]:
+    """Ask for it after the database, so that its services end first."""
+    monkeypatch.setattr(limits, "NACK_BACKOFF_INITIAL", 0.01)
+    monkeypatch.setattr(handling, "REQUEUE_PAUSE_INITIAL", 0.01)
+    with TemporaryBroker() as broker:
+        with broker.connect_sync("billing") as client:
+            client.update_queue("billing", max_tries=3)
+        yield broker
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    return tmp_path / "billing.db"
+
+
+@pytest.fixture(params=["sqlite", "postgres"])
+def where(request: pytest.FixtureRequest, file: Path) -> object:
+    return file if request.param == "sqlite" else request.getfixturevalue("database").url
+
+
+@pytest.fixture
+def shop(file: Path, broker: TemporaryBroker) -> Service:
+    service = Service("shop", database="unused.db")
+    broker.run(service, database=file.with_name("shop.db"))
+    return service

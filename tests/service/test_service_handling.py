@@ -1,0 +1,180 @@
+"""What a running service does with good and bad messages."""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+import threading
+from contextlib import closing
+
+import pytest
+
+import ciphermq
+from ciphermq import Message, Receipts, Service
+from ciphermq.errors import UsageError, WaitTimeout
+from support.services import (
+    Order,
+    bill,
+    billing_service,
+    count_of,
+    dead_letters,
+    invoices,
+    place,
+    until,
+)
+
+
+def test_effect_and_answer_commit_together_or_not_at_all(where, broker, shop):
+    service, calls = billing_service(), []
+    audit = broker.connect_sync("audit")
+
+    @service.handler(senders="shop")
+    def handle(order: Order, db, message: Message):
+        calls.append((order.id, message.sender))
+        bill(order, db)
+        service.send(db, order, to="audit", receipts=False)
+        if order.id == 2:
+            raise ValueError("poison")
+        if order.id == 3:
+            message.reject("unwanted")
+
+    broker.run(service, database=where)
+    ids = place(shop, 1, 2, 3)
+    broker.wait_until_idle(allow_errors=True)
+
+    assert invoices(service) == [1]
+    assert sorted(calls) == [(each, "shop") for each in (1, 2, 2, 2, 3)]
+    assert [shop.state(each).status for each in ids] == ["done", "rejected", "rejected"]
+    assert sorted(dead_letters(broker)) == [("tries", ""), ("unwanted", "")]
+    answers = [(each.text, each.content_type) for each in audit.fetch(messages=9)]
+    assert answers == [('{"id":1}', "application/json")]
+    assert count_of(service, 'handled_messages_total{queue="billing"}') == 1
+    assert count_of(service, 'failed_attempts_total{queue="billing"}') == 3
+    assert count_of(service, 'rejected_messages_total{queue="billing",reason="tries"}') == 1
+
+
+def test_requeues_use_up_no_attempts(file, broker, shop):
+    service = billing_service()
+    errors = [ValueError(), ValueError(), *(ciphermq.Requeue("down") for _ in range(4))]
+
+    @service.handler(senders="*")
+    def handle(order: Order, db):
+        if errors:
+            raise errors.pop()
+        bill(order, db)
+
+    broker.run(service, database=file)
+    place(shop, 1)
+    broker.wait_until_idle(allow_errors=True)
+    assert (invoices(service), errors) == ([1], [])
+
+
+def test_what_is_not_expected_is_refused_without_its_content(file, broker, caplog):
+    caplog.set_level(logging.DEBUG, "ciphermq")
+    service = billing_service()
+    service.handler(senders="shop", max_size=100)(bill)
+    broker.run(service, database=file)
+    shop, admin = broker.connect_sync("shop"), broker.connect_sync("admin")
+    shop.declare_exchange("other", "fanout")
+    admin.bind("other", "billing")
+
+    shop.sender("billing").send('{"id": "top secret"}')
+    shop.sender("billing").send('{"id": 1}' + " " * 100)
+    shop.sender("billing", exchange="other").send('{"id": 2}')
+    broker.connect_sync("intern").sender("billing").send('{"id": 3}')
+    shop.sender("billing").send('{"id": 4}')
+    broker.wait_until_idle(allow_errors=True)
+
+    assert invoices(service) == [4]
+    dead = dead_letters(broker)
+    assert len(dead) == 4
+    assert ("invalid-payload", "") in dead
+    assert "top secret" not in repr([vars(each) for each in caplog.records])
+
+
+def test_named_queue_group_and_exchange(file, broker, shop):
+    with broker.connect_sync("shop") as client:
+        client.groups.create("shop/orders", ["billing"])
+    with broker.connect_sync("billing") as client:
+        client.declare_exchange("news", "topic")
+    service = billing_service()
+    service.handler(senders="shop", queue="urgent")(bill)
+    service.handler(senders="shop", group="shop/orders")(bill)
+    service.handler(senders="billing", exchange="news", routing_key="order.*")(bill)
+    broker.run(service, database=file)
+
+    ids = place(shop, 1, queue="urgent") + place(shop, 2, to="shop/orders")
+    with pytest.raises(UsageError, match="receipts=False"):
+        place(service, 9, exchange="news", routing_key="order.new")
+    place(service, 3, exchange="news", routing_key="order.new", receipts=False)
+    broker.wait_until_idle()
+    assert invoices(service) == [1, 2, 3]
+    assert [shop.state(each).status for each in ids] == ["done", "done"]
+
+
+def test_a_lost_message_is_reported_as_a_gap(file, broker):
+    service = billing_service()
+    service.handler(senders="shop")(bill)
+    broker.run(service, database=file)
+    sender, admin = broker.connect_sync("shop").sender("billing"), broker.connect_sync("admin")
+    sender.send('{"id": 1}')
+    broker.wait_until_idle()
+    admin.pause_queue("billing")
+    sender.send('{"id": 2}')
+    admin.purge("billing")
+    admin.resume_queue("billing")
+    sender.send('{"id": 3}')
+    until(lambda: count_of(service, 'missing_messages_total{queue="billing"}') == 1)
+
+
+def test_it_warns_of_a_silent_peer_and_of_another_consumer(file, broker, caplog):
+    service = billing_service(receipts=Receipts(resend_after=0.1, max_attempts=None))
+    service.handler(senders="shop")(bill)
+    broker.identity("audit")
+    broker.run(service, database=file)
+    place(service, 1, to="audit")
+    until(lambda: "returns no receipts" in caplog.text)
+    assert "another consumer" not in caplog.text
+    with broker.connect_sync("billing").receiver():
+        until(lambda: "another consumer" in caplog.text)
+
+
+def test_two_services_cant_share_an_outbox(where, broker):
+    broker.run(billing_service(), database=where)
+    with pytest.raises(UsageError, match="'billing'.*'stock'"):
+        broker.run(Service("stock", database=where), database=where)
+
+
+def test_a_stop_lets_the_running_handler_commit(file, broker, shop):
+    service, begun = billing_service(), threading.Event()
+
+    @service.handler(senders="shop")
+    def handle(order: Order, db):
+        begun.set()
+        until(lambda: service.why_not_ready() == "the service is stopping")
+        bill(order, db)
+
+    broker.run(service, database=file)
+    (message_id,) = place(shop, 1)
+    until(begun.is_set)
+    service.stop()
+    until(lambda: shop.state(message_id).status == "done")
+    with closing(sqlite3.connect(file, timeout=120)) as db:
+        assert db.execute("SELECT id FROM invoices").fetchall() == [(1,)]
+
+
+def test_a_test_sees_the_handlers_error_and_what_is_stuck(file, broker, shop):
+    service = billing_service()
+
+    @service.handler(senders="shop")
+    def handle(order: Order, db):
+        invoices(service)  # a second transaction
+
+    broker.run(service, database=file)
+    place(shop, 1)
+    with pytest.raises(UsageError, match="`db`"):
+        broker.wait_until_idle()
+    broker.wait_until_idle(allow_errors=True)
+    place(shop, 2, to="nobody")
+    with pytest.raises(WaitTimeout, match="nobody"):
+        broker.wait_until_idle(timeout=0)

@@ -1,0 +1,126 @@
+"""A service on PostgreSQL: each kind of pool, replicas, and outages."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import AsyncExitStack
+from functools import partial
+
+import asyncpg
+import psycopg_pool
+import pytest
+import sqlalchemy
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import sessionmaker
+
+from ciphermq import PostgresInbox, Service
+from ciphermq.service import postgres
+from support.databases import url_of
+from support.postgres import database_link
+from support.services import Order, bill, billing_service, count_of, invoices, place, until
+
+PATH = {"options": "-csearch_path=own"}
+SETTINGS = {"server_settings": {"search_path": "own"}}
+
+
+async def pool_of(kind: str, url: str, stack: AsyncExitStack) -> object:
+    """A way into the schema `own`."""
+    if kind.endswith("url"):
+        return f"{url}?options=-csearch_path%3Down"
+    if kind == "asyncpg":
+        return await stack.enter_async_context(asyncpg.create_pool(url, min_size=0, **SETTINGS))
+    if kind == "pool":
+        return psycopg_pool.ConnectionPool(url, kwargs=PATH, open=False)
+    if kind == "async-pool":
+        return psycopg_pool.AsyncConnectionPool(url, kwargs=PATH, open=False)
+    if kind.startswith("async"):
+        engine = create_async_engine(url.replace(":", "+asyncpg:", 1), connect_args=SETTINGS)
+        stack.push_async_callback(engine.dispose)
+        return async_sessionmaker(engine) if "session" in kind else engine
+    engine = sqlalchemy.create_engine(url.replace(":", "+psycopg:", 1), connect_args=PATH)
+    stack.callback(engine.dispose)
+    return sessionmaker(engine) if "session" in kind else engine
+
+
+KINDS = ("url", "pool", "engine", "session")
+
+
+@pytest.mark.parametrize("kind", [*KINDS, *(f"async-{each}" for each in KINDS), "asyncpg"])
+async def test_handlers_run_concurrently_on_each_kind_of_pool(kind, database, broker):
+    database.execute("CREATE SCHEMA own; CREATE TABLE own.invoices (id integer)")
+    service = Service("billing", database=database.url, identity=broker.identity("billing"))
+    sql = sqlalchemy.text if kind.endswith(("engine", "session")) else str
+    threads, tasks = threading.Barrier(2, timeout=60), asyncio.Barrier(2)
+
+    def plain(order: Order, db):
+        threads.wait()
+        db.execute(sql(f"INSERT INTO invoices VALUES ({order.id})"))
+
+    async def coroutine(order: Order, db):
+        await tasks.wait()
+        await db.execute(sql(f"INSERT INTO invoices VALUES ({order.id})"))
+
+    service.handler(senders="billing")(coroutine if kind.startswith("async") else plain)
+    async with AsyncExitStack() as stack:
+        stack.callback(database.execute, "DROP SCHEMA own CASCADE")
+        pool = await pool_of(kind, database.url, stack)
+        await stack.enter_async_context(service.lifespan(database=pool))
+        if kind.startswith("async"):
+            async with service.transaction() as db:
+                ids = [await service.send_async(db, Order(each), to="billing") for each in (1, 2)]
+        else:
+            ids = await asyncio.to_thread(place, service, 1, 2)
+        await asyncio.to_thread(broker.wait_until_idle, service)
+        assert sorted(database.rows("SELECT id FROM own.invoices")) == [(1,), (2,)]
+        assert [service.state(each).status for each in ids] == ["done", "done"]
+        assert database.rows("SELECT 1 FROM pg_tables WHERE schemaname = 'public'") == []
+
+
+def test_replicas_share_the_work_and_the_relay(database, broker):
+    replicas = [billing_service(), billing_service()]
+    for service in replicas:
+        service.handler(senders="billing")(bill)
+        broker.run(service, database=database.url)
+    place(replicas[1], *range(10))
+    broker.drop_connections()
+    replicas[0].stop()
+    place(replicas[1], *range(10, 20))
+    broker.wait_until_idle()
+    assert invoices(replicas[1]) == list(range(20))
+
+
+async def test_it_waits_for_its_database_at_no_cost_in_attempts(
+    database, broker, shop, caplog, monkeypatch
+):
+    monkeypatch.setattr(postgres, "PostgresInbox", partial(PostgresInbox, timeout=2))
+    service, begun, down = billing_service(), threading.Event(), threading.Event()
+    eventually = partial(asyncio.to_thread, until)
+
+    @service.handler(senders="shop")
+    def handle(order: Order, db):
+        begun.set()
+        until(down.is_set)
+        bill(order, db)
+
+    async with database_link(database.server.port) as link:
+        link.switch(None)
+        url = url_of(database.name, link.port)
+        task = asyncio.create_task(service.run(database=url, identity=broker.identity("billing")))
+        try:
+            await eventually(lambda: "waits for its database" in caplog.text)
+            link.switch(database.server.port)
+            place(shop, 1)
+            await eventually(begun.is_set)
+            link.switch(None)
+            caplog.clear()
+            down.set()
+            await eventually(lambda: "waits for the queue" in caplog.text)
+            await eventually(service.why_not_ready)
+            link.switch(database.server.port)
+            await asyncio.to_thread(broker.wait_until_idle, service)
+            assert count_of(service, 'failed_attempts_total{queue="billing"}') == 0
+        finally:
+            service.stop()
+            await task
+    assert database.rows("SELECT id FROM invoices") == [(1,)]

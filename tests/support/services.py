@@ -1,0 +1,54 @@
+"""What the tests of `Service` share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from ciphermq import Service
+from ciphermq.testing import TemporaryBroker
+from ciphermq.testing.services import wait_while
+
+
+@dataclass
+class Order:
+    id: int
+
+
+def billing_service(**options: Any) -> Service:
+    """A service with the table `invoices`, and no handler yet."""
+    service = Service("billing", database="unused.db", **options)
+    service.on_start(lambda db: db.execute("CREATE TABLE IF NOT EXISTS invoices (id integer)"))
+    return service
+
+
+def bill(order: Order, db: Any) -> None:
+    db.execute(f"INSERT INTO invoices VALUES ({order.id})")
+
+
+def invoices(service: Service) -> list[int]:
+    with service.transaction() as db:
+        return sorted(row[0] for row in db.execute("SELECT id FROM invoices"))
+
+
+def place(shop: Service, *numbers: int, **where: Any) -> list[str]:
+    """Send orders in one transaction, by default to billing."""
+    with shop.transaction() as db:
+        return [shop.send(db, Order(each), **{"to": "billing"} | where) for each in numbers]
+
+
+def dead_letters(broker: TemporaryBroker, queue: str = "billing") -> list[tuple[str, str]]:
+    """The reason and the detail of each."""
+    with broker.connect_sync("billing") as client:
+        return [(each.dead.reason, each.dead.detail) for each in client.fetch(f"dead.{queue}", 99)]
+
+
+def count_of(service: Service, series: str) -> float:
+    """The value of a running service's metric, named without its prefix and with its labels."""
+    lines = service._runner.metrics.page(ready=True).decode().splitlines()
+    return float(dict(line.rsplit(" ", 1) for line in lines)[f"ciphermq_service_{series}"])
+
+
+def until(condition: Callable[[], object]) -> None:
+    wait_while(lambda: None if condition() else "the condition doesn't hold", 120)
