@@ -141,7 +141,7 @@ def test_it_warns_of_a_silent_peer_and_of_another_consumer(file, broker, caplog)
 
 def test_two_services_cant_share_an_outbox(where, broker):
     broker.run(billing_service(), database=where)
-    with pytest.raises(UsageError, match="'billing'.*'stock'"):
+    with pytest.raises(UsageError, match=r"'billing'.*'stock'"):
         broker.run(Service("stock", database=where), database=where)
 
 
