@@ -15,7 +15,7 @@ import pytest
 import typer.main
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*/*.md")])
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
@@ -50,10 +50,11 @@ def test_python_is_python(page: Path) -> None:
             compile(block, name_of(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
-def test_every_page_is_in_the_index() -> None:
-    linked = set(re.findall(r"\]\(([^)#\s]+\.md)", (ROOT / "docs" / "README.md").read_text()))
+def test_every_page_is_in_the_navigation_once() -> None:
+    linked = re.findall(r"^- \[.+?\]\(([^)#]+)\)", (ROOT / "docs/README.md").read_text(), re.M)
     pages = {str(page.relative_to(ROOT / "docs")) for page in PAGES if "docs" in page.parts}
-    assert pages - linked == {"README.md"}
+    assert pages - set(linked) == {"README.md"}
+    assert [page for page in linked if linked.count(page) > 1] == []
 
 
 def test_pages_named_outside_of_the_documentation_exist() -> None:
