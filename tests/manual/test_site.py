@@ -49,5 +49,5 @@ def test_a_broken_link_fails_the_build(
 ) -> None:
     with pytest.raises(SystemExit) as failure:
         build(repository(tmp_path, f"[Link]({target})"), tmp_path / "site")
-    assert "missing" in "".join([str(failure.value), *capfd.readouterr()])
+    assert "page.md" in "".join([str(failure.value), *capfd.readouterr()])
     assert not (tmp_path / "site").exists()
