@@ -1,4 +1,4 @@
-"""Sealed AMQP messages against `tests/vectors/amqp.json`, as docs/guides/sealed-amqp.md says."""
+"""Sealed AMQP messages against `tests/vectors/amqp.json`, by docs/internals/sealed-amqp.md."""
 
 from __future__ import annotations
 

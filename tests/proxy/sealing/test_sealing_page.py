@@ -1,4 +1,4 @@
-"""The commands and the program of docs/guides/sealed-amqp.md do what the page says."""
+"""The commands and the programs of the guides to sealed AMQP do what the pages say."""
 
 from __future__ import annotations
 
@@ -16,10 +16,12 @@ import pytest
 import ciphermq.sync
 from ciphermq.testing.processes import free_port
 from support.background import background_broker
+from support.pages import DOCS
 from support.rabbitmq import Node, Vhost
 
-PAGE = (Path(__file__).resolve().parents[3] / "docs/guides/sealed-amqp.md").read_text()
-PROGRAM, CARRIER, RECEIVER = re.findall(r"^```python\n(.*?)^```$", PAGE, re.M | re.S)
+PAGE = (DOCS / "guides/sealed-amqp.md").read_text()
+PYTHON = (DOCS / "guides/sealed-amqp-python.md").read_text()
+PROGRAM, CARRIER, RECEIVER = re.findall(r"^```python\n(.*?)^```$", PYTHON, re.M | re.S)
 
 
 def test_the_page(tmp_path: Path, blue: Node) -> None:
