@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 
 import pytest
 from cryptography import x509
@@ -92,9 +93,12 @@ async def test_two_members_share_a_queue_and_one_is_killed(
     assert group.clients == ("alice", "bob", "carol")
     doomed = await join("carol")
     got: list[str] = []
-    async with doomed.receiver(GROUP, prefetch=1) as first, bob.receiver(GROUP) as second:
-        await asyncio.gather(*(shop.sender(GROUP).send(str(number)) for number in range(20)))
+    async with doomed.receiver(GROUP, prefetch=1) as first, AsyncExitStack() as later:
+        # Bob subscribes afterwards: the first subscriber can get all twenty messages.
+        await shop.sender(GROUP).send("0")
         held = await first.next()
+        second = await later.enter_async_context(bob.receiver(GROUP))
+        await asyncio.gather(*(shop.sender(GROUP).send(str(number)) for number in range(1, 20)))
         assert held is not None
         assert (held.sender, held.verified) == ("shop", True)
         doomed._context.connection.url = f"cmq://127.0.0.1:{free_port()}"  # it never comes back
