@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import shutil
 import ssl
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from ciphermq.cli.broker import archive
 from ciphermq.client import connect
 from ciphermq.client.identity import bundle, enrol, files
 from ciphermq.client.identity.identity import Identity
@@ -44,6 +47,20 @@ async def test_they_outlast_a_brokers_restart(made: Deployment) -> None:
         async with connect(broker.url, identity=made.load("alice")) as alice:
             await alice.register_key()
         await broker.restart()
+        assert_only_revocations_count(made, broker.server._tls.verifier())
+
+
+async def test_a_backup_has_those_that_were_forwarded(made: Deployment, tmp_path: Path) -> None:
+    made.load("alice").install_crl(revoking(made, "eve").der)
+    async with (
+        running_broker(made, on=taking_crls()) as broker,
+        connect(broker.url, identity=made.load("alice")) as alice,
+    ):
+        await alice.register_key()
+    await asyncio.to_thread(archive.back_up, made.config, tmp_path / "backup")
+    shutil.rmtree(made.server_dir)
+    archive.restore(tmp_path / "backup", made.server_dir)
+    async with running_broker(made, on=taking_crls()) as broker:
         assert_only_revocations_count(made, broker.server._tls.verifier())
 
 
@@ -92,6 +109,8 @@ def test_running_zeromq_contexts_count_them(made: Deployment) -> None:
     with pytest.raises(ssl.SSLCertVerificationError, match="revoked") as refusal:
         shake_hands(eve, server)
     assert "revoked" in str(tls_errors.explain(refusal.value, tls_errors.Role.CLIENT, ""))
+    made.load("bob").install_crl(revoking(made, "eve").der)
+    shake_hands(client_context(identity=made.identity("bob")), server)  # a new context works too
     made.load("alice").install_crl(revoking(made, "server").der)
     alice.look()
     with pytest.raises(ssl.SSLCertVerificationError, match="revoked"):

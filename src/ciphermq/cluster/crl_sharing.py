@@ -105,11 +105,20 @@ class SharedCrls:
         self._rows, self._postdated = rows, postdated
 
     def _with_postdated(self) -> list[RevocationList]:
-        """Return the CRLs in use, with the revocations of the database's postdated ones."""
+        """Return the CRLs in use, with the revocations of the database's postdated ones.
+
+        A server whose clock is ahead stores such a CRL in the row of the valid one.
+        """
+        found = [row.crl for row in self._postdated.values() if row.crl]
+        now_ms = self._now_ms()
+        found += [
+            row.crl for row in self._rows.values() if row.crl and row.crl.is_postdated(now_ms)
+        ]
         return [
-            own.with_revocations_of(row.crl)
+            own.with_revocations_of(crl)
             for own in self._tls.verifier().revocation_lists
-            if (row := self._postdated.get(own.issuer)) and row.crl
+            for crl in found
+            if crl.issuer == own.issuer
         ]
 
     async def _write_postdated(self, crl: RevocationList) -> None:

@@ -40,7 +40,7 @@ def crl_cache_path(settings: ServerSettings, config: Path | None, *, shared: boo
     in its `crl_path`.
     """
     path = settings.storage.directory / CRL_CACHE
-    exists = any(map(os.path.exists, [path, *copy_paths(settings, config)]))
+    exists = any(map(os.path.exists, [path, postdated_path(path), *copy_paths(settings, config)]))
     return path if settings.tls.crl_path is not None and (shared or exists) else None
 
 
@@ -76,13 +76,13 @@ def write_copy(copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
 def write_postdated(cache: Path, copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
     """Store the postdated CRLs whose revocations `crls` include. Raises `IdentityError`."""
     if postdated := [crl.postdated for crl in crls if crl.postdated]:
-        write_copy([_postdated_path(path) for path in copies], postdated)
-        crl_file.write(_postdated_path(cache), postdated)
+        write_copy([postdated_path(path) for path in copies], postdated)
+        crl_file.write(postdated_path(cache), postdated)
 
 
 def use_postdated(verifier: ChainVerifier, cache: Path, copies: Sequence[Path]) -> None:
     """Count the revocations that `write_postdated` has stored, unless a later CRL is in use."""
-    for path in filter(os.path.exists, map(_postdated_path, [cache, *copies])):
+    for path in filter(os.path.exists, map(postdated_path, [cache, *copies])):
         try:
             for crl in crl_file.read(path, verifier.authorities):
                 verifier.add_revocations(crl)
@@ -90,7 +90,7 @@ def use_postdated(verifier: ChainVerifier, cache: Path, copies: Sequence[Path]) 
             _log.error("the cached CRLs can't be read", reason=str(error))
 
 
-def _postdated_path(cache: Path) -> Path:
+def postdated_path(cache: Path) -> Path:
     # A file of its own, since earlier releases would use such a CRL in place of the valid one.
     return cache.with_name(cache.name + ".postdated")
 
@@ -98,6 +98,7 @@ def _postdated_path(cache: Path) -> Path:
 def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> None:
     """Replace the CRLs in the file `target` with the broker's cached ones, where those are newer.
 
+    Postdated CRLs whose revocations still count go into `postdated_path(target)`.
     Raises `IdentityError` or `OSError`.
     """
     if (cache := crl_cache_path(settings, config, shared=False)) is None:
@@ -107,4 +108,6 @@ def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> Non
     before = verifier.revocation_lists
     use_cached_crls(verifier, cache, copy_paths(settings, config))
     if verifier.revocation_lists is not before:
-        crl_file.write(target, [crl.postdated or crl for crl in verifier.revocation_lists])
+        crl_file.write(target, verifier.revocation_lists)
+    use_postdated(verifier, cache, copy_paths(settings, config))
+    write_postdated(target, (), verifier.revocation_lists)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from ciphermq._common import disk, textfile
 from ciphermq.errors import StoreError, UsageError
-from ciphermq.server.crl_cache import CRL_CACHE
+from ciphermq.server.crl_cache import CRL_CACHE, postdated_path
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.settings.server import ENVIRONMENT_DELIMITER, ENVIRONMENT_PREFIX
 
@@ -101,6 +101,8 @@ class Placement:
             return self.catalog
         if name == CRL and self._has_crl:
             return self.data / CRL_CACHE  # the broker uses the newer of the two
+        if name == postdated_path(Path(CRL)).name:
+            return postdated_path(self.data / CRL_CACHE)
         if name in self._paths and name != _DATA:
             return self._paths[name]
         directory, _, file = name.partition("/")
