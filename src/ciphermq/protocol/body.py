@@ -283,6 +283,11 @@ class Messages:
         return _replace_first(self._plaintext, len(self), self._first, layout)
 
     @property
+    def memory(self) -> tuple[int, int]:
+        """The `id` and the size of the buffer that this keeps alive. A batch's parts share one."""
+        return id(self._plaintext), len(self._plaintext)
+
+    @property
     def sizes(self) -> Sequence[int]:
         """The bytes of each payload."""
         return self._sizes

@@ -358,6 +358,11 @@ class BrokerConnection:
         """Whether every ack and nack has been confirmed."""
         return self._acks_confirmed >= self._acks_sent and not self._nacks
 
+    async def wait_for_nacks(self) -> None:
+        """Wait until the nacks so far are answered, or the connection has ended."""
+        if self._nacks:
+            await asyncio.wait(list(self._nacks))
+
     async def wait_settled(self, limit: float) -> None:
         """Wait until `settled`.
 

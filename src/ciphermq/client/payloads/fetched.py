@@ -27,6 +27,11 @@ class FetchedPayload(Messages):
         self.file = None if isinstance(content, bytes) else content
         self._size = size
 
+    @property
+    def memory(self) -> tuple[int, int]:
+        """See `Messages`. A file counts too, so that a bound on memory also bounds the files."""
+        return id(self), self._size
+
     def payload(self, index: int) -> bytes:
         """See `Messages`. Raises `UsageError` for a payload in a file."""
         if self.file is not None:

@@ -104,6 +104,7 @@ class BatchAcks:
         "delivery",
         "in_transaction",
         "nacked",
+        "on_requeue",
         "open",
         "origin",
         "timed_out",
@@ -125,6 +126,9 @@ class BatchAcks:
         """Messages that the application has nacked, released or rejected."""
         self.timed_out: Bitmap = 0
         """Messages whose handlers have timed out, so that no transaction may complete them."""
+        self.on_requeue: Callable[[BatchAcks, Bitmap, float | None, bool], bool] | None = None
+        """Is offered each requeue, with its delay and `tried`. True: it retries the messages
+        itself, so they stay unacked at the broker."""
         self.delivery = delivery
         self._flusher = flusher
         flusher.hold(self)
@@ -160,10 +164,38 @@ class BatchAcks:
                 self.open ^= bits
                 self.nacked |= bits
                 nack = self.delivery.nack
-                self._fail(bits, partial(nack, bits, requeue=requeue, reason=reason, detail=detail))
-                if not requeue:
+                send = partial(nack, bits, requeue=requeue, reason=reason, detail=detail)
+                if requeue:
+                    self._requeue(bits, send, None, tried=True)
+                else:
+                    self._fail(bits, send)
                     self._flusher.receipt(self.origin, bits, rejected=True)
                 self._flusher.note(self)
+
+    def _requeue(
+        self,
+        bits: Bitmap,
+        send: Callable[[], None],
+        delay: float | None,
+        *,
+        tried: bool,
+        block: bool = True,
+    ) -> None:
+        if self.on_requeue is not None and self.on_requeue(self, bits, delay, tried):
+            return
+        if tried:
+            self._fail(bits, send, block=block)
+        else:
+            send()
+
+    def redelivery(self, bits: Bitmap) -> BatchAcks:
+        """A new state for messages that `on_requeue` keeps. The last attempt can't settle them."""
+        origin = msgspec.structs.replace(
+            self.origin, redelivered=True, redeliveries=self.origin.redeliveries + 1
+        )
+        again = BatchAcks(origin, bits, self.delivery, self._flusher)
+        again.on_requeue = self.on_requeue
+        return again
 
     def _fail(self, bits: Bitmap, send: Callable[[], None], *, block: bool = True) -> None:
         numbers = self._flusher.numbers
@@ -191,14 +223,12 @@ class BatchAcks:
                 self.open ^= bits
                 self.nacked |= bits
                 send = partial(self.delivery.requeue_later, bits, delay=delay, tried=tried)
-                if tried:
-                    self._fail(bits, send)
-                else:
-                    send()
+                self._requeue(bits, send, delay, tried=tried)
                 self._flusher.note(self)
 
-    def take_away(self, bits: Bitmap, *, tried: bool) -> None:
+    def take_away(self, bits: Bitmap, *, tried: bool, reason: str = "") -> None:
         """Requeue these messages in place of the application, or ack them if they are committed.
+        With a `reason`, they are rejected instead of requeued.
 
         The caller has the lock. This never waits for the Inbox, which a handler may be using.
         """
@@ -206,12 +236,14 @@ class BatchAcks:
         bits = bits & self.open | early
         self.open &= ~bits
         self.acked = self.acked & ~early | bits & self.committed
-        if bits := bits & ~self.committed:
+        bits &= ~self.committed
+        if bits and reason:
+            send = partial(self.delivery.nack, bits, requeue=False, reason=reason, detail="")
+            self._fail(bits, send, block=False)
+            self._flusher.receipt(self.origin, bits, rejected=True)
+        elif bits:
             send = partial(self.delivery.requeue_later, bits, delay=None, tried=tried)
-            if tried:
-                self._fail(bits, send, block=False)
-            else:
-                send()
+            self._requeue(bits, send, None, tried=tried, block=False)
         self._flusher.taken_away(self)
 
     def begin_transaction(self, bits: Bitmap) -> Bitmap:
@@ -317,6 +349,18 @@ class AckFlusher:
             if not settling.delivery.lost:
                 bits |= settling.open | settling.acked
         return bits
+
+    def settle_twins(self, origin: DeliveryInfo, bits: Bitmap, delivery: DeliveryHolder) -> None:
+        """Settle the second copies of `unacked` messages.
+
+        They are requeued, since the broker may have taken the first delivery back. It takes none
+        back from a receiver that retries in place, where a copy could outlast its attempts.
+        """
+        held = self._by_batch.get(_batch_of(origin), ())
+        if any(each.on_requeue is not None for each in held):
+            delivery.ack(bits)
+        else:
+            delivery.nack(bits, requeue=True, reason="", detail="")
 
     def has_unflushed(self, origin: DeliveryInfo, bits: Bitmap) -> bool:
         """Whether the ack of one of these messages waits for the Inbox's commit."""

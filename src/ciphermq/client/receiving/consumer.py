@@ -158,6 +158,11 @@ class QueueSubscription:
             if consumer.connection.alive:
                 consumer.renew()
 
+    async def wait_for_nacks(self) -> None:
+        """Wait until the nacks so far are answered, or their connections have ended."""
+        for consumer in list(self._consumers):
+            await consumer.connection.wait_for_nacks()
+
     def set_prefetch(self, prefetch: int) -> None:
         """Allow `prefetch` unacked messages from now on."""
         self._prefetch = prefetch

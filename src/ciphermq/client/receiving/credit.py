@@ -40,12 +40,15 @@ class CreditWindow:
         """Given to the broker and not used yet. Below zero when the last batch had more."""
         self.unacked = 0
         """Messages that were delivered and are not settled."""
+        self.eager = False
+        """Whether to give any missing credit once the broker has none. Otherwise messages that stay
+        unacked would end the deliveries when they fill half of the prefetch."""
 
     def successor(self) -> CreditWindow:
         """The credit of the same receiver's next consumer, which already knows the messages'
         size."""
         credit = CreditWindow(self._prefetch, self._budget)
-        credit._average, credit._step = self._average, self._step
+        credit._average, credit._step, credit.eager = self._average, self._step, self.eager
         return credit
 
     def change(self, prefetch: int) -> int:
@@ -55,7 +58,7 @@ class CreditWindow:
 
     def open(self) -> int:
         """The credit to begin with."""
-        self.promised = self._target()
+        self.promised = self.target()
         return self.promised
 
     def delivered(self, messages: int, size: int) -> None:
@@ -82,16 +85,20 @@ class CreditWindow:
     def top_up(self) -> int:
         """The credit to give now: all that is missing, once that is half of the target or step, or
         an eighth of it and a large batch."""
-        target = self._target()
+        target = self.target()
         # A batch may exceed the credit. That debt counts too: the broker deducts it first.
         missing = target - self.promised - self.unacked
         parts = 8 if missing * self._average >= _LARGE else 2
-        if missing <= 0 or missing * parts < min(target, self._step):
+        if missing <= 0 or (
+            missing * parts < min(target, self._step)
+            and not (self.eager and self.promised <= 0 < target - self.unacked)
+        ):
             return 0
         self.promised += missing
         return missing
 
-    def _target(self) -> int:
+    def target(self) -> int:
+        """How many messages may be unacked now."""
         if not self._average:
             return min(self._prefetch, FIRST_CREDIT)
         return min(self._prefetch, max(1, int(self._budget / self._average)))

@@ -143,6 +143,7 @@ class GapWatch:
         self._queue = counts.queue
         self._inbox = inbox
         self._options = options
+        self.timeout = options.timeout
         self._strict = options.whole_stream is True
         self._off = options.whole_stream is False or self._queue.startswith(ids.DEAD_PREFIX)
         if ids.group_owner(self._queue) and not (self._strict or isinstance(inbox, RemoteInbox)):
@@ -356,7 +357,7 @@ class GapWatch:
         now = clock.source.monotonic()
         # By default, time without a connection doesn't count, nor does time in which the
         # application blocks.
-        passed, timeout = now - self._checked_at, self._options.timeout
+        passed, timeout = now - self._checked_at, self.timeout
         self._waited += passed if self._strict else min(passed, 2 * _SLOWEST)
         self._checked_at = now
         # Each number has its own deadline: a message that arrives late must not delay the others.

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import enum
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, SupportsIndex
 
@@ -27,6 +27,8 @@ REQUEUE_PAUSE_INITIAL: Final = 1.0  # limit
 REQUEUE_PAUSE_MAX: Final = 30.0  # limit
 """The longest such pause, so that work goes on soon after a database is back."""
 
+KeyFunction = Callable[[Message], Hashable]
+
 _NOT_RUN: Final = (CoroutineType, GeneratorType, AsyncGeneratorType)
 
 _DATABASE_FAILED: Final = {5, 8, 10, 13, 14}
@@ -34,21 +36,31 @@ _DATABASE_FAILED: Final = {5, 8, 10, 13, 14}
 READONLY, IOERR, FULL, CANTOPEN."""
 
 
-def check_handler(handler: Callable[..., object], *, awaited: bool) -> None:
-    """Raise `UsageError` for a function whose body a call does not run: its messages would count as
-    done. `awaited`: its result is awaited."""
-    given: object = handler
+def _check_takes_message(argument: str, given: object) -> None:
     if not callable(given):
         raise UsageError(
-            f"handler must be a function that takes a message, not a {type(given).__name__}"
+            f"{argument} must be a function that takes a message, not a {type(given).__name__}"
         )
     try:
         # A decorator may supply further arguments of the function that it wraps.
-        inspect.signature(handler, follow_wrapped=False).bind(None)
+        inspect.signature(given, follow_wrapped=False).bind(None)
     except TypeError as error:
-        raise UsageError(f"handler can't be called with a message alone: {error}") from None
+        raise UsageError(f"{argument} can't be called with a message alone: {error}") from None
     except ValueError:
         pass  # some built-in functions have no signature
+
+
+def check_key(key: KeyFunction) -> None:
+    """Raise `UsageError` for a `key` of `run` that would fail for every message."""
+    _check_takes_message("key", key)
+    if _is_async(key):
+        raise UsageError("key must be a plain function, not an `async def`: it is not awaited")
+
+
+def check_handler(handler: Callable[..., object], *, awaited: bool) -> None:
+    """Raise `UsageError` for a function whose body a call does not run: its messages would count as
+    done. `awaited`: its result is awaited."""
+    _check_takes_message("handler", handler)
     for function in (handler, getattr(handler, "__call__", None)):  # noqa: B004 - that of its class
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise UsageError("a handler can't `yield`: its body would never run")
@@ -96,13 +108,13 @@ def check_run(
     return seconds
 
 
-def check_result(result: object) -> None:
+def check_result(result: object, function: str = "handler") -> None:
     """Raise `UsageError` for work that has not run: a lambda, say, called a coroutine function."""
     if isinstance(result, _NOT_RUN):
         if isinstance(result, CoroutineType):
             result.close()  # avoids a warning as well
         raise UsageError(
-            f"the handler returned a {type(result).__name__}, whose body has not run: the "
+            f"the {function} returned a {type(result).__name__}, whose body has not run: the "
             "message stays in the queue"
         )
 

@@ -292,6 +292,17 @@ class Message:
         return f"<Message {self.id} from {self.sender or 'an unknown sender'}>"
 
 
+def redelivery_of(message: Message) -> Message:
+    """The message for its next attempt in this receiver, unsettled."""
+    settling = message.settling.redelivery(message.bits)
+    return Message(message.index, message._messages, settling.origin, settling)  # noqa: SLF001
+
+
+def memory_of(message: Message) -> tuple[int, int]:
+    """See `Messages.memory`."""
+    return message._messages.memory  # noqa: SLF001
+
+
 class Batch(Sequence[Message]):
     """A sequence of the `Message` objects that were sealed together and delivered to this receiver.
 

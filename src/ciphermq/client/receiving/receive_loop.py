@@ -61,6 +61,10 @@ class ReceiveLoop:
         """The application waits for the next message, and there is none."""
         self.suspended = False
         """No message is to be taken. A driver's thread may set this, before `requeue_unstarted`."""
+        self.full = False
+        """The scheduler has no capacity for more messages, so no delivery is to be opened."""
+        self.timeout_held = False
+        """See `hold_timeout`."""
         self._known: Batches = []
         """The last manifests that an Inbox on another machine knows as done."""
         self.skips_payload: Callable[[UnsealedBatch], bool] = (
@@ -85,7 +89,7 @@ class ReceiveLoop:
         A step raises `WaitTimeout` at the `deadline`, and returns after `longest_wait` seconds.
         """
         buffer, arrivals = self.buffer, self._arrivals
-        if self.suspended:
+        if self.suspended or self.full:
             buffer.flush_acks()
             return self._receive(True, None, None)
         if arrivals.waiting or buffer.unadmitted:
@@ -109,6 +113,12 @@ class ReceiveLoop:
         due = buffer.next_due()
         return self._receive(True, longest_wait if due is None else due, deadline)
 
+    def hold_timeout(self, held: bool) -> None:
+        """Stop the receiver's timeout while the scheduler has work, and restart it afterwards."""
+        if self._timeout is not None and held != self.timeout_held:
+            self._earliest_deadline = clock.source.monotonic() + self._timeout
+            self.timeout_held = held
+
     # --- steps, in the client's event loop ------------------------------------------------------
 
     async def _receive(self, wait: bool, due: float | None, deadline: float | None) -> None:
@@ -119,7 +129,7 @@ class ReceiveLoop:
                     self._owes_credit = False
                     source.feed.resume()
                 left = None
-                if deadline is not None:
+                if deadline is not None and not self.timeout_held:
                     deadline = max(deadline, self._earliest_deadline)
                     left = max(0.0, deadline - clock.source.monotonic())
                 if buffer.inbox is None:
@@ -132,7 +142,7 @@ class ReceiveLoop:
                     return
             self.idle, self._moving = False, True
             most, size = buffer.wanted
-            if opened := await source.take(0 if self.suspended else most, size):
+            if opened := await source.take(0 if self.suspended or self.full else most, size):
                 self._arrivals.add(self._screen(opened))
                 if buffer.background is not None:
                     self._known.clear()

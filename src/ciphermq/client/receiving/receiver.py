@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from functools import partial
 from pathlib import Path
 from typing import Self, TypeVar
@@ -25,10 +25,10 @@ from ciphermq.client.receiving.gaps import GapOptions, GapWatch
 from ciphermq.client.receiving.handler_tasks import YIELD_TIME, run_in_tasks
 from ciphermq.client.receiving.handling import check_run
 from ciphermq.client.receiving.inbox_base import InboxBase
+from ciphermq.client.receiving.keyed import scheduler_for
 from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.receive_loop import ReceiveLoop
 from ciphermq.client.receiving.runs import UnsealedBatch
-from ciphermq.client.receiving.scheduler import HandlerScheduler
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.receiving.unseal import Unsealer
 from ciphermq.errors import CipherMQError, UsageError
@@ -112,6 +112,8 @@ class Receiver:
         self._flush_at = math.inf
         """When `_timer` is due, until it has run."""
         self._closed = False
+        self._on_timeout: Callable[[Message], bool] | None = None
+        """See `HandlerScheduler.on_timeout`."""
 
     # --- one by one -------------------------------------------------------------------------
 
@@ -199,7 +201,12 @@ class Receiver:
     # --- by a handler -------------------------------------------------------------------------
 
     async def run(
-        self, handler: Handler, *, concurrency: int = 1, handler_timeout: Seconds | None = None
+        self,
+        handler: Handler,
+        *,
+        concurrency: int = 1,
+        key: Callable[[Message], Hashable] | None = None,
+        handler_timeout: Seconds | None = None,
     ) -> None:
         """Call a handler with each message until `stop` or `limit`, then close the receiver.
 
@@ -215,7 +222,12 @@ class Receiver:
         Args:
             handler: A function or a coroutine function that takes a `Message`. A plain function
                 blocks the event loop.
-            concurrency: How many messages are handled at a time. Above 1, their order is not kept.
+            concurrency: How many messages are handled at a time. Above 1, only `key` keeps an
+                order.
+            key: A plain function that returns a message's key, such as its account. Messages of one
+                key are handled one after another, in the queue's order. A failing message is
+                retried in place, and holds up only its key. If this function raises, the message
+                becomes a dead letter. The receiver must be `exclusive`.
             handler_timeout: How long a call may take. Its message is renewed until then. After
                 that the handler is cancelled, the message is nacked, and its Inbox transaction
                 doesn't commit. None: the queue's ack timeout applies, and a handler that outlasts
@@ -234,8 +246,9 @@ class Receiver:
             Cancels the running handlers and releases their messages.
         """
         timeout = check_run(handler, concurrency, handler_timeout, awaited=True)
+        scheduler = scheduler_for(self._steps, concurrency, timeout, key)
+        scheduler.on_timeout = self._on_timeout
         async with self:
-            scheduler = HandlerScheduler(self._steps, concurrency, timeout)
             next_call = partial(self._next, scheduler.next_call)
             with watchdog.watching(scheduler.log_overdue):
                 await run_in_tasks(handler, scheduler, next_call, concurrency)

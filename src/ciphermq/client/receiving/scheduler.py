@@ -8,6 +8,8 @@ While no handler can work, the receive loop is suspended, and the receiver holds
 messages. That happens in the pause after a `Requeue`, and while every slot has an overdue call.
 Other receivers can then take the messages, none of them times out here, and they come back in the
 queue's order. Only transient requests stay, since they can't be requeued.
+
+`keyed` extends this scheduler for `run(key=...)`.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import asyncio
 import contextvars
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -40,7 +42,12 @@ prefetched messages."""
 _TIMER_MARGIN: Final = 0.25
 """Seconds by which the timer may be late before the event loop counts as blocked."""
 
-_Key = tuple[str | None, bytes, bytes, int]
+
+def identity_of(message: Message) -> Hashable:
+    """What all deliveries of a message have in common."""
+    origin = message.origin
+    # Senders choose ids. With the id alone, one message could be acked for another.
+    return origin.sender, origin.batch_id, origin.digest, message.index
 
 
 class HandlerCall:
@@ -59,7 +66,7 @@ class HandlerCall:
     on_timeout: Callable[[], object] | None = None
     """Set by the worker, and called in the client's event loop."""
 
-    def __init__(self, message: Message, key: _Key, context: contextvars.Context) -> None:
+    def __init__(self, message: Message, key: Hashable, context: contextvars.Context) -> None:
         self.message = message
         self.key = key
         self.context = context
@@ -80,12 +87,16 @@ class HandlerScheduler:
         self._buffer = loop.buffer
         self._concurrency = concurrency
         self._timeout = timeout
-        self._calls: dict[_Key, HandlerCall] = {}
+        self._calls: dict[Hashable, HandlerCall] = {}
         self._backoff = Backoff(handling.REQUEUE_PAUSE_INITIAL, handling.REQUEUE_PAUSE_MAX)
         self._paused_until = 0.0
         self._grace_until = 0.0
         self._timer: asyncio.Handle | None = None
         """None before `start` and after `close`."""
+        self.on_timeout: Callable[[Message], bool] | None = None
+        """Is told of each timed-out message, in the client's event loop. True: reject it."""
+        self._on_finished: Callable[[HandlerCall], None] | None = None
+        """Tells a subclass that a call has ended and its message is settled."""
 
     @property
     def all_hung(self) -> bool:
@@ -125,7 +136,7 @@ class HandlerScheduler:
             return None
         while (message := self._buffer.next_uncounted()) is not None:
             origin = message.origin
-            # Senders choose ids. With the id alone, one message could be acked for another.
+            # This is `identity_of`, without the cost of a call.
             key = origin.sender, origin.batch_id, origin.digest, message.index
             if (call := self._calls.get(key)) is None:
                 call = self._calls[key] = HandlerCall(message, key, self._context.copy())
@@ -148,6 +159,8 @@ class HandlerScheduler:
                 if call.redeliveries:
                     message = call.message
                     _settle_redeliveries(call, done=not message.settling.nacked & message.bits)
+            if self._on_finished is not None:
+                self._on_finished(call)
 
     def diagnosis(
         self, call: HandlerCall, error: BaseException
@@ -171,23 +184,29 @@ class HandlerScheduler:
             self.returned(call, None)
             return
         with self._buffer.lock:
-            if not self._end(call):
-                return
-            if failure is HandlerFailure.RECEIVER:
-                raise error
-            if failure is HandlerFailure.OUTAGE:
-                self._pause(call.message, error)
-            else:
-                _log.warning("a handler failed", **handling.names_of(call.message), exc_info=error)
-                call.message.nack()
-            _settle_redeliveries(call, done=False)
+            if self._end(call):
+                self._settle_failed(call, error, failure)
+            if self._on_finished is not None:
+                self._on_finished(call)
+
+    def _settle_failed(
+        self, call: HandlerCall, error: BaseException, failure: HandlerFailure
+    ) -> None:
+        if failure is HandlerFailure.RECEIVER:
+            raise error
+        if failure is HandlerFailure.OUTAGE:
+            self._pause(call.message, error)
+        else:
+            _log.warning("a handler failed", **handling.names_of(call.message), exc_info=error)
+            call.message.nack()
+        _settle_redeliveries(call, done=False)
 
     def _end(self, call: HandlerCall) -> bool:
         """Free the call's slot, and return whether its outcome counts."""
         del self._calls[call.key]
         now = call.ended = clock.source.monotonic()
         if call.overdue:
-            self._check_soon()
+            self._call_soon(self._check)
             if call.timed_out:
                 call.message.nack()  # only a message that an Inbox stores is still unsettled
                 return False
@@ -204,17 +223,20 @@ class HandlerScheduler:
             message.release()
         else:
             self._buffer.put_back(message)
+        self._loop.suspended = True
+        self._begin_pause(error)
+
+    def _begin_pause(self, error: BaseException) -> None:
         now = clock.source.monotonic()
         if now >= self._paused_until:  # otherwise this handler began before the pause
             pause = self._backoff.next()
             self._paused_until = now + pause
             _log.warning("handlers can't work now", reason=str(error), pause=round(pause, 1))
-        self._loop.suspended = True
-        self._check_soon()
+        self._call_soon(self._check)
 
-    def _check_soon(self) -> None:
+    def _call_soon(self, function: Callable[[], None]) -> None:
         with suppress(RuntimeError):  # a hung thread has outlived its client
-            self._source.loop.call_soon_threadsafe(self._check)
+            self._source.loop.call_soon_threadsafe(function)
 
     # --- in the client's event loop -------------------------------------------------------------
 
@@ -295,11 +317,12 @@ class HandlerScheduler:
         call.timed_out = True
         _log.warning("a handler has timed out", **names, handler_timeout=self._timeout)
         inbox = self._buffer.inbox
+        reason = "timeout" if self.on_timeout and self.on_timeout(call.message) else ""
         for message in (call.message, *call.redeliveries):
             message.settling.timed_out |= message.bits
             # Such an Inbox counts attempts in its database, which the handler may be using.
             if inbox is None or not inbox.store_payloads or message is not call.message:
-                message.settling.take_away(message.bits, tried=True)
+                message.settling.take_away(message.bits, tried=True, reason=reason)
         if call.on_timeout is not None:
             call.on_timeout()
 

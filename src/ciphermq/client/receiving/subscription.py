@@ -50,9 +50,8 @@ class Subscription:
         self._acceptance = acceptance
         self._prefetch = prefetch
         self.feed = QueueSubscription(
-            context, queue, name=name, prefetch=prefetch, on_ending=on_ending
+            context, queue, name=name, prefetch=prefetch, on_ending=on_ending, exclusive=exclusive
         )
-        self.feed.exclusive = exclusive
         self.counts = self.feed.counts
         self.on_settled = context.on_settled
         """Sends this client's receipts."""

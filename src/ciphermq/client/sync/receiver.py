@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from functools import partial
 from typing import Self, TypeVar
 
@@ -15,10 +15,11 @@ from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.gaps import GapOptions, GapWatch
 from ciphermq.client.receiving.handling import check_run
 from ciphermq.client.receiving.inbox_base import InboxBase
+from ciphermq.client.receiving.keyed import scheduler_for
 from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.receive_loop import ReceiveLoop
 from ciphermq.client.receiving.runs import UnsealedBatch
-from ciphermq.client.receiving.scheduler import HandlerCall, HandlerScheduler
+from ciphermq.client.receiving.scheduler import HandlerCall
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.sync.handler_threads import HandlerThreads
 from ciphermq.client.sync.loop import Loop
@@ -92,6 +93,8 @@ class Receiver:
         self._stopped = False
         """Set at once by `stop`, before the client's thread has stopped the source."""
         self._closed = False
+        self._on_timeout: Callable[[Message], bool] | None = None
+        """See `HandlerScheduler.on_timeout`."""
         self._asking = threading.Lock()
         """Held by the one thread that waits for messages."""
         self._own = threading.local()
@@ -254,6 +257,7 @@ class Receiver:
         handler: Callable[[Message], object],
         *,
         concurrency: int = 1,
+        key: Callable[[Message], Hashable] | None = None,
         handler_timeout: Seconds | None = None,
     ) -> None:
         """Call a handler with each message until `stop` or `limit`, then close the receiver.
@@ -270,7 +274,11 @@ class Receiver:
         Args:
             handler: A plain function that takes a `Message`.
             concurrency: How many messages are handled at a time. Above 1, handlers run in threads
-                of their own, and the order is not kept.
+                of their own, and only `key` keeps an order.
+            key: A plain function that returns a message's key, such as its account. Messages of one
+                key are handled one after another, in the queue's order. A failing message is
+                retried in place, and holds up only its key. If this function raises, the message
+                becomes a dead letter. The receiver must be `exclusive`.
             handler_timeout: How long a call may take. Its message is renewed until then. After
                 that the message is nacked, and its Inbox transaction doesn't commit. A thread can't
                 be cancelled, so the handler keeps its slot until it returns. None: the queue's ack
@@ -295,7 +303,8 @@ class Receiver:
                 "an Inbox belongs to one thread, and handlers with a concurrency of "
                 f"{concurrency} run in several: use several processes, which may share its file"
             )
-        scheduler = HandlerScheduler(self._steps, concurrency, timeout)
+        scheduler = scheduler_for(self._steps, concurrency, timeout, key)
+        scheduler.on_timeout = self._on_timeout
 
         def next_call() -> HandlerCall | None:
             if timeout is not None and self._buffer.inbox is not None:

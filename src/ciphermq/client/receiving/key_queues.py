@@ -1,0 +1,122 @@
+"""The messages that wait for a handler, in one FIFO queue for each key. No clock and no I/O."""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Hashable, Iterator
+from typing import NamedTuple
+
+from ciphermq.client.receiving.messages import Message, memory_of
+
+
+class KeyedMessage(NamedTuple):
+    """A message with its key and its place."""
+
+    position: int
+    """Rises in the order of delivery. No two waiting messages have the same."""
+    key: Hashable
+    message: Message
+    due: float = -math.inf
+    """The end of its back-off."""
+
+
+class KeyQueues:
+    """Gives out the oldest message whose key is free. The key is then busy until `free`."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        """The number of waiting messages."""
+        self.size = 0
+        """The bytes of their batches: one message keeps its whole batch in memory."""
+        self._batches: Counter[int] = Counter()
+        self._queues: dict[Hashable, deque[KeyedMessage]] = {}
+        self._busy: set[Hashable] = set()
+        # The first message of each key that isn't busy is in one of these heaps.
+        self._ready: list[KeyedMessage] = []
+        self._delayed: list[tuple[float, KeyedMessage]] = []
+
+    def __iter__(self) -> Iterator[KeyedMessage]:
+        return (each for queue in self._queues.values() for each in queue)
+
+    @property
+    def idle(self) -> bool:
+        """Whether no message waits and no key is busy."""
+        return not (self._queues or self._busy)
+
+    @property
+    def next_due(self) -> float:
+        """When the next back-off ends."""
+        return self._delayed[0][0] if self._delayed else math.inf
+
+    def longest(self) -> deque[KeyedMessage]:
+        """The messages of the key that has the most."""
+        return max(self._queues.values(), key=len)
+
+    def first(self, key: Hashable) -> KeyedMessage | None:
+        """The oldest waiting message of a key."""
+        return queue[0] if (queue := self._queues.get(key)) else None
+
+    def append(self, waiting: KeyedMessage) -> None:
+        """Add a message behind the others of its key."""
+        queue = self._queues.setdefault(waiting.key, deque())
+        queue.append(waiting)
+        self._account(waiting.message, 1)
+        if len(queue) == 1 and waiting.key not in self._busy:
+            self._schedule(waiting)
+
+    def put_back(self, waiting: KeyedMessage) -> None:
+        """Add a message before the others of its key, which must be busy."""
+        self._queues.setdefault(waiting.key, deque()).appendleft(waiting)
+        self._account(waiting.message, 1)
+
+    def has_ready(self, now: float) -> bool:
+        """Whether `take` has a message."""
+        while self._delayed and self._delayed[0][0] <= now:
+            heapq.heappush(self._ready, heapq.heappop(self._delayed)[1])
+        return bool(self._ready)
+
+    def take(self) -> KeyedMessage:
+        """Remove the oldest ready message, and make its key busy."""
+        taken = heapq.heappop(self._ready)
+        queue = self._queues[taken.key]
+        queue.popleft()
+        if not queue:
+            del self._queues[taken.key]
+        self._busy.add(taken.key)
+        self._account(taken.message, -1)
+        return taken
+
+    def free(self, key: Hashable) -> None:
+        """Let the next message of a busy key be taken."""
+        self._busy.remove(key)
+        if (waiting := self.first(key)) is not None:
+            self._schedule(waiting)
+
+    def remove(self, unwanted: Callable[[Message], bool]) -> list[Message]:
+        """Remove and return the `unwanted` messages, oldest first. Busy keys stay busy."""
+        everything, removed = sorted(self), []
+        self._queues, self._ready, self._delayed = {}, [], []
+        for waiting in everything:
+            self._account(waiting.message, -1)
+            if unwanted(waiting.message):
+                removed.append(waiting.message)
+            else:
+                self.append(waiting)
+        return removed
+
+    def _schedule(self, waiting: KeyedMessage) -> None:
+        if waiting.due == -math.inf:
+            heapq.heappush(self._ready, waiting)
+        else:
+            heapq.heappush(self._delayed, (waiting.due, waiting))
+
+    def _account(self, message: Message, change: int) -> None:
+        batch, size = memory_of(message)
+        self.count += change
+        before = self._batches.pop(batch, 0)
+        if after := before + change:
+            self._batches[batch] = after
+        if not (before and after):
+            self.size += change * size

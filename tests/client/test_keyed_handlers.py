@@ -1,0 +1,318 @@
+"""`run(key=...)`, async and blocking. A message's key is its first letter."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ciphermq import Client, Inbox, Message, Outbox, Requeue
+from ciphermq._common import limits
+from ciphermq.errors import InboxError, UsageError, WaitTimeout
+from support.broker import Broker
+from support.handler_worker import Handler, Worker, kind, take, url, worker
+
+__all__ = ["kind", "url", "worker"]
+
+pytestmark = pytest.mark.usefixtures("short_backoff")
+
+each_inbox = pytest.mark.parametrize("kind", ["none", "sqlite", "postgres"])
+on_virtual_time = pytest.mark.usefixtures("virtual_time")
+HOUR = 3600
+FULL = "fill the prefetch"
+
+
+def letter(message: Message) -> str:
+    return message.text[0]
+
+
+async def succeed(message: Message) -> None:
+    pass
+
+
+async def hold_up_a(message: Message) -> None:
+    if letter(message) == "a":
+        message.release(HOUR)
+
+
+def start(worker: Worker, handler: Handler, **options: Any) -> Awaitable[None]:
+    worker.receiver_options["exclusive"] = True
+    return worker.start(handler, **{"key": letter, **options})
+
+
+async def send(bob: Client, *batches: str) -> None:
+    """Send each word as a message."""
+    for batch in batches:
+        await bob.sender("bob").send_many(batch.split())
+
+
+async def test_other_keys_go_on_while_one_is_busy(
+    broker: Broker, bob: Client, worker: Worker
+) -> None:
+    await send(bob, "a1 a2 b1", "b2 a3 c1")
+
+    async def handle(message: Message) -> None:
+        if message.text == "a1":
+            message.ack()  # the key stays busy all the same
+            await worker.hang()
+
+    running = start(worker, handle, limit=6, concurrency=4)
+    await broker.reaches("bob", 0, 2)
+    assert sorted(worker.seen) == ["a1", "b1", "b2", "c1"]
+    worker.go.set()
+    await running
+    assert worker.seen[4:] == ["a2", "a3"]
+
+
+@each_inbox
+async def test_each_kind_of_failure_is_retried_in_place(
+    broker: Broker, bob: Client, worker: Worker
+) -> None:
+    await bob.update_queue("bob", max_tries=4)  # three of the failures count
+    await send(bob, "a1 a2")
+
+    async def handle(message: Message) -> None:
+        match message.text, message.redeliveries:
+            case "a1", 0:
+                raise KeyError
+            case "a1", 1:
+                message.nack()
+            case "a1", 2:
+                message.nack(0)
+            case "a1", 3:
+                message.release()
+            case "a1", 4:
+                raise Requeue("down")
+
+    await start(worker, handle, limit=7)
+    assert worker.seen == ["a1"] * 6 + ["a2"]
+    await broker.reaches("bob", 0, 0)
+
+
+@each_inbox
+async def test_a_key_goes_on_once_its_dead_letter_is_stored(
+    broker: Broker, bob: Client, worker: Worker
+) -> None:
+    await bob.update_queue("bob", max_tries=2)
+    await send(bob, "a1 a2 a3")
+    dead = []
+
+    async def handle(message: Message) -> None:
+        if message.text == "a1":
+            raise KeyError
+        dead.append(broker.queue("dead.bob")[0])
+        if message.text == "a2":
+            message.reject()
+
+    await start(worker, handle, limit=4)
+    assert (worker.seen, dead) == (["a1", "a1", "a2", "a3"], [1, 2])
+    assert [each.dead.reason for each in await bob.fetch("dead.bob", 2)] == ["tries", "rejected"]
+
+
+async def test_a_failing_key_function_costs_only_its_message(bob: Client, worker: Worker) -> None:
+    await send(bob, "a1 missing unhashable a2")
+    outages = [Requeue("down")]
+
+    def key(message: Message) -> Any:
+        if outages:
+            raise outages.pop()
+        return {"a1": None, "a2": None, "unhashable": []}[message.text]
+
+    await start(worker, succeed, key=key, limit=2)
+    assert worker.seen == ["a1", "a2"]
+    dead = [(each.text, each.dead.reason) for each in await bob.fetch("dead.bob", 2)]
+    assert dead == [("missing", "key"), ("unhashable", "key")]
+
+
+async def test_a_fault_of_the_receiver_lets_no_successor_start(bob: Client, worker: Worker) -> None:
+    await send(bob, "a1 a2")
+
+    async def handle(message: Message) -> None:
+        raise InboxError("damaged")
+
+    with pytest.raises(InboxError):
+        await start(worker, handle, concurrency=3)
+    assert worker.seen == ["a1"]
+    assert await take(bob, 2) == ["a1", "a2"]
+
+
+async def test_a_stuck_key_stops_others_only_when_it_fills_the_prefetch(
+    broker: Broker, bob: Client, worker: Worker, caplog: pytest.LogCaptureFixture
+) -> None:
+    await send(bob, *(f"a{n}" for n in range(7)), "b1", "b2", "b3", "a7", "b4")
+    worker.receiver_options["prefetch"] = 8
+    running = start(worker, hold_up_a)
+    await broker.until(lambda _: FULL in caplog.text)
+    await broker.reaches("bob", 1, 8)
+    assert worker.seen == ["a0", "b1", "b2", "b3"]
+    worker.receiver.stop()
+    await running
+    assert await take(bob, 9) == [*(f"a{n}" for n in range(8)), "b4"]
+
+
+async def test_large_payloads_are_not_fetched_beyond_the_prefetch_s_bytes(
+    broker: Broker,
+    bob: Client,
+    worker: Worker,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(limits, "PREFETCH_BYTES", 2 * limits.MIB)
+    await send(bob, "a", *["a" * (limits.MIB + 1)] * 4)
+    keyed: list[Message] = []
+    running = start(worker, lambda _: worker.hang(), key=keyed.append, concurrency=2, limit=5)
+    await broker.until(lambda _: FULL in caplog.text)
+    await bob.queue_info("bob")
+    assert len(keyed) == 3
+    assert not worker.receiver.fetching
+    worker.go.set()
+    await running
+    await broker.reaches("bob", 0, 0)
+
+
+async def test_a_key_stays_busy_across_a_lost_connection(
+    broker: Broker, bob: Client, worker: Worker
+) -> None:
+    await send(bob, "a1 a2")
+    keyed: list[Message] = []
+    start(worker, lambda _: worker.hang(), key=keyed.append, concurrency=2)
+    await broker.until(lambda _: len(keyed) == 2 and bool(worker.seen))
+    broker.cut()
+    await broker.until(lambda _: len(keyed) == 4)
+    assert worker.seen == ["a1"]
+    worker.go.set()
+    await broker.reaches("bob", 0, 0)
+    assert worker.seen == ["a1", "a2"]
+
+
+async def test_attempts_are_counted_across_a_lost_connection(
+    broker: Broker, bob: Client, worker: Worker
+) -> None:
+    await bob.update_queue("bob", max_tries=2)
+    await send(bob, "a1")
+
+    async def handle(message: Message) -> None:
+        message.nack(HOUR)
+
+    running = start(worker, handle, limit=2)
+    await broker.until(lambda _: bool(worker.seen))
+    broker.cut()
+    await running
+    assert await take(bob, 1, "dead.bob") == ["a1"]
+
+
+async def test_a_standby_goes_on_in_order_after_a_stop(
+    broker: Broker, bob: Client, worker: Worker
+) -> None:
+    await send(bob, "a1 a2 b1 a3", "b2")
+
+    async def handle(message: Message) -> None:
+        if message.text == "b1":
+            await worker.hang()
+        message.nack(HOUR)
+
+    running = start(worker, handle)
+    await broker.until(lambda _: "b1" in worker.seen)
+    async with bob.receiver(exclusive=True, limit=5, timeout=30) as standby:
+        worker.receiver.stop()
+        await broker.until(lambda _: broker.queue("bob")[0] > 0)
+        worker.go.set()
+        await running
+        assert [each.text async for each in standby] == ["a1", "a2", "b1", "a3", "b2"]
+
+
+async def test_a_standby_takes_over_when_every_handler_is_hung(
+    broker: Broker, bob: Client, worker: Worker
+) -> None:
+    await send(bob, "a1 a2 b1", "b2")
+    start(worker, lambda _: worker.hang(), concurrency=2, handler_timeout=0.05)
+    await broker.until(lambda _: len(worker.seen) == 2)
+    async with bob.receiver(exclusive=True, limit=4, timeout=30) as standby:
+        assert [each.text async for each in standby] == ["a1", "a2", "b1", "b2"]
+
+
+@on_virtual_time
+async def test_a_timed_out_attempt_keeps_its_key_and_commits_nothing(
+    bob: Client, tmp_path: Path
+) -> None:
+    await send(bob, "a1 a2")
+    events = []
+
+    async def handle(message: Message) -> None:
+        try:
+            await asyncio.sleep(0 if events else HOUR)
+        except asyncio.CancelledError:
+            await asyncio.sleep(1)
+        events.append(message.text)
+        with inbox.transaction(message):
+            pass
+        events.append("commit")
+
+    with Inbox(tmp_path / "inbox") as inbox:
+        receiver = bob.receiver(inbox=inbox, exclusive=True, limit=3)
+        await receiver.run(handle, concurrency=2, key=letter, handler_timeout=1)
+    assert events == ["a1", "a1", "commit", "a2", "commit"]
+
+
+@on_virtual_time
+async def test_waiting_messages_cause_no_timeout_and_no_gap(bob: Client, tmp_path: Path) -> None:
+    await bob.update_queue("bob", ack_timeout_ms=1000)
+    await send(bob, "b1 a1", "a2", "b2")
+    calls = []
+
+    def handle(message: Message) -> None:
+        assert message.number
+        calls.append((message.text, message.redeliveries))
+        if calls[-1] == ("a1", 0):
+            message.nack(7)
+
+    with Inbox(tmp_path / "inbox") as inbox:
+        receiver = bob.receiver(
+            inbox=inbox, exclusive=True, timeout=1, whole_stream=True, gap_timeout=2
+        )
+        with pytest.raises(WaitTimeout):
+            await receiver.run(handle, concurrency=2, key=letter)
+    assert calls == [("b1", 0), ("a1", 0), ("b2", 0), ("a1", 1), ("a2", 0)]
+    assert receiver.missing == 0
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+async def test_retried_and_dead_messages_get_their_receipts(
+    alice: Client, bob: Client, worker: Worker, tmp_path: Path
+) -> None:
+    await bob.update_queue("bob", max_tries=2)
+
+    async def handle(message: Message) -> None:
+        if message.text == "a1" or not message.redelivered:
+            raise KeyError
+
+    with Outbox(tmp_path / "outbox", identity=alice.identity, receipts=True) as outbox:
+        with outbox.transaction():
+            sent = [outbox.add(text, to="bob") for text in ("a1", "a2")]
+        start(worker, handle)
+        await alice.drain(outbox, limit=60)
+        assert [outbox.state(each).status for each in sent] == ["rejected", "done"]
+    assert worker.seen == ["a1", "a1", "a2", "a2"]
+
+
+@pytest.mark.parametrize("key", ["account", succeed, lambda: 1, lambda each: succeed(each)])
+async def test_a_key_that_is_no_plain_function_is_refused(
+    bob: Client, worker: Worker, key: object
+) -> None:
+    await send(bob, "a1")
+    with pytest.raises(UsageError, match="key"):
+        await start(worker, succeed, key=key)
+    assert await take(bob, 1) == ["a1"]
+
+
+@pytest.mark.parametrize("kind", ["storing"])
+async def test_what_could_not_keep_the_order_is_refused(bob: Client, worker: Worker) -> None:
+    with pytest.raises(UsageError, match="exclusive=True"):
+        await worker.start(succeed, key=letter)
+    with pytest.raises(UsageError, match="store_payloads"):
+        await start(worker, succeed)
+    with pytest.raises(UsageError, match="bind"):
+        await bob.subscribe("news", exclusive=True)
