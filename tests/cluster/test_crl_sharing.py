@@ -227,6 +227,19 @@ async def test_the_revocations_of_a_postdated_crl_count_at_the_other(fleet: Flee
     assert other.status() == valid
 
 
+async def test_the_revocations_count_that_a_server_with_a_fast_clock_shares(fleet: Fleet) -> None:
+    server = await fleet.add().start()
+    valid = server.status()
+    await fleet.until_stored(fleet.deployment.authority.revocation_list())
+    fleet.revoke_alice()
+    await fleet.store(fleet.deployment.authority.issue_crl(now_ms=now_ms() + DAY_MS).der)
+    await until(lambda: server.server._tls.verifier().revocation_lists[0].postdated)
+    with pytest.raises(CipherMQError):
+        await (await server.client("alice")).ask(Ping)
+    assert await (await server.client("bob")).ask(Ping) is None
+    assert server.status() == valid
+
+
 async def test_a_server_that_leaves_the_database_keeps_the_newer_crl(fleet: Fleet) -> None:
     first, leaving = fleet.add(), fleet.add()
     first.give(fleet.revoke_alice())
