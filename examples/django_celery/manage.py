@@ -1,0 +1,6 @@
+"""Django's commands for the shop."""
+
+import shop  # noqa: F401 - names the settings
+from django.core.management import execute_from_command_line
+
+execute_from_command_line()

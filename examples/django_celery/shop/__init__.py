@@ -1,0 +1,5 @@
+"""A Django project of one app."""
+
+import os
+
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "shop.settings")

@@ -1,0 +1,20 @@
+"""Examples print what their READMEs show."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@pytest.mark.parametrize("example", ["pubsub", "django_celery"])
+def test_the_demo_prints_what_its_readme_shows(example, tmp_path):
+    readme = (ROOT / "examples" / example / "README.md").read_text()
+    program, shown = re.search(r"\$ python (\S+demo\.py)\n(.+?)```", readme, re.DOTALL).groups()
+    words = [sys.executable, ROOT / program]
+    done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (0, shown), done.stderr
+    assert list(tmp_path.iterdir()) == []
