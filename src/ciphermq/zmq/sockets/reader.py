@@ -38,8 +38,8 @@ class ZmqReader:
 
     def send(self, frames: list[Buffer]) -> None:
         """Send a message, whole or not at all; raises `zmq.ZMQError` as ZeroMQ does."""
+        self._look_soon()  # first, since a send that fails resets the descriptor too
         write(self.sock, frames)
-        self._look_soon()
 
     def close(self) -> None:
         """Close the socket; ZeroMQ goes on sending for as long as its LINGER says."""
