@@ -51,6 +51,7 @@ from ciphermq.cluster.engine.repair import TopologyRepair
 from ciphermq.cluster.engine.roll_call import RollCall
 from ciphermq.cluster.engine.set_aside import SetAsideQueue
 from ciphermq.cluster.engine.silent_nodes import SilentNodes
+from ciphermq.cluster.engine.takeover import ConsumerTakeover
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.cluster.engine.topology import READER, ClusterTopology
 from ciphermq.cluster.engine.updated_limits import UpdatedLimits
@@ -390,6 +391,16 @@ class RabbitEngine:
             self._notices, self._declarations, self._tasks, self._manager.consumers_here
         )
         self._pausing = QueuePausing(self._topology, self._roll_call, self._readers, self._manager)
+        self._takeover = ConsumerTakeover(
+            readers=self._readers,
+            manager=self._manager,
+            dispatch=self._dispatch,
+            declarations=self._declarations,
+            notices=self._notices,
+            roll_call=self._roll_call,
+            time_of_day=self.clock.time_of_day,
+            tasks=self._tasks,
+        )
         self._held_ages = HeldAges(self._roll_call.server, self._readers, self.clock.time_of_day)
         self._survey = SealingSurvey(
             self._roll_call,
@@ -424,6 +435,7 @@ class RabbitEngine:
         self.backlog.on_notice(notice)
         self._fence.on_notice(notice)
         self._roll_call.on_notice(notice)
+        self._takeover.on_notice(notice)
         self._held_ages.on_notice(notice)
         if (learn := self._topology.follows(notice)) is not None:
             self._tasks.start(self._tasks.until_done(learn))
@@ -588,20 +600,27 @@ class RabbitEngine:
         exclusive: bool = False,
         kind: MessageKind | None = None,
     ) -> int:
-        """Start a consumer, which replaces an older one of the same client and name."""
+        """Start a consumer, which replaces an older one of its client and name at any server."""
         reader = await self._manager.open(queue, client)
         number = self._dispatch.consume(
             reader.key,
             client=client,
             name=name,
-            credit=credit,
+            credit=0,
             sink=sink,
             instance=instance,
             shares=shares,
             exclusive=exclusive,
             kind=kind,
         )
-        reader.adjust()
+        self._takeover.announce(reader, self._broker.state.deliveries.consumers[number])
+        try:
+            if credit:
+                await self._takeover.wait_for_predecessors(reader)
+        except asyncio.CancelledError:
+            await self.cancel(number, release=True)
+            raise
+        self.add_credit(number, credit)
         return number
 
     def add_credit(self, consumer: int, messages: int) -> None:

@@ -163,6 +163,10 @@ class QueueReader:
         """Deliveries that stay unacknowledged because their extension is not installed."""
         self.checking: asyncio.Event | None = None
         """The end of the check whether new deliveries must be parked; None if none runs."""
+        self.requeuing = asyncio.Lock()
+        """Held while its batches are requeued: two requeues at once would mix their order."""
+        self.started_ms: dict[int, int] = {}
+        """When the client's consumers began, by their numbers; see `takeover`."""
 
     @property
     def consumers(self) -> int:

@@ -174,11 +174,12 @@ class ReaderManager:
 
     async def requeue_ready(self, reader: QueueReader) -> None:
         """Requeue undelivered messages. Deliveries pause meanwhile, to preserve the order."""
-        try:
-            await reader.stop()
-            await self._returns.requeue_ready(reader)
-        finally:
-            reader.resume()
+        async with reader.requeuing:
+            try:
+                await reader.stop()
+                await self._returns.requeue_ready(reader)
+            finally:
+                reader.resume()
 
     async def requeue_stale(self) -> None:
         """Requeue long-undelivered batches before RabbitMQ's timeout closes their channel."""

@@ -1,0 +1,136 @@
+"""Lets a new consumer take over from its predecessor at another server, as on one broker.
+
+Two things would otherwise differ:
+
+* A consumer replaces an older one of the same client and name. So each server announces its new
+  consumers, and the other servers end those that began earlier.
+* A reader keeps its prefetched batches for a moment after its consumers have stopped. So a new
+  consumer gets its credit only when all servers have requeued such batches.
+
+This is no lock. A server that is cut off, or of an earlier release, delays a consumer by
+`_TIMEOUT` at most, and goes on with its own consumers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from ciphermq._common.decoding import UNDECODABLE
+from ciphermq.cluster.engine.connections import FAILURES
+from ciphermq.cluster.engine.declarations import Declarations
+from ciphermq.cluster.engine.notices import ServerNotices
+from ciphermq.cluster.engine.reader import QueueReader, QueueReaders
+from ciphermq.cluster.engine.reader_manager import ReaderManager
+from ciphermq.cluster.engine.roll_call import RollCall, RollQuestion
+from ciphermq.cluster.engine.tasks import EngineTasks
+from ciphermq.errors import Refused, Superseded
+from ciphermq.server.broker.queues import Consumer
+from ciphermq.server.engine.dispatch import Dispatch
+
+_NOTICE: Final = "consumer "
+_SUBJECT: Final = "takeover"
+_TIMEOUT: Final = 2.0
+"""Seconds that a new consumer waits for the servers. By then they requeue without being asked."""
+_SLOW_COUNT: Final = 0.2
+"""Seconds after which a count may be wrong: RabbitMQ answers 0 if a leader takes 250 ms."""
+
+
+class _NewConsumer(msgspec.Struct, frozen=True):
+    reader: str
+    """The key of its reader, which names its client and its queue."""
+    name: str
+    instance: str
+    at_ms: int
+    server: str
+
+
+class ConsumerTakeover:
+    """One server's part when a consumer starts, here or elsewhere."""
+
+    def __init__(
+        self,
+        *,
+        readers: QueueReaders,
+        manager: ReaderManager,
+        dispatch: Dispatch,
+        declarations: Declarations,
+        notices: ServerNotices,
+        roll_call: RollCall,
+        time_of_day: Callable[[], int],
+        tasks: EngineTasks,
+    ) -> None:
+        self._readers = readers
+        self._manager = manager
+        self._dispatch = dispatch
+        self._declarations = declarations
+        self._notices = notices
+        self._roll_call = roll_call
+        self._time_of_day = time_of_day
+        self._tasks = tasks
+        roll_call.subjects[_SUBJECT] = self._answer
+
+    # --- at the new consumer's server ---------------------------------------------------------
+
+    def announce(self, reader: QueueReader, consumer: Consumer) -> None:
+        """Have the other servers end the consumers that this one replaces."""
+        if not consumer.name:
+            return
+        now, server = self._time_of_day(), self._roll_call.server
+        reader.started_ms = {
+            each.number: reader.started_ms.get(each.number, now) for each in reader.queue.consumers
+        }
+        new = _NewConsumer(reader.key, consumer.name, consumer.instance, now, server)
+        self._notices.send(_NOTICE + msgspec.json.encode(new).decode())
+
+    async def wait_for_predecessors(self, reader: QueueReader) -> None:
+        """Wait until the batches of stopped consumers are back in the reader's queue."""
+        if not (reader.consumers or reader.queue.messages):  # otherwise it has begun already
+            # The timeout must not interrupt a call to RabbitMQ, whose channel others use.
+            await asyncio.wait([self._tasks.start(self._ask(reader.name))], timeout=_TIMEOUT)
+
+    async def _ask(self, name: str) -> None:
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        with suppress(Refused, *FAILURES):  # the reader waits for RabbitMQ, and logs why
+            _, consumers = await self._declarations.counts(name)
+            if consumers or loop.time() - began > _SLOW_COUNT:
+                await self._roll_call.ask(_SUBJECT, [name])
+
+    # --- at every server ----------------------------------------------------------------------
+
+    def on_notice(self, notice: str) -> None:
+        """Handle the announcement of a consumer; ignore other notices."""
+        if notice.startswith(_NOTICE):
+            with suppress(*UNDECODABLE):
+                self._replace(msgspec.json.decode(notice.removeprefix(_NOTICE), type=_NewConsumer))
+
+    def _replace(self, new: _NewConsumer) -> None:
+        reader, server = self._readers.get(new.reader), self._roll_call.server
+        if reader is None or new.server == server:
+            return
+        for old in reader.queue.consumers:
+            # A notice can be late, and must not end a receiver that has come here meanwhile.
+            is_same_receiver = new.instance and new.instance == old.instance
+            is_older = (reader.started_ms.get(old.number, 0), server) < (new.at_ms, new.server)
+            if old.name == new.name and is_older and not is_same_receiver:
+                self._dispatch.cancel(old.number, release=True)
+                reason = f"a newer consumer named {old.name!r} has started at another server"
+                self._dispatch.notify_ended(old, reason, Superseded.code)
+                self._manager.close_unused()
+
+    async def _answer(self, question: RollQuestion) -> dict[str, int]:
+        # The roll call's timeout must not interrupt a requeue.
+        await asyncio.shield(self._tasks.start(self._requeue_unused(question.queues)))
+        return {}
+
+    async def _requeue_unused(self, names: list[str]) -> None:
+        for name in names:
+            for reader in self._readers.of(name):
+                if not reader.is_used and (reader.consumers or reader.oldest()):
+                    with suppress(Refused, *FAILURES):  # a lost channel has returned everything
+                        await self._manager.requeue_ready(reader)
