@@ -61,7 +61,7 @@ async def test_a_later_consumer_replaces_that_of_its_client_and_name(
     _, later = await consume(second, name="only")
     assert await ids_of(later, len(sent)) == sent
     assert [(each[0], each[2]) for each in former.ended] == [(number, Superseded.code)]
-    assert not (later.ended or of_another_client.ended or with_another_name.ended)
+    assert later.ended == of_another_client.ended == with_another_name.ended == []
 
 
 @pytest.mark.usefixtures("sent")
