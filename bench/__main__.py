@@ -78,7 +78,9 @@ TOPICS: Final = {
     "one-x": Topic(v1, "a minute or two", ("messages",)),
     "cluster": Topic(cluster, "two minutes"),
     "catalogs": Topic(catalogs, "a minute or two"),
-    "transactions": Topic(transactions, "three minutes"),
+    "transactions": Topic(
+        transactions, "seven minutes", ("messages", "rounds", "parts", "stored"), transactions.table
+    ),
     "logging": Topic(logs, "some minutes"),
     "hsm": Topic(hsm, "a minute", ("messages",)),
     "sealing": Topic(sealing, "two minutes"),
@@ -161,6 +163,7 @@ def main() -> None:
     everyday.add_options(parser)
     peers.add_options(parser)
     tables.add_options(parser)
+    transactions.add_options(parser)
     parser.add_argument("--directory", type=Path, help="where to work: its disk is measured too")
     options = parser.parse_args()
     if unknown := set(options.topic) - set(TOPICS):

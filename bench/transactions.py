@@ -1,10 +1,14 @@
-"""Outbox and Inbox in PostgreSQL, beside the same transactions without them.
+"""Outbox and Inbox in PostgreSQL, beside Procrastinate and beside transactions without them.
 
-One connection of psycopg, and one of asyncpg, inserts a row of 1 KiB for each message: one a
-transaction, and a hundred. With the Outbox it also adds the messages; a relay then sends them. With
-the Inbox it receives, verifies and opens them too. PostgreSQL syncs each commit, and shares the
-cores with the client and the broker. A round has a 250th of --messages transactions of one message,
-and a 25th of --messages in transactions of a hundred.
+The first table follows orders to their invoices, with psycopg, receipts and one worker. A round has
+a 1000th of --messages for each rate.
+
+In the second, "drivers", one connection of psycopg, and one of asyncpg, inserts a row of 1 KiB for
+each message: one a transaction, and a hundred. With the Outbox it also adds the messages; a relay
+then sends them. With the Inbox it receives, verifies and opens them too. A round has a 250th of
+--messages transactions of one message, and a 25th of --messages in transactions of a hundred.
+
+PostgreSQL syncs each commit, and shares the cores with the clients and the broker.
 """
 
 from __future__ import annotations
@@ -24,28 +28,56 @@ import asyncpg
 import uvloop
 
 import ciphermq
-from bench import machine, queue, v1
+from bench import machine, orders, queue, v1
 from bench.postgres import PASSWORD, USER
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 
 DRIVERS: Final = ("psycopg", "asyncpg")
 MANY: Final = 100
 _RATES: Final = ("without", "with_outbox", "relay", "with_inbox")
+_PARTS: Final = (*orders.SYSTEMS, "drivers")
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Add this topic's own options."""
+    parser.add_argument(
+        "--parts",
+        type=_parts,
+        default=_PARTS,
+        metavar="NAME,…",
+        help=f"of transactions: which of {', '.join(_PARTS)} (all)",
+    )
+    parser.add_argument(
+        "--stored",
+        type=int,
+        default=1_000_000,
+        help="of transactions: rows in each filled table (%(default)s)",
+    )
+
+
+def _parts(text: str) -> tuple[str, ...]:
+    found = tuple(text.split(","))
+    if unknown := set(found) - set(_PARTS):
+        choices = ", ".join(_PARTS)
+        raise argparse.ArgumentTypeError(f"no part {min(unknown)!r}: choose from {choices}")
+    return found
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Return messages a second, for each driver and size of a transaction."""
+    """Return the measurements of `orders`, and rates for each driver and size of a transaction."""
     cores = machine.two_cores()
     counts = {1: max(1, options.messages // 250), MANY: max(1, options.messages // 25 // MANY)}
     rounds: dict[tuple[str, int], list[dict[str, float]]] = {}
     with (
-        v1.database() as postgres,
+        v1.database(shared_preload_libraries="pg_stat_statements") as postgres,
         TemporaryDeployment(directory / "stage", ["alice", "bob"], port=free_port()) as stage,
     ):
         stage.broker()
         login = f"{USER}:{quote(PASSWORD, safe='')}"
-        url = f"postgresql://{login}@127.0.0.1:{postgres.port}/postgres"
-        for _ in range(options.rounds):
+        server = f"postgresql://{login}@127.0.0.1:{postgres.port}"
+        url = f"{server}/postgres"
+        systems = orders.measure(postgres, server, stage, options)
+        for _ in range(options.rounds if "drivers" in options.parts else 0):
             for driver in DRIVERS:
                 for size, count in counts.items():
                     asyncio.run(postgres.execute(_EMPTY))
@@ -59,6 +91,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         "cores_used": cores,
         "fdatasync_of_4096_bytes": machine.percentiles(machine.sync_times(directory)),
         "postgresql_on": on,
+        "orders": systems,
         "results": [
             {
                 "driver": driver,
@@ -69,6 +102,18 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
             for (driver, size), found in rounds.items()
         ],
     }
+
+
+def table(result: dict[str, Any]) -> str:
+    """Format the measurements for people."""
+    lines = orders.lines(result["orders"]) if result["orders"] else []
+    if result["results"]:
+        lines.append(f"{'1 KiB, messages a second':38}" + "".join(f"{n:>14}" for n in _RATES))
+    for each in result["results"]:
+        title = f"{each['driver']}, {each['messages_a_transaction']} a transaction"
+        lines.append(f"{title:38}" + "".join(f"{each[name]:14,}" for name in _RATES))
+    version, sync = result["postgresql_on"]["version"], result["fdatasync_of_4096_bytes"]
+    return "\n".join([*lines, f"{version}; a sync of this disk takes {sync['p50_ms']} ms."])
 
 
 _EMPTY: Final = """

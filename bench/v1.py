@@ -143,13 +143,13 @@ dbname = "{DATABASE}"
 
 
 @contextmanager
-def database() -> Iterator[Postgres]:
+def database(**settings: str) -> Iterator[Postgres]:
     """A PostgreSQL that keeps what it commits, unlike the one that tests have."""
     found = binaries()
     if found is None:
         raise SystemExit("PostgreSQL is not installed (on Debian: apt install postgresql)")
     postgres = Postgres(found)
-    postgres.configure(fsync="on", shared_buffers="128MB")
+    postgres.configure(fsync="on", shared_buffers="128MB", **settings)
     with postgres:
         asyncio.run(postgres.execute(f"CREATE DATABASE {DATABASE}"))
         yield postgres
