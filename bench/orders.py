@@ -1,7 +1,7 @@
 """From an order's transaction to its invoice's, beside Procrastinate. Part of `bench.transactions`.
 
 Each system has a database of its own, and runs alone. Times are PostgreSQL's, from the order's
-``BEGIN`` to the invoice's ``INSERT``. Statements are counted by pg_stat_statements, which leaves out
+``BEGIN`` to the invoice's ``INSERT``. Statements are counted by pg_stat_statements, which omits
 those inside Procrastinate's functions and triggers.
 """
 
@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import ciphermq
@@ -45,6 +46,12 @@ class System(NamedTuple):
 
 _OURS: Final = ends.outbox_producer, ends.inbox_worker, ends.relay
 SYSTEMS: Final = {
+    "service": System(
+        "two of ciphermq.Service, each with a relay; the sender's runs in a producer's process",
+        ends.service_producer,
+        ends.service_worker,
+        running_producer=partial(ends.service_producer, running=True),
+    ),
     "relay": System("Outbox, Inbox, and a relay in a process of its own", *_OURS),
     "prepared": System("as relay, with prepare=True", *_OURS, prepare=True),
     "filled": System(

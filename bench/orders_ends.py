@@ -7,7 +7,7 @@ import logging
 import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -88,6 +88,29 @@ async def inbox_worker(shop: Shop) -> AsyncIterator[None]:
             ciphermq.connect(identity=shop.receiver) as client,
             _running(client.receiver(inbox=inbox).run(bill)),
         ):
+            yield
+
+
+@asynccontextmanager
+async def service_producer(shop: Shop, running: bool = False) -> AsyncIterator[Send]:
+    """Sends through a `Service`, which also relays if it is `running`."""
+    service = ciphermq.Service("alice", database=shop.url("shop"), identity=shop.sender)
+    async with service.lifespan(None) if running else nullcontext():
+        yield partial(service.send_async, to="bob")
+
+
+@asynccontextmanager
+async def service_worker(shop: Shop) -> AsyncIterator[None]:
+    """Writes each invoice in the one handler of a `Service`."""
+    from psycopg_pool import AsyncConnectionPool
+
+    async def bill(order: str, db: Any) -> None:
+        await db.execute(_INVOICE, [int(order)])
+
+    async with AsyncConnectionPool(shop.url("billing"), min_size=1, open=False) as pool:
+        service = ciphermq.Service("bob", database=pool, identity=shop.receiver)
+        service.handler(senders=["alice"], concurrency=1)(bill)
+        async with service.lifespan(None):
             yield
 
 
