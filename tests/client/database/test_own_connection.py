@@ -82,6 +82,33 @@ def test_a_connection_that_was_lost_between_operations_costs_no_error(
     assert own.run(query("SELECT pg_backend_pid()")) != [(pid,)]
 
 
+def test_a_query_without_a_transaction_outlasts_a_lost_connection(
+    own: OwnConnection, database: Database
+) -> None:
+    ((pid,),) = own.read(query("SELECT pg_backend_pid()"))
+    database.execute(f"SELECT pg_terminate_backend({pid}, 120000)")
+    assert own.read(query("SELECT pg_backend_pid()")) != [(pid,)]
+
+
+@pytest.mark.parametrize(
+    ("setting", "name", "value"),
+    [
+        ("assume_role=pg_read_all_data", "role", "pg_read_all_data"),
+        (
+            "options=-cdefault_transaction_isolation%3Dserializable",
+            "transaction_isolation",
+            "read committed",
+        ),
+    ],
+)
+def test_a_repeated_query_keeps_role_and_isolation_level(
+    own: OwnConnection, database: Database, setting: str, name: str, value: str
+) -> None:
+    connection = OwnConnection(f"{database.url}?{setting}", OLD)
+    for _ in range(2):
+        assert connection.read(query("SELECT current_setting($1::text)", name)) == [(value,)]
+
+
 async def test_a_server_that_stops_answering_is_a_temporary_error(
     own: OwnConnection, database: Database
 ) -> None:

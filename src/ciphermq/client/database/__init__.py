@@ -6,7 +6,7 @@ application's connection and in its transaction (`drivers`), or on a connection 
 driver's errors. `address` reads where the database is, adds what libpq (`environment`) and
 SQLAlchemy (`engines`) would, and refuses the `settings` that it can't apply.
 
-Nothing outlives a transaction: no session lock, setting, LISTEN or named statement of ours. So all
-of it works behind a pooler in transaction mode. The application's driver is never imported here
-before the application has done so.
+Nothing outlives a transaction: no session lock, setting, LISTEN or, without `prepare`, named
+statement of ours. So all of it works behind a pooler in transaction mode. The application's driver
+is never imported here before the application has done so.
 """

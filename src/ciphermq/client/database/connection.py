@@ -7,6 +7,9 @@ Each operation is one transaction. Its ``BEGIN`` shows whether the connection st
 new one is made before anything was done, so a restart or a failover between two operations costs no
 error. A later failure is never repeated here, since a ``COMMIT`` without an answer may have
 happened.
+
+A query that has run on this connection before needs no transaction, which would triple its round
+trips. If it fails without one, it is repeated in one.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import threading
 import weakref
 from collections.abc import Coroutine
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 import asyncpg
@@ -48,6 +52,9 @@ _FAILURES: Final = (
 )
 
 _READ_ONLY: Final = "SELECT WHERE current_setting('transaction_read_only') = 'on'"
+_SERIALISABLE: Final = "SELECT WHERE current_setting('transaction_isolation') = 'serializable'"
+
+_MOST_DESCRIBED: Final = 128
 
 _INHERITED: Final[list[object]] = []
 """The loops and connections of a parent process. Collecting them would close what it still uses."""
@@ -84,6 +91,14 @@ class OwnConnection:
     async def run_async(self, operation: Operation[T]) -> T:
         """Run `operation` in a transaction of its own. If cancelled, it may still be committed."""
         return await asyncio.wrap_future(self._submit(operation))
+
+    def read(self, operation: Operation[T]) -> T:
+        """Run an operation that changes and locks nothing."""
+        return self._submit(operation, reading=True).result()
+
+    async def read_async(self, operation: Operation[T]) -> T:
+        """Do what `read` does, without blocking the event loop."""
+        return await asyncio.wrap_future(self._submit(operation, reading=True))
 
     def create_tables(self) -> None:
         """Create or upgrade the tables, unless that was done."""
@@ -131,11 +146,13 @@ class OwnConnection:
             self._session = _DatabaseSession(self, self._address(), self._tables)
         return self._session
 
-    def _submit(self, operation: Operation[T], *, creating: bool = False) -> Future[T]:
+    def _submit(
+        self, operation: Operation[T], *, creating: bool = False, reading: bool = False
+    ) -> Future[T]:
         with self._starting:
             session = self._started()
             timeout = DATABASE_MIGRATION if creating else self._timeout
-            return session.submit(session.transact(operation, timeout, creating))
+            return session.submit(session.transact(operation, timeout, creating, reading))
 
 
 class _DatabaseSession:
@@ -149,6 +166,11 @@ class _DatabaseSession:
         """The role and the search path that each transaction sets, if the login doesn't."""
         self._tables = tables
         self._connection: Any = None
+        self._described: dict[str, Any] = {}
+        """The latest statements, whose types asyncpg need not ask for again. They have no names,
+        so the server keeps nothing, and gets the text each time."""
+        self._reads_directly = False
+        """Whether a query may do without the settings of our transactions."""
         self._password: str | None = None
         """What the key service has answered, until the database refuses it."""
         self._checked = False
@@ -176,7 +198,7 @@ class _DatabaseSession:
     async def probe(self, seconds: float, anew: bool) -> None:
         try:
             async with asyncio.timeout(seconds):
-                read_only = await self.transact(query(_READ_ONLY), seconds, False)
+                read_only = await self.transact(query(_READ_ONLY), seconds)
                 if read_only:  # another host may have taken over
                     self.interrupted_at = clock.source.monotonic()
                 if anew or read_only:
@@ -198,25 +220,32 @@ class _DatabaseSession:
             if present is not None:
                 present.terminate()
 
-    async def transact(self, operation: Operation[T], timeout: float, creating: bool) -> T:  # noqa: ASYNC109
+    async def transact(
+        self, operation: Operation[T], seconds: float, creating: bool = False, reading: bool = False
+    ) -> T:
+        begun = False
+
         async def execute(statement: Sql) -> Rows:
-            async with asyncio.timeout(timeout):
-                rows = await self._connection.fetch(statement.text, *statement.values)
-            return [tuple(row) for row in rows]
+            nonlocal begun
+            if reading and not begun and self._reads_directly and statement.text in self._described:
+                try:
+                    return await self._fetch(statement, seconds)
+                except _FAILURES as error:
+                    if failures.is_lost(error):
+                        self.interrupted_at = clock.source.monotonic()
+                    self._disconnect()
+            if not begun:
+                await self._begin(seconds)
+                await perform_async(self._set_up(creating), partial(self._fetch, seconds=seconds))
+                begun = True
+            return await self._fetch(statement, seconds)
 
         async with self._lock:
             try:
-                await self._begin(timeout)
-                for setting in self._local.items():
-                    await execute(Sql("SELECT set_config($1::text, $2::text, true)", *setting))
-                if creating and (self._address.inherits_options or "search_path" in self._local):
-                    await perform_async(self._tables.check_not_left_behind(), execute)
-                if not self._checked and not creating:
-                    await perform_async(self._tables.check(), execute)
-                    self._checked = True
                 result = await perform_async(operation, execute)
-                async with asyncio.timeout(timeout):
-                    await self._connection.execute("COMMIT")
+                if begun:
+                    async with asyncio.timeout(seconds):
+                        await self._connection.execute("COMMIT")
             except BaseException as error:
                 # That rolls back, without waiting for a server that may be gone or a standby.
                 self._disconnect()
@@ -227,12 +256,31 @@ class _DatabaseSession:
                 raise
             return result
 
+    async def _fetch(self, statement: Sql, seconds: float) -> Rows:
+        text, known = statement.text, self._described
+        async with asyncio.timeout(seconds):
+            known[text] = known.pop(text, None) or await self._connection.prepare(text, name="")
+            rows = await known[text].fetch(*statement.values)
+        if len(known) > _MOST_DESCRIBED:
+            del known[next(iter(known))]
+        return [tuple(row) for row in rows]
+
+    def _set_up(self, creating: bool) -> Operation[None]:
+        for setting in self._local.items():
+            yield Sql("SELECT set_config($1::text, $2::text, true)", *setting)
+        if creating and (self._address.inherits_options or "search_path" in self._local):
+            yield from self._tables.check_not_left_behind()
+        if not self._checked and not creating:
+            yield from self._tables.check()
+            self._checked = True
+
     async def _begin(self, seconds: float) -> None:
         # The server's timeouts release our locks if this process or its machine freezes.
         most = min(max(1, int(seconds * 1000)), 2**31 - 1)
         begin = (
-            f"BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {most};"
-            f" SET LOCAL idle_in_transaction_session_timeout = {most}"
+            "BEGIN ISOLATION LEVEL READ COMMITTED;"
+            f" SELECT set_config('statement_timeout', '{most}', true),"
+            f" set_config('idle_in_transaction_session_timeout', '{most}', true)"
         )
         if self._connection is not None:
             try:
@@ -315,6 +363,7 @@ class _DatabaseSession:
         return True
 
     async def _connect_to(self, host: str | None, port: int | None) -> None:
+        self._described = {}
         self._connection = await asyncpg.connect(
             self._address.login,
             host=host,
@@ -324,9 +373,13 @@ class _DatabaseSession:
         )
         if await self._connection.execute(_READ_ONLY) != "SELECT 0":
             raise asyncpg.ReadOnlySQLTransactionError("it is a standby, or read-only")
+        # A serialisable query could make the application's transactions fail.
+        serialisable = await self._connection.execute(_SERIALISABLE) != "SELECT 0"
+        self._reads_directly = not (serialisable or self._local)
 
     def _disconnect(self) -> None:
         connection, self._connection, self._checked = self._connection, None, False
+        self._described = {}
         if connection is not None:
             connection.terminate()
 

@@ -8,7 +8,6 @@ its knowledge of the transaction stay right.
 from __future__ import annotations
 
 import inspect
-import re
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -20,16 +19,22 @@ from contextlib import (
 )
 from functools import lru_cache
 from importlib import import_module
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from ciphermq.client.database import failures
-from ciphermq.client.database.operations import Operation, Rows, Sql, perform, perform_async
+from ciphermq.client.database.operations import (
+    PARAMETER,
+    Operation,
+    Rows,
+    Sql,
+    perform,
+    perform_async,
+)
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import CipherMQError, UsageError
 
 T = TypeVar("T")
 
-_PARAMETER: Final = re.compile(r"\$(\d+)")
 _PROBE: Final = Sql("SELECT 1")
 """Fails in a transaction that has failed, whose ``COMMIT`` would roll back without an error."""
 
@@ -37,7 +42,11 @@ _PROBE: Final = Sql("SELECT 1")
 class ApplicationSide:
     """Runs operations on `tables` on connections of the application. Any thread may call it."""
 
-    def __init__(self, tables: TableSet) -> None:
+    def __init__(self, tables: TableSet, *, prepare: bool = False) -> None:
+        """`prepare`: whether psycopg may prepare our statements."""
+        if not isinstance(cast("object", prepare), bool):  # "false" would count as true
+            raise UsageError(f"prepare is True or False, not {prepare!r}")
+        self._prepare = prepare
         self._tables = tables
         self._checked = False
 
@@ -156,7 +165,7 @@ class ApplicationSide:
             raise failures.explained(error, self._tables, "the application's database") from error
 
     def _blocking(self, connection: object) -> _BlockingDriver:
-        driver = _driver(connection)
+        driver = _driver(connection, self._prepare)
         if not isinstance(driver, _BlockingDriver):
             raise UsageError(
                 f"this {type(connection).__name__} is asynchronous: use `async with`, or await the "
@@ -165,7 +174,7 @@ class ApplicationSide:
         return driver
 
     def _asynchronous(self, connection: object) -> _AsyncDriver:
-        driver = _driver(connection)
+        driver = _driver(connection, self._prepare)
         if isinstance(driver, _BlockingDriver):
             raise UsageError(
                 f"this {type(connection).__name__} is not asynchronous: use `with`, or the "
@@ -198,12 +207,12 @@ class ApplicationSide:
 
 @lru_cache(maxsize=256)
 def _with_percent(text: str) -> str:
-    return _PARAMETER.sub(r"(%(p\1)s)", text.replace("%", "%%"))
+    return PARAMETER.sub(r"(%(p\1)s)", text.replace("%", "%%"))
 
 
 @lru_cache(maxsize=256)
 def _with_colons(text: str) -> Any:
-    return import_module("sqlalchemy").text(_PARAMETER.sub(r"(:p\1)", text))
+    return import_module("sqlalchemy").text(PARAMETER.sub(r"(:p\1)", text))
 
 
 def _named(statement: Sql) -> dict[str, Any]:
@@ -223,15 +232,16 @@ class _BlockingDriver:
 
     HOW = "write inside `with connection.transaction():`"
 
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: Any, prepare: bool = False) -> None:
         self._connection = connection
+        self._prepare = None if prepare else False  # None: after a few runs
 
     def execute(self, statement: Sql) -> Rows:
         # Not `cursor()`: the application may have chosen other kinds of cursor and row.
         psycopg = import_module("psycopg")
         with psycopg.RawCursor(self._connection, row_factory=psycopg.rows.tuple_row) as cursor:
             with _synchronised(self._connection):
-                cursor.execute(statement.text, statement.values, prepare=False, binary=True)
+                cursor.execute(statement.text, statement.values, prepare=self._prepare, binary=True)
             return _plain(cursor.fetchall()) if cursor.rownumber is not None else []
 
     def in_transaction(self) -> bool:
@@ -354,7 +364,9 @@ class _AlchemyDriver(_BlockingDriver):
         transaction = self._connection.get_transaction()
         if transaction is None or not transaction.is_active:
             return False
-        self.execute(_PROBE)
+        raw = self._core().connection.driver_connection
+        if failures.library(raw) != "psycopg" or _psycopg_status(raw) != "INTRANS":
+            self.execute(_PROBE)
         return True
 
 
@@ -366,15 +378,18 @@ class _AsyncDriver:
 
     HOW = "write inside `async with connection.transaction():`"
 
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: Any, prepare: bool = False) -> None:
         self._connection = connection
+        self._prepare = None if prepare else False  # None: after a few runs
 
     async def execute(self, statement: Sql) -> Rows:
         psycopg = import_module("psycopg")
         tuples = psycopg.rows.tuple_row
         async with psycopg.AsyncRawCursor(self._connection, row_factory=tuples) as cursor:
             async with _synchronised(self._connection):
-                await cursor.execute(statement.text, statement.values, prepare=False, binary=True)
+                await cursor.execute(
+                    statement.text, statement.values, prepare=self._prepare, binary=True
+                )
             return _plain(await cursor.fetchall()) if cursor.rownumber is not None else []
 
     def in_transaction(self) -> bool:
@@ -437,11 +452,11 @@ class _AsyncAlchemyDriver(_AsyncDriver):
 # --- which one ------------------------------------------------------------------------------------
 
 
-def _driver(connection: Any) -> _BlockingDriver | _AsyncDriver:
+def _driver(connection: Any, prepare: bool = False) -> _BlockingDriver | _AsyncDriver:
     library = failures.library(connection)
     if library == "psycopg" and hasattr(connection, "transaction"):
         asynchronous = inspect.iscoroutinefunction(connection.commit)
-        return _AsyncDriver(connection) if asynchronous else _BlockingDriver(connection)
+        return (_AsyncDriver if asynchronous else _BlockingDriver)(connection, prepare)
     if library == "asyncpg" and hasattr(connection, "is_in_transaction"):
         return _AsyncpgDriver(connection)
     if library == "django" and hasattr(connection, "in_atomic_block"):

@@ -13,12 +13,16 @@ a list of bytes, which psycopg2 would return as views.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Generator
-from typing import Any, TypeVar
+import re
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from functools import lru_cache
+from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
 
 Rows = list[tuple[Any, ...]]
+
+PARAMETER: Final = re.compile(r"\$(\d+)")
 
 
 class Sql:
@@ -31,6 +35,29 @@ class Sql:
         self.values = values
 
 
+class JoinedSql(Sql):
+    """Several writes as one statement of PostgreSQL. SQLite runs the `parts`."""
+
+    __slots__ = ("parts",)
+
+    def __init__(self, parts: Sequence[Sql]) -> None:
+        text = _joined(tuple((part.text, len(part.values)) for part in parts))
+        super().__init__(text, *(value for part in parts for value in part.values))
+        self.parts = parts
+
+
+@lru_cache(maxsize=64)
+def _joined(parts: tuple[tuple[str, int], ...]) -> str:
+    texts, before = [], 0
+    for text, parameters in parts:
+        pieces = PARAMETER.split(text)
+        pieces[1::2] = (f"${int(number) + before}" for number in pieces[1::2])
+        texts.append("".join(pieces))
+        before += parameters
+    named = ", ".join(f"part{number} AS ({text})" for number, text in enumerate(texts[:-1]))
+    return f"WITH {named} {texts[-1]}" if named else texts[-1]
+
+
 Operation = Generator[Sql, Rows, T]
 """Yields statements, is sent the rows of each, and returns a result. A failed statement ends it."""
 
@@ -38,6 +65,25 @@ Operation = Generator[Sql, Rows, T]
 def query(text: str, *values: Any) -> Operation[Rows]:
     """An operation of one statement."""
     return (yield Sql(text, *values))
+
+
+def together(*writes: Sql | None) -> Operation[Rows]:
+    """Make these writes in one statement, and return the rows of the last.
+
+    None of them may read or change a row that another changes.
+    """
+    parts = [each for each in writes if each is not None]
+    return (yield JoinedSql(parts)) if parts else []
+
+
+def for_rows(text: str, rows: Sequence[Sequence[Any]]) -> Sql | None:
+    """A write for `together` that gets each column of `rows` as an array; None without rows."""
+    return Sql(text, *map(list, zip(*rows, strict=True))) if rows else None
+
+
+def for_any(text: str, keys: Sequence[Any]) -> Sql | None:
+    """A write for `together` that gets `keys` as an array; None without keys."""
+    return Sql(text, list(keys)) if keys else None
 
 
 def perform(operation: Operation[T], execute: Callable[[Sql], Rows]) -> T:

@@ -60,6 +60,9 @@ class PostgresInbox(RemoteInbox):
         remember: How long done messages are remembered, at least a day. Older batches become dead
             letters, done or not. None: forever.
         clock: Returns the time in seconds since 1970.
+        prepare: Let a psycopg connection prepare the statement of `transaction`, which saves
+            PostgreSQL the planning. The statement then stays in the session, which a pooler must
+            support. Other libraries follow their own settings.
 
     Attributes:
         duplicates: The number of duplicate messages that it has filtered out in this process.
@@ -75,6 +78,7 @@ class PostgresInbox(RemoteInbox):
         timeout: Seconds = limits.STORE_TIMEOUT,
         remember: Seconds | None = None,
         clock: Callable[[], float] = time.time,
+        prepare: bool = False,
     ) -> None:
         self.store_payloads = False
         self.duplicates = 0
@@ -82,7 +86,7 @@ class PostgresInbox(RemoteInbox):
         self._remember = check_remember(arguments.optional_seconds("remember", remember))
         self._clock = clocks.from_source(clock)
         self._own = OwnConnection(database, tables.TABLES, timeout=self._timeout)
-        self._application = ApplicationSide(tables.TABLES)
+        self._application = ApplicationSide(tables.TABLES, prepare=prepare)
         self._probe = OutageProbe(self._own)
         self._pruned_at: float | None = None
         self._writing = threading.local()
@@ -223,11 +227,13 @@ class PostgresInbox(RemoteInbox):
         now_ms, remember_ms = self._now_ms(), int((self._remember or 0) * 1000)
         return (yield from tables.forget_before(now_ms, remember_ms)), now_ms - remember_ms
 
+    def _is_prune_due(self) -> bool:
+        recent = 0 <= self._clock() - (self._pruned_at or 0) < STORE_PRUNE
+        return self._remember is not None and not recent
+
     def _prune_step(self) -> Operation[None]:
-        """Delete a limited number of old messages if that is due: a receiver waits meanwhile."""
+        """Delete a limited number of old messages: a receiver waits meanwhile."""
         now = self._clock()
-        if self._remember is None or 0 <= now - (self._pruned_at or 0) < STORE_PRUNE:
-            return
         times = yield from self._forget_before()
         if (yield from tables.forget(*times)) < tables.PRUNED_TOGETHER:
             self._pruned_at = now
@@ -242,18 +248,26 @@ class PostgresInbox(RemoteInbox):
 
     def admit(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
         busy = [teller.unacked(each.origin) for each in arrivals]
-        return self._filter_all(arrivals, self._run(partial(self._find, arrivals)), teller, busy)
+        return self._filter_all(arrivals, self._find(arrivals), teller, busy)
 
     async def admit_async(
         self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher
     ) -> list[Batch]:
         busy = [teller.unacked(each.origin) for each in arrivals]
-        known = await self._run_async(partial(self._find, arrivals))
+        known = await self._find_async(arrivals)
         return self._filter_all(arrivals, known, teller, busy)
 
-    def _find(self, arrivals: Sequence[UnsealedBatch]) -> Operation[list[Known]]:
-        yield from self._prune_step()
-        return (yield from tables.find([(each.origin, each.live) for each in arrivals]))
+    def _find(self, arrivals: Sequence[UnsealedBatch]) -> list[Known]:
+        if self._is_prune_due():
+            self._run(self._prune_step)
+        work = [(each.origin, each.live) for each in arrivals]
+        return self._run(partial(tables.find, work), reading=True)
+
+    async def _find_async(self, arrivals: Sequence[UnsealedBatch]) -> list[Known]:
+        if self._is_prune_due():
+            await self._run_async(self._prune_step)
+        work = [(each.origin, each.live) for each in arrivals]
+        return await self._run_async(partial(tables.find, work), reading=True)
 
     def _filter_all(
         self,
@@ -269,10 +283,10 @@ class PostgresInbox(RemoteInbox):
         ]
 
     def knows(self, arrival: UnsealedBatch) -> bool:
-        return _nothing_new(arrival, *self._run(partial(self._find, [arrival])))
+        return _nothing_new(arrival, *self._find([arrival]))
 
     async def knows_async(self, arrival: UnsealedBatch) -> bool:
-        return _nothing_new(arrival, *await self._run_async(partial(self._find, [arrival])))
+        return _nothing_new(arrival, *await self._find_async([arrival]))
 
     def finish(
         self, done: Sequence[tuple[BatchAcks, Bitmap]], sightings: Sequence[Sighting] = ()
@@ -306,19 +320,19 @@ class PostgresInbox(RemoteInbox):
 
     # --- its own connection ------------------------------------------------------------------
 
-    def _run(self, make: Callable[[], Operation[T]]) -> T:
+    def _run(self, make: Callable[[], Operation[T]], *, reading: bool = False) -> T:
         outage = _DatabaseOutage(self._timeout)
         while True:
             try:
-                return self._own.run(make())
+                return (self._own.read if reading else self._own.run)(make())
             except InboxError as error:
                 clocks.source.sleep(outage.pause(error))
 
-    async def _run_async(self, make: Callable[[], Operation[T]]) -> T:
+    async def _run_async(self, make: Callable[[], Operation[T]], *, reading: bool = False) -> T:
         outage = _DatabaseOutage(self._timeout)
         while True:
             try:
-                return await self._own.run_async(make())
+                return await (self._own.read_async if reading else self._own.run_async)(make())
             except InboxError as error:
                 await asyncio.sleep(outage.pause(error))
 

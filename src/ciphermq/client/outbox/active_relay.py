@@ -17,6 +17,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.outbox.data_keys import hold_sealing_keys
 from ciphermq.client.outbox.overdue import reset_future_times
 from ciphermq.client.outbox.paused_routes import PausedRoutes
+from ciphermq.client.outbox.polling import PollSchedule
 from ciphermq.client.outbox.relay_operations import (
     BatchToStore,
     FailedBatch,
@@ -108,6 +109,7 @@ class ActiveRelay:
         """Whether nothing more is to be sent."""
         self.in_flight: dict[SealedRow, InFlightBatch] = {}
         self.paused = PausedRoutes(parts.hold)
+        self.polls = PollSchedule()
         policy = parts.policy or Receipts()
         self.tracker = ReceiptTracker(
             parts.client, parts.tables, parts.in_thread, policy, state, parts.wake
@@ -161,7 +163,6 @@ class ActiveRelay:
         """Abandon the batches in flight, and commit the confirms and receipts that have come."""
         self._abandon(list(self.in_flight.values()))
         await self.save_results()
-        await self.tracker.save()
 
     async def close(self) -> None:
         """Stop sending and reading receipts, without a commit."""
@@ -171,17 +172,21 @@ class ActiveRelay:
 
     # --- a round --------------------------------------------------------------------------------
 
-    async def work(self) -> bool:
-        """Do what can be done now. Returns whether there was anything to send or to save."""
-        await self.tracker.save()
+    async def work(self, *, awaited: bool) -> bool:
+        """Do what can be done now. Returns whether there was anything to send or to save.
+
+        `awaited`: somebody waits for the tables to be empty, so results are saved at once.
+        """
         if not self.closing:
             if await self.tracker.notice_loss():
                 self.paused.until.clear()
             await self._expire_held()
             await self._admit_retries()
         worked = await self._send_sealed()
-        if not self.closing:
+        if not (self.closing or self.polls.lingers(self._loop.time())):
             worked = await self._seal_waiting() or worked
+        if self.polls.is_busy(self._loop.time()) and not (awaited or self.closing or self._failed):
+            return worked
         return worked or await self.save_results()
 
     async def _admit_retries(self) -> None:
@@ -191,8 +196,11 @@ class ActiveRelay:
             self._rounds_behind += 1
             return
         self._rounds_behind = 0
-        for route, count, error in await self.tracker.review(self._is_held):
-            self._fail(route, error, pause=False, messages=count)
+        if self.tracker.is_review_due:
+            if self.tracker.has_arrivals:  # their messages must not count as overdue
+                await self.save_results()
+            for route, count, error in await self.tracker.review(self._is_held):
+                self._fail(route, error, pause=False, messages=count)
         self.paused.resume(self._loop.time())
 
     async def keep_up(self) -> bool:
@@ -235,6 +243,7 @@ class ActiveRelay:
         self._expire_at = self._loop.time() + _EXPIRE_INTERVAL
         held = {*self.paused.until, *filter(self._is_held, {row.route for row in self.in_flight})}
         if held and self._parts.client.confirmed_now_ms():
+            await self.save_results()  # what has arrived must not expire
             error = BatchExpired(_EXPIRED)
             if count := await self._in_thread(self._rows.expire, held, error):
                 self._written_at = self._loop.time()
@@ -247,8 +256,8 @@ class ActiveRelay:
             self._written_at = None if wiped else self._loop.time()
 
     async def save_results(self) -> bool:
-        """Commit what the broker has confirmed or refused. Returns whether there was any."""
-        if not (self._confirmed or self._failed):
+        """Commit confirms, refusals and receipts. Returns whether there were any."""
+        if not (self._confirmed or self._failed or self.tracker.has_arrivals):
             return False
         await self._commit()
         return True
@@ -256,14 +265,20 @@ class ActiveRelay:
     async def _commit(
         self, sealed: Sequence[BatchToStore] = (), lost: Sequence[FailedRows] = ()
     ) -> list[SealedRow]:
-        """Commit these batches, with what the broker has confirmed or refused.
+        """Commit these batches, with the confirms, refusals and receipts that have come.
 
         Returns the new rows.
         """
         confirmed, failed = self._confirmed.copy(), self._failed.copy()
-        rows = await self._in_thread(
-            self._rows.move, sealed=sealed, confirmed=confirmed, failed=failed, lost=lost
-        )
+        with self.tracker.saving() as receipts:
+            rows = await self._in_thread(
+                self._rows.move,
+                sealed=sealed,
+                confirmed=confirmed,
+                failed=failed,
+                lost=lost,
+                receipts=receipts,
+            )
         del self._confirmed[: len(confirmed)], self._failed[: len(failed)]
         self._written_at = self._loop.time()
         return rows
@@ -328,7 +343,15 @@ class ActiveRelay:
                 self._unsent[row.route].append(row)  # an earlier one was refused meanwhile
             else:
                 self._send(row, sealing.data)
+        count, caught_up = sum(len(each.rows) for each in waiting), self._has_caught_up(waiting)
+        self.polls.sealed(count, self._loop.time(), caught_up=caught_up and not (stopped or lost))
         return True
+
+    def _has_caught_up(self, taken: list[WaitingMessages]) -> bool:
+        """Whether no rows wait behind these, as far as the relay knows."""
+        is_full = any(self._capacity(row.route) <= 0 for row in self.in_flight)
+        ended = {each.route: each.is_last for each in taken}
+        return all(ended.values()) and not (is_full or self._rows.is_behind)
 
     def _is_error_early(self, waiting: WaitingMessages, sealed: list[BatchToStore]) -> bool:
         """Whether these rows would pause their route before the rows ahead of them are through."""
@@ -354,7 +377,8 @@ class ActiveRelay:
         numbered = takes_numbers(self._parts.sealer, waiting)
         if numbered or waiting.encrypted:
             if number not in streams:
-                streams[number] = await self._in_thread(self._rows.stream, number)
+                confirmed = self._confirmed.copy()
+                streams[number] = await self._in_thread(self._rows.stream, number, confirmed)
             stream, unconfirmed = streams[number]
             # Only a batch that names the earlier ones as confirmed lets a receiver notice their
             # loss, and no later one may come for long.

@@ -31,6 +31,13 @@ T = TypeVar("T")
 STATE_POLL: Final = 0.5  # limit
 """The longest time between two looks of `Outbox.wait`. It looks more often at first."""
 
+INSERT_ROW: Final = (
+    "INSERT INTO ciphermq_outbox_waiting"
+    " (route, count, expires_ms, due_ms, body, id, data_key, receipts, unsettled)"
+    " SELECT $1::bigint, $2::int, $3::bigint, $4::bigint, $5::bytea, $6::bytea, $7::bytea,"
+    " $8::int, $9::bytea"
+)
+
 _PENDING: Final = ("waiting", "sent")
 _RETRIED_TOGETHER: Final = 100
 """Rows in one transaction of `retry`, which the relay has to wait for."""
@@ -115,9 +122,13 @@ class OutboxBase(ABC):
     def _write(self, operation: Operation[T]) -> T: ...
 
     @abstractmethod
-    def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
-        """Store the route and the key unless they are there. Nothing of that may be cached: the
-        transaction that stored them may be rolled back."""
+    def _route_number(self, route: Route, key: RowKey) -> int:
+        """The route's number. This or `_insert` stores the route and the key unless they are
+        there. Nothing of that may be cached: the transaction may be rolled back."""
+
+    def _insert(self, row: tuple[object, ...], route: Route, key: RowKey) -> Operation[None]:
+        """Store a row, which has the values for `INSERT_ROW`."""
+        yield Sql(INSERT_ROW, *row)
 
     @abstractmethod
     def _relay_database(self, *, standby: bool) -> RelayDatabase: ...
@@ -174,7 +185,7 @@ class OutboxBase(ABC):
         routes, expires_ms, due = addition
         numbers = []
         for route in routes:
-            numbers.append((yield from self._route_number(route, key)))
+            numbers.append(self._route_number(route, key))
             if self._receipts is not None:
                 most, now = self._receipts.max_messages, int(self._clock() * 1000)
                 yield from self._capacity.check(numbers[-1], route, most, now)
@@ -187,14 +198,11 @@ class OutboxBase(ABC):
             for number, route in zip(numbers, routes, strict=True):
                 where = route.to, route.exchange, route.routing_key
                 claims = RowClaims(base_id, body.count, expires_ms, due, asks, *where)
-                yield Sql(
-                    "INSERT INTO ciphermq_outbox_waiting"
-                    " (route, count, expires_ms, due_ms, body, id, data_key, receipts, unsettled)"
-                    " VALUES ($1::bigint, $2::bigint, $3::bigint, $4::bigint, $5::bytea, $6::bytea,"
-                    " $7::bytea, $8::bigint, $9::bytea)",
+                row = (
                     *(number, body.count, expires_ms, due, key.encrypt(body.data, claims)),
                     *(base_id, key.id, int(asks), everything),
                 )
+                yield from self._insert(row, route, key)
                 self._capacity.use(number, body.count)
             added.append((base_id, body.count))
         if source is not None:

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final, Literal
+from collections.abc import Iterable, Mapping
+from typing import Final, Literal
 
 import msgspec
 
-from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, together
 from ciphermq.client.outbox import retained
 from ciphermq.client.outbox.resending import (
     Destination,
@@ -87,19 +87,6 @@ def numbers(values: Iterable[int]) -> str:
     return ", ".join(str(int(each)) for each in values)
 
 
-def _places(first: int, count: int, kind: str) -> str:
-    return ", ".join(f"${number}::{kind}" for number in range(first, first + count))
-
-
-def _values(rows: Sequence[Sequence[Any]], *kinds: str) -> tuple[str, list[Any]]:
-    """The text after VALUES, and its parameters."""
-    text = ", ".join(
-        "(" + ", ".join(f"${at + n}::{kind}" for n, kind in enumerate(kinds, 1)) + ")"
-        for at in range(0, len(rows) * len(kinds), len(kinds))
-    )
-    return text, [value for row in rows for value in row]
-
-
 def _explicit(bits: Bitmap) -> bytes:
     """A bitmap that can be read without the number of its row's messages."""
     return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
@@ -112,15 +99,65 @@ def _bits(data: bytes) -> Bitmap:
 def routes_where(condition: str) -> Operation[list[int]]:
     """The routes that have such a row, the one with the oldest row first. It steps from route to
     route in an index, so a backlog costs nothing."""
+    such = f"FROM ciphermq_outbox_waiting w WHERE {condition}"
+    # With `w.route = found.route`, PostgreSQL may search the primary key through other backlogs.
     rows = yield Sql(
-        "WITH RECURSIVE found (route) AS ("
-        f" SELECT min(route) FROM ciphermq_outbox_waiting WHERE {condition} UNION ALL"
-        " SELECT (SELECT min(w.route) FROM ciphermq_outbox_waiting w"
-        f"  WHERE {condition} AND w.route > found.route) FROM found WHERE route IS NOT NULL)"
-        " SELECT route FROM found WHERE route IS NOT NULL ORDER BY (SELECT min(seq)"
-        f" FROM ciphermq_outbox_waiting w WHERE {condition} AND w.route = found.route)"
+        f"WITH RECURSIVE found (route) AS (SELECT (SELECT route {such} ORDER BY route LIMIT 1)"
+        f" UNION ALL SELECT (SELECT w.route {such} AND w.route > found.route"
+        "  ORDER BY w.route LIMIT 1) FROM found WHERE route IS NOT NULL)"
+        " SELECT route FROM found WHERE route IS NOT NULL"
+        f" ORDER BY (SELECT seq {such} AND w.route >= found.route ORDER BY w.route, seq LIMIT 1)"
     )
     return [row[0] for row in rows]
+
+
+class _Remainders:
+    """Collects which messages are left of waiting rows and failed entries, for one statement."""
+
+    def __init__(self) -> None:
+        self._finished: list[int] = []
+        self._waiting: list[tuple[int, bytes, int]] = []
+        self._released: dict[int, bytes] = {}
+        self._failed: list[tuple[int, bytes, int]] = []
+
+    def of_waiting(self, seq: int, count: int, bits: Bitmap, size: int) -> None:
+        """Only these messages of a row are still unsettled. Its stored bitmap has `size` bytes."""
+        if bits:
+            # The length stays, so that SQLite need not write the row's body again.
+            settled = max(0, count - bits.bit_count())
+            self._waiting.append((seq, bits.to_bytes(size, "little"), settled))
+        else:
+            self._finished.append(seq)
+
+    def of_failed(self, seq: int, base: bytes, bits: Bitmap) -> None:
+        """Only these messages of a failed entry are left."""
+        if bits:
+            self._failed.append((seq, _explicit(bits), bits.bit_count()))
+        else:
+            self._released[seq] = base
+
+    def store(self, *other_writes: Sql | None) -> Operation[None]:
+        """Change the rows, and delete those of which nothing is left."""
+        among = "WHERE seq = ANY ($1::bigint[])"
+        each = (
+            "FROM unnest($1::bigint[], $2::bytea[], $3::bigint[]) AS t (its_seq, rest, number)"
+            " WHERE seq = its_seq"
+        )
+        yield from together(
+            for_any(f"DELETE FROM ciphermq_outbox_waiting {among}", self._finished),
+            for_any(f"DELETE FROM ciphermq_outbox_failed {among}", list(self._released)),
+            for_rows(
+                f"UPDATE ciphermq_outbox_waiting SET unsettled = rest, settled = number {each}",
+                self._waiting,
+            ),
+            for_rows(
+                f"UPDATE ciphermq_outbox_failed SET bits = rest, count = number {each}",
+                self._failed,
+            ),
+            *other_writes,
+        )
+        if self._released:
+            yield from retained.release(list(self._released.values()))
 
 
 # --- failing ------------------------------------------------------------------------------------
@@ -197,12 +234,13 @@ def retry(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
             f" WHERE id = $1::bytea AND {retryable} ORDER BY seq",
             base,
         )
-        found = 0
+        found, left = 0, _Remainders()
         for seq, route, failed_bits in rows:
             if bits := wanted & _bits(failed_bits):
                 found |= bits
                 yield from retained.restore(base, route, bits)
-                yield from _leave_failed(seq, base, _bits(failed_bits) & ~bits)
+                left.of_failed(seq, base, _bits(failed_bits) & ~bits)
+        yield from left.store()
         retried += found.bit_count()
     return retried
 
@@ -219,14 +257,14 @@ def cancel(message_ids: Iterable[str], now_ms: int) -> Operation[int]:
             f" FROM ciphermq_outbox_failed f WHERE id = $1::bytea AND {retryable} ORDER BY 1, 2",
             base,
         )
-        found = 0
+        found, left = 0, _Remainders()
         for has_failed, seq, route, count, unsettled in rows:
             if bits := wanted & _bits(unsettled):
                 found |= bits
                 if has_failed:
-                    yield from _leave_failed(seq, base, _bits(unsettled) & ~bits)
+                    left.of_failed(seq, base, _bits(unsettled) & ~bits)
                 else:
-                    yield from _leave(seq, count, _bits(unsettled) & ~bits, len(unsettled))
+                    left.of_waiting(seq, count, _bits(unsettled) & ~bits, len(unsettled))
                 yield Sql(
                     "INSERT INTO ciphermq_outbox_failed"
                     " (route, count, code, detail, at_ms, id, bits) VALUES ($1::bigint, $2::bigint,"
@@ -238,26 +276,29 @@ def cancel(message_ids: Iterable[str], now_ms: int) -> Operation[int]:
                     base,
                     _explicit(bits),
                 )
+        yield from left.store()
         cancelled += found.bit_count()
     return cancelled
 
 
-def _leave(seq: int, count: int, bits: Bitmap, size: int) -> Operation[None]:
-    """Only these messages of a row are still unsettled. Its stored bitmap has `size` bytes."""
-    if not bits:
-        yield Sql("DELETE FROM ciphermq_outbox_waiting WHERE seq = $1::bigint", seq)
-        return
-    yield Sql(
-        "UPDATE ciphermq_outbox_waiting SET unsettled = $1::bytea, settled = $2::bigint"
-        " WHERE seq = $3::bigint",
-        # The length stays, so that SQLite need not write the row's body again.
-        bits.to_bytes(size, "little"),
-        max(0, count - bits.bit_count()),
-        seq,
-    )
-
-
 # --- receipts -----------------------------------------------------------------------------------
+
+_REPLACE_REJECTIONS: Final = (
+    "UPDATE ciphermq_outbox_outcome SET bits = rest"
+    " FROM unnest($1::bytea[], $2::bytea[], $3::bytea[], $4::bytea[])"
+    " AS t (rest, its_id, its_receipt, its_bits)"
+    " WHERE id = its_id AND receipt = its_receipt AND bits = its_bits AND done = 0"
+)
+_INSERT_OUTCOMES: Final = (
+    "INSERT INTO ciphermq_outbox_outcome (id, bits, done, receipt, at_ms) SELECT *"
+    " FROM unnest($1::bytea[], $2::bytea[], $3::bigint[], $4::bytea[], $5::bigint[])"
+    " AS t (id, bits, done, receipt, at_ms)"
+)
+_INSERT_RECEIPT: Final = (
+    "INSERT INTO ciphermq_outbox_receipt (id, data, at_ms)"
+    " VALUES ($1::bytea, $2::bytea, $3::bigint)"
+    " ON CONFLICT (id) DO UPDATE SET at_ms = excluded.at_ms"
+)
 
 
 def settle(receipt: VerifiedReceipt, routes: Mapping[int, Route], now_ms: int) -> Operation[int]:
@@ -267,97 +308,77 @@ def settle(receipt: VerifiedReceipt, routes: Mapping[int, Route], now_ms: int) -
     named: dict[bytes, list[Bitmap]] = {}
     for each in said.ranges:
         named.setdefault(each.base_id, [0, 0])[each.done] |= each.bits
-    among = _places(1, len(named), "bytea")
+    among = "id = ANY ($1::bytea[])"
     rows = yield Sql(
         "SELECT 'owed', seq, route, id, count, unsettled, NULL::bytea FROM ciphermq_outbox_waiting"
-        f" WHERE id IN ({among}) UNION ALL SELECT 'failed', seq, route, id, count, bits,"
-        f" NULL::bytea FROM ciphermq_outbox_failed WHERE id IN ({among})"
+        f" WHERE {among} UNION ALL SELECT 'failed', seq, route, id, count, bits,"
+        f" NULL::bytea FROM ciphermq_outbox_failed WHERE {among}"
         " UNION ALL SELECT 'rejected', 0, 0, id, 0, bits, receipt FROM ciphermq_outbox_outcome"
-        f" WHERE id IN ({among}) AND done = 0",
-        *named,
+        f" WHERE {among} AND done = 0",
+        list(named),
     )
     receipt_id = hashlib.sha256(receipt.data).digest()[:16]
     outcomes: list[tuple[bytes, bytes, int, bytes, int]] = []
-    finished, settled = [], 0
+    replaced: list[tuple[bytes, bytes, bytes, bytes]] = []
+    left, settled, where = _Remainders(), 0, (said.queue, said.receiver)
+    rejections = sorted({row[-1] for row in rows if row[0] == "rejected"})
+    replaceable = yield from _replaceable(rejections, where, routes)
     for kind, seq, number, base, count, unsettled, earlier in rows:
         rejected, done = named[base]
         if kind == "rejected":
             bits = _bits(unsettled) & done
-            if bits and (yield from _may_replace(earlier, (said.queue, said.receiver), routes)):
-                yield Sql(
-                    "UPDATE ciphermq_outbox_outcome SET bits = $1::bytea WHERE id = $2::bytea"
-                    " AND receipt = $3::bytea AND bits = $4::bytea AND done = 0",
-                    *(_explicit(_bits(unsettled) & ~bits), base, earlier, unsettled),
-                )
+            if bits and earlier in replaceable:
+                replaced.append((_explicit(_bits(unsettled) & ~bits), base, earlier, unsettled))
                 outcomes.append((base, _explicit(bits), 1, receipt_id, now_ms))
                 settled += bits.bit_count()
             continue
         bits, route = _bits(unsettled) & (rejected | done), routes.get(number)
         # A receipt for another queue shows only that the broker has misrouted the message.
-        if not bits or route is None or (said.queue, said.receiver) not in destinations(route):
+        if not bits or route is None or where not in destinations(route):
             continue
         settled += bits.bit_count()
         for is_done, those in enumerate((bits & ~done, bits & done)):
             if those:
                 outcomes.append((base, _explicit(those), is_done, receipt_id, now_ms))
-        left = _bits(unsettled) & ~bits
         if kind == "failed":
-            yield from _leave_failed(seq, base, left)
-        elif left:
-            yield from _leave(seq, count, left, len(unsettled))
+            left.of_failed(seq, base, _bits(unsettled) & ~bits)
         else:
-            finished.append(seq)
-    if finished:
-        yield Sql(f"DELETE FROM ciphermq_outbox_waiting WHERE seq IN ({numbers(finished)})")
+            left.of_waiting(seq, count, _bits(unsettled) & ~bits, len(unsettled))
     if outcomes:
-        text, values = _values(outcomes, "bytea", "bytea", "bigint", "bytea", "bigint")
-        yield Sql(
-            f"INSERT INTO ciphermq_outbox_outcome (id, bits, done, receipt, at_ms) VALUES {text}",
-            *values,
-        )
-        yield Sql(
-            "INSERT INTO ciphermq_outbox_receipt (id, data, at_ms)"
-            " VALUES ($1::bytea, $2::bytea, $3::bigint)"
-            " ON CONFLICT (id) DO UPDATE SET at_ms = excluded.at_ms",
-            receipt_id,
-            receipt.data,
-            now_ms,
+        yield from left.store(
+            for_rows(_REPLACE_REJECTIONS, replaced),
+            for_rows(_INSERT_OUTCOMES, outcomes),
+            Sql(_INSERT_RECEIPT, receipt_id, receipt.data, now_ms),
         )
     return settled
 
 
-def _may_replace(
-    receipt_id: bytes, where: Destination, routes: Mapping[int, Route]
-) -> Operation[bool]:
+def _replaceable(
+    receipt_ids: list[bytes], where: Destination, routes: Mapping[int, Route]
+) -> Operation[set[bytes]]:
+    """Those of these stored receipts whose rejections a receipt from `where` may replace."""
+    if not receipt_ids:
+        return set()
+    rows = yield Sql(
+        "SELECT id, data FROM ciphermq_outbox_receipt WHERE id = ANY ($1::bytea[])", receipt_ids
+    )
+    return {receipt_id for receipt_id, data in rows if _may_replace(data, where, routes)}
+
+
+def _may_replace(stored: bytes, where: Destination, routes: Mapping[int, Route]) -> bool:
     """Whether a receipt from `where` is for the same copy of a message as a stored receipt.
 
     One receiver's "done" must not hide another's rejection. The message's route is no longer known,
     so another receiver counts only if it shares every route with the one that has rejected.
     """
-    rows = yield Sql("SELECT data FROM ciphermq_outbox_receipt WHERE id = $1::bytea", receipt_id)
     try:
-        said = parse_receipt(rows[0][0] if rows else b"").record
+        said = parse_receipt(stored).record
     except ReceiptInvalid:
         return False
     if (first := (said.queue, said.receiver)) == where:
         return True
     shared = [where in each for each in map(destinations, routes.values()) if first in each]
     return said.queue == where[0] and bool(shared) and all(shared)
-
-
-def _leave_failed(seq: int, base: bytes, bits: Bitmap) -> Operation[None]:
-    """Only these messages of a failed entry are left."""
-    if not bits:
-        yield Sql("DELETE FROM ciphermq_outbox_failed WHERE seq = $1::bigint", seq)
-        yield from retained.release(base)
-        return
-    yield Sql(
-        "UPDATE ciphermq_outbox_failed SET bits = $1::bytea, count = $2::bigint"
-        " WHERE seq = $3::bigint",
-        _explicit(bits),
-        bits.bit_count(),
-        seq,
-    )
 
 
 def state(message_id: str) -> Operation[MessageState]:

@@ -18,7 +18,7 @@ from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.drivers import ApplicationSide
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.outbox.base import OutboxBase, RelayDatabase
+from ciphermq.client.outbox.base import INSERT_ROW, OutboxBase, RelayDatabase
 from ciphermq.client.outbox.capacity import OutboxCapacity
 from ciphermq.client.outbox.ownership import OutboxOwner
 from ciphermq.client.outbox.postgres_tables import TABLES, PostgresRelayDatabase
@@ -35,6 +35,11 @@ T = TypeVar("T")
 
 OUTBOXES: Final[WeakSet[PostgresOutbox]] = WeakSet()
 """The Outboxes of this process, among which ``manage.py ciphermq_relay`` finds the project's."""
+
+_INSERT_IF_KNOWN: Final = (
+    f"{INSERT_ROW} WHERE EXISTS (SELECT FROM ciphermq_outbox_key WHERE id = $7::bytea)"  # noqa: S608
+    " AND EXISTS (SELECT FROM ciphermq_outbox_route WHERE id = $1::bigint) RETURNING 1"
+)
 
 
 class PostgresOutbox(OutboxBase):
@@ -53,6 +58,9 @@ class PostgresOutbox(OutboxBase):
             returns a receipt, and send it again if none comes.
         timeout: How long a statement on the Outbox's own connection may take.
         clock: Returns the time in seconds since 1970.
+        prepare: Let a psycopg connection prepare the statement of `add`, which saves PostgreSQL the
+            planning. The statement then stays in the session, which a pooler must support. Other
+            libraries follow their own settings.
 
     Raises:
         UsageError: `database` is malformed, or `identity` is missing.
@@ -66,6 +74,7 @@ class PostgresOutbox(OutboxBase):
         receipts: bool | Receipts = False,
         timeout: Seconds = limits.STORE_TIMEOUT,
         clock: Callable[[], float] = time.time,
+        prepare: bool = False,
     ) -> None:
         if not identity:
             raise UsageError("an Outbox in PostgreSQL encrypts its rows: give it an `identity`")
@@ -75,7 +84,7 @@ class PostgresOutbox(OutboxBase):
         self._database = database
         self._timeout = arguments.seconds("timeout", timeout)
         self._tables = TABLES.owned_by(OutboxOwner(identity))
-        self._application = ApplicationSide(self._tables)
+        self._application = ApplicationSide(self._tables, prepare=prepare)
         self._own = self._connection()
         OUTBOXES.add(self)
 
@@ -380,21 +389,25 @@ class PostgresOutbox(OutboxBase):
         return self._own.place
 
     def _read(self, operation: Operation[T]) -> T:
-        return self._own.run(operation)
+        return self._own.read(operation)
 
     async def _read_async(self, operation: Operation[T]) -> T:
-        return await self._own.run_async(operation)
+        return await self._own.read_async(operation)
 
     def _write(self, operation: Operation[T]) -> T:
         return self._own.run(operation)
 
-    def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
+    def _route_number(self, route: Route, key: RowKey) -> int:
         names = ",".join(route.to), route.exchange, route.routing_key
         if any("\0" in name for name in names):
             raise UsageError("PostgreSQL can't store a route with a NUL character in its names")
         # Computed, so that transactions that don't see each other agree on it.
         digest = hashlib.sha256("\0".join(names).encode()).digest()
-        number = int.from_bytes(digest[:8], "big") >> 1
+        return int.from_bytes(digest[:8], "big") >> 1
+
+    def _insert(self, row: tuple[object, ...], route: Route, key: RowKey) -> Operation[None]:
+        if (yield Sql(_INSERT_IF_KNOWN, *row)):
+            return
         yield Sql(
             "WITH new_key AS (INSERT INTO ciphermq_outbox_key (id, sealed, made_ms)"
             " SELECT $1::bytea, $2::bytea, $3::bigint"
@@ -402,9 +415,10 @@ class PostgresOutbox(OutboxBase):
             " INSERT INTO ciphermq_outbox_route (id, receivers, exchange, routing_key)"
             " SELECT $4::bigint, $5::text, $6::text, $7::text"
             " WHERE NOT EXISTS (SELECT 1 FROM ciphermq_outbox_route WHERE id = $4::bigint)",
-            *(key.id, key.sealed, now_ms(), number, *names),
+            *(key.id, key.sealed, now_ms()),
+            *(row[0], ",".join(route.to), route.exchange, route.routing_key),
         )
-        return number
+        yield from super()._insert(row, route, key)
 
     def _relay_database(self, *, standby: bool) -> RelayDatabase:
         return PostgresRelayDatabase(self._connection())

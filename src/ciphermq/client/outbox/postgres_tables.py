@@ -18,7 +18,7 @@ from typing import Final, TypeVar
 
 from ciphermq._common import chance, clock
 from ciphermq.client.database.connection import OwnConnection
-from ciphermq.client.database.operations import Operation, Sql, query
+from ciphermq.client.database.operations import Operation, Sql, query, together
 from ciphermq.client.database.schema import TableSet
 from ciphermq.client.outbox import retained
 from ciphermq.errors import StoreError
@@ -206,15 +206,16 @@ class PostgresRelayDatabase:
 
     def renew(self) -> None:
         if clock.source.monotonic() - self._renewed_at > OUTBOX_LEASE / 4:
-            self.write(query("SELECT 1"))
+            self.write(together())
 
     def read(self, operation: Operation[T]) -> T:
         self.deposed = False
-        return self._connection.run(operation)
+        return self._connection.read(operation)
 
     def write(self, operation: Operation[T]) -> T:
+        self.deposed = False
         try:
-            result = self.read(self._fenced(operation))
+            result = self._connection.run(self._fenced(operation))
         except StoreError:
             self.active = False  # the commit may have happened
             raise

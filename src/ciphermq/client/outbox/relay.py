@@ -45,9 +45,6 @@ from ciphermq.errors import (
     WaitTimeout,
 )
 
-OUTBOX_POLL: Final = 0.05  # limit
-"""How often an idle relay looks into its Outbox, which any process can write to."""
-
 OUTBOX_HOLD: Final = 10.0  # limit
 """How long a relay that retries forever waits before it tries a refused receiver, key or exchange
 again.
@@ -325,8 +322,14 @@ class Relay:
             return "the relay is not running"
         if self._store_error is not None:
             return "the database can't be used"
+        try:
+            self._context.identity.check(now_ms())
+        except CipherMQError:
+            return "this client's certificate is not valid"
         if self._context.connection.current is None:
             return "the broker is not connected"
+        if not self._parts.client.confirmed_now_ms():
+            return "this machine's clock differs from the broker's"
         return None
 
     # --- being the active relay -----------------------------------------------------------------
@@ -364,7 +367,8 @@ class Relay:
                 continue
             if self._closing and not (self._active and self._active.awaits_confirms()):
                 return
-            await _wait_for(self._changed, OUTBOX_POLL if self.active else OUTBOX_STANDBY)
+            pause = self._active.polls.pause(self._loop.time()) if self._active else OUTBOX_STANDBY
+            await _wait_for(self._changed, pause)
 
     async def _work(self) -> bool:
         """Do one round. Returns whether the next should follow at once."""
@@ -376,7 +380,7 @@ class Relay:
                 if active.error is None:
                     await self._end()
                 return True
-            if await active.work():
+            if await active.work(awaited=bool(self._waiters)):
                 return True
         if not self._closing:
             await self._check_drained()

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain
 from typing import Final, NamedTuple
@@ -30,12 +30,12 @@ import msgspec
 
 from ciphermq._common import chance, limits
 from ciphermq._common.clock import now_ms
-from ciphermq.client.database.operations import Operation, Sql, query
+from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, query, together
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.base import RelayDatabase
 from ciphermq.client.outbox.outcomes import fail_where, numbers, routes_where
 from ciphermq.client.outbox.resending import Receipts, backoff_ms
-from ciphermq.client.outbox.row_reader import RowReader, StoredRow, WaitingMessages
+from ciphermq.client.outbox.row_reader import RowReader, WaitingMessages
 from ciphermq.client.sending.sealing import Route
 from ciphermq.errors import CipherMQError, StoreError, UsageError
 from ciphermq.protocol import spans
@@ -53,6 +53,27 @@ _FEW_ROUTES: Final = 64
 commit would take quadratic time."""
 
 _RANGES: Final = re.compile(r"([0-9]{1,18}, [0-9]{1,18}(, |\Z))*")
+
+_DELETE_SEALED: Final = "DELETE FROM ciphermq_outbox_sealed WHERE seq = ANY ($1::bigint[])"
+_DELETE_ROWS: Final = "DELETE FROM ciphermq_outbox_waiting WHERE seq = ANY ($1::bigint[])"
+_NOTE_SENT: Final = (
+    "UPDATE ciphermq_outbox_waiting SET attempts = attempts + 1, first_number = its_first,"
+    " sent_ms = its_ms, again_ms = its_again"
+    " FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::bigint[])"
+    " AS t (its_seq, its_first, its_ms, its_again) WHERE seq = its_seq"
+)
+_NOTE_STREAMS: Final = (
+    "INSERT INTO ciphermq_outbox_stream (route, stream, next_number, since) SELECT *, 1"
+    " FROM unnest($1::bigint[], $2::bytea[], $3::bigint[]) AS t (route, stream, next_number)"
+    " WHERE true"  # or SQLite takes ON for part of a join
+    " ON CONFLICT (route) DO UPDATE SET next_number = excluded.next_number"
+)
+_SEALED: Final = "route, count, due_ms, sealed_ms, kept, first_number, next_number, sealed"
+_INSERT_SEALED: Final = (
+    f"INSERT INTO ciphermq_outbox_sealed ({_SEALED}) SELECT * FROM unnest($1::bigint[],"
+    " $2::bigint[], $3::bigint[], $4::bigint[], $5::text[], $6::bigint[], $7::bigint[],"
+    f" $8::bytea[]) AS t ({_SEALED}) RETURNING seq"
+)
 
 
 class SealedRow(msgspec.Struct, frozen=True, order=True):
@@ -81,6 +102,17 @@ class RouteStream(NamedTuple):
     confirmed: Spans
 
 
+class _StoredStream(msgspec.Struct):
+    """What the tables have of a route's numbers."""
+
+    id: bytes
+    since: int = 1
+    dropped: Spans = ()
+    next: int = 1
+    sealed: dict[int, int] = msgspec.field(default_factory=dict)
+    """The first number of each sealed batch that has numbers, by its `seq`."""
+
+
 class BatchToStore(NamedTuple):
     """A sealed batch to be stored."""
 
@@ -92,6 +124,17 @@ class BatchToStore(NamedTuple):
     """The route's next number before this batch."""
     stream: RouteStream | None
     """The route's stream after this batch, if the batch names it."""
+
+    @property
+    def span(self) -> tuple[int, int]:
+        """The start and the end of the numbers that it has taken; zeros if there are none."""
+        following = self.began if self.stream is None else self.stream.next
+        return (self.began, following) if following > self.began else (0, 0)
+
+    @property
+    def kept(self) -> tuple[int, ...]:
+        """Its encrypted rows."""
+        return tuple(row.seq for row in self.waiting.rows) if self.waiting.encrypted else ()
 
 
 class FailedBatch(NamedTuple):
@@ -134,6 +177,8 @@ class OutboxTables:
         self._name = identity.name
         self._policy = policy
         self._next_routes: deque[int] = deque()
+        self._streams: dict[int, _StoredStream] = {}
+        """By route. Only the active relay changes a stream, so it reads each one once."""
 
     def begin(self) -> RelayState | None:
         """Become the active relay; None while another is.
@@ -143,6 +188,7 @@ class OutboxTables:
         """
         if not self.database.acquire():
             return None
+        self._streams = {}
         state = self.database.write(self._begin())
         self.reader.read_routes()
         return state
@@ -240,21 +286,17 @@ class OutboxTables:
             return 0
         return self.database.write(fail_where(expired, error, now))
 
-    def stream(self, route: int) -> tuple[RouteStream, bool]:
-        """A route's stream, and whether some of its numbers await a confirm."""
-        rows = self.database.read(
-            query(
-                "SELECT stream, since, dropped, next_number, (SELECT min(first_number)"
-                " FROM ciphermq_outbox_sealed WHERE route = $1::bigint AND first_number > 0)"
-                " FROM ciphermq_outbox_stream WHERE route = $1::bigint",
-                route,
-            )
-        )
-        if not rows:
-            return RouteStream(new_stream(now_ms()), 1, ()), False
-        stream, since, dropped, following, unconfirmed = rows[0]
-        confirmed = spans.without(spans.of([(since, unconfirmed or following)]), _ranges(dropped))
-        return RouteStream(stream, following, confirmed), bool(unconfirmed)
+    def stream(self, route: int, confirmed: Iterable[SealedRow] = ()) -> tuple[RouteStream, bool]:
+        """A route's stream, and whether some of its numbers await a confirm.
+
+        `confirmed`: batches that the next `move` deletes.
+        """
+        if (stored := self._streams.get(route)) is None:
+            stored = self._streams[route] = self.database.read(_read_stream(route))
+        unconfirmed = stored.sealed.keys() - {row.seq for row in confirmed}
+        end = min((stored.sealed[seq] for seq in unconfirmed), default=stored.next)
+        known = spans.without(spans.of([(stored.since, end)]), stored.dropped)
+        return RouteStream(stored.id, stored.next, known), bool(unconfirmed)
 
     def move(
         self,
@@ -263,73 +305,64 @@ class OutboxTables:
         confirmed: Sequence[SealedRow] = (),
         failed: Sequence[FailedBatch] = (),
         lost: Sequence[FailedRows] = (),
+        receipts: Operation[None] | None = None,
     ) -> list[SealedRow]:
-        """Commit together what was sealed, confirmed, and can't be sent. Returns the new rows."""
-        return self.database.write(self._move(sealed, confirmed, failed, lost))
+        """Commit together what was sealed, confirmed, and can't be sent, and the operation that
+        settles `receipts`. Returns the new rows."""
 
-    def _move(
-        self,
-        sealed: Sequence[BatchToStore],
-        confirmed: Sequence[SealedRow],
-        failed: Sequence[FailedBatch],
-        lost: Sequence[FailedRows],
-    ) -> Operation[list[SealedRow]]:
-        now = now_ms()
-        if confirmed:
-            batches = numbers(row.seq for row in confirmed)
-            yield Sql(f"DELETE FROM ciphermq_outbox_sealed WHERE seq IN ({batches})")
-        if kept := [seq for row in confirmed for seq in row.kept]:
-            yield Sql(f"DELETE FROM ciphermq_outbox_waiting WHERE {_without_receipts(kept)}")
-        for row, error in failed:
-            yield from _fail_sealed(row, error, now)
-        added = []
-        for batch in sealed:
-            added.append((yield from self._store(batch, now)))  # noqa: PERF401 - it yields
-        for seqs, error in lost:
-            yield from fail_where(f"seq IN ({numbers(seqs)})", error, now)
+        def changes(now: int) -> Operation[list[SealedRow]]:
+            for row, error in failed:
+                yield from _fail_sealed(row, error, now)
+            added = yield from self._store(sealed, confirmed, now)
+            if receipts is not None:
+                yield from receipts
+            for seqs, error in lost:
+                yield from fail_where(f"seq IN ({numbers(seqs)})", error, now)
+            return added
+
+        streams, self._streams = self._streams, {}  # after an error, they are read again
+        added = self.database.write(changes(now_ms()))
+        for row, _ in failed:
+            streams.pop(row.route, None)
+        for row in confirmed:
+            if row.route in streams:
+                streams[row.route].sealed.pop(row.seq, None)
+        for row, batch in zip(added, sealed, strict=True):
+            if row.route in streams and any(batch.span):
+                streams[row.route].sealed[row.seq], streams[row.route].next = batch.span
+        self._streams = streams
         return added
 
-    def _store(self, batch: BatchToStore, now: int) -> Operation[SealedRow]:
-        waiting, stream = batch.waiting, batch.stream
-        seqs = tuple(row.seq for row in waiting.rows)
-        if waiting.encrypted:
-            yield self._note_sent(waiting.rows, batch.firsts, max(now, waiting.due_ms))
-        else:
-            # Delete before insert: the sealed bytes then overwrite the plaintext, and the file
-            # need not grow.
-            yield Sql(f"DELETE FROM ciphermq_outbox_waiting WHERE seq IN ({numbers(seqs)})")
-        following = batch.began if stream is None else stream.next
-        kept = seqs if waiting.encrypted else ()
-        yield Sql(
-            "INSERT INTO ciphermq_outbox_sealed"
-            " (route, count, due_ms, sealed_ms, kept, first_number, next_number, sealed)"
-            " VALUES ($1::bigint, $2::bigint, $3::bigint, $4::bigint, $5::text, $6::bigint,"
-            " $7::bigint, $8::bytea)",
-            *(waiting.route, waiting.messages, waiting.due_ms, now, numbers(kept)),
-            *((batch.began, following) if following > batch.began else (0, 0)),
-            batch.data,
+    def _store(
+        self, sealed: Sequence[BatchToStore], confirmed: Sequence[SealedRow], now: int
+    ) -> Operation[list[SealedRow]]:
+        heads = [(it.waiting.route, it.waiting.messages, it.waiting.due_ms, now) for it in sealed]
+        new = list(zip(heads, sealed, strict=True))
+        streams = {it.waiting.route: it.stream for it in sealed if it.stream is not None}
+        seqs = yield from together(
+            for_any(_DELETE_SEALED, [row.seq for row in confirmed]),
+            for_any(f"{_DELETE_ROWS} AND receipts = 0", [n for row in confirmed for n in row.kept]),
+            # Delete before insert: in SQLite the sealed bytes then overwrite the plaintext, and the
+            # file need not grow.
+            for_any(
+                _DELETE_ROWS, [row.seq for it in sealed if not it.kept for row in it.waiting.rows]
+            ),
+            for_rows(_NOTE_SENT, [row for it in sealed if it.kept for row in self._sent(it, now)]),
+            for_rows(_NOTE_STREAMS, [(route, it.id, it.next) for route, it in streams.items()]),
+            for_rows(
+                _INSERT_SEALED, [(*head, numbers(it.kept), *it.span, it.data) for head, it in new]
+            ),
         )
-        ((seq,),) = yield Sql("SELECT max(seq) FROM ciphermq_outbox_sealed")
-        if stream is not None:
-            yield Sql(
-                "INSERT INTO ciphermq_outbox_stream (route, stream, since, next_number)"
-                " VALUES ($1::bigint, $2::bytea, 1, $3::bigint)"
-                " ON CONFLICT (route) DO UPDATE SET next_number = excluded.next_number",
-                *(waiting.route, stream.id, stream.next),
-            )
-        return SealedRow(seq, waiting.route, waiting.messages, waiting.due_ms, now, kept)
+        return [
+            SealedRow(seq, *head, it.kept) for (seq,), (head, it) in zip(seqs, new, strict=True)
+        ]
 
-    def _note_sent(self, rows: Sequence[StoredRow], firsts: Sequence[int], sent_ms: int) -> Sql:
-        values = []
-        for row, first in zip(rows, firsts, strict=True):
+    def _sent(self, batch: BatchToStore, now: int) -> Iterator[tuple[int, ...]]:
+        """The rows for `_NOTE_SENT`."""
+        sent_ms = max(now, batch.waiting.due_ms)
+        for row, first in zip(batch.waiting.rows, batch.firsts, strict=True):
             again_ms = sent_ms + backoff_ms(self._policy, max(1, row.attempts + 1))
-            times = (sent_ms, again_ms) if row.receipts else (0, -1)
-            values.append(f"({numbers((row.seq, first, *times))})")
-        return Sql(
-            f"WITH sent (row_seq, its_first, its_ms, its_again) AS (VALUES {', '.join(values)})"
-            " UPDATE ciphermq_outbox_waiting SET attempts = attempts + 1, first_number = its_first,"
-            " sent_ms = its_ms, again_ms = its_again FROM sent WHERE seq = row_seq"
-        )
+            yield (row.seq, first, sent_ms, again_ms) if row.receipts else (row.seq, first, 0, -1)
 
     def close(self) -> None:
         """Disconnect. A lease that can't be returned ends by itself."""
@@ -337,8 +370,18 @@ class OutboxTables:
             self.database.close()
 
 
-def _without_receipts(seqs: Iterable[int]) -> str:
-    return f"seq IN ({numbers(seqs)}) AND receipts = 0"
+def _read_stream(route: int) -> Operation[_StoredStream]:
+    rows = yield Sql(
+        "SELECT stream, since, dropped, t.next_number, seq, first_number"
+        " FROM ciphermq_outbox_stream t LEFT JOIN ciphermq_outbox_sealed s"
+        " ON s.route = t.route AND first_number > 0 WHERE t.route = $1::bigint",
+        route,
+    )
+    if not rows:
+        return _StoredStream(new_stream(now_ms()))
+    stream, since, dropped, following, *_ = rows[0]
+    sealed = {seq: first for *_, seq, first in rows if first}
+    return _StoredStream(stream, since, _ranges(dropped), following, sealed)
 
 
 def _ranges(dropped: str) -> Spans:
@@ -378,7 +421,7 @@ def _fail_sealed(row: SealedRow, error: CipherMQError, now: int) -> Operation[No
     fail as if the broker had lost them."""
     yield from _drop_sealed(row)
     if row.kept:
-        yield from fail_where(_without_receipts(row.kept), error, now)
+        yield from fail_where(f"seq IN ({numbers(row.kept)}) AND receipts = 0", error, now)
         return
     yield Sql(
         "INSERT INTO ciphermq_outbox_failed (route, count, code, detail, at_ms)"

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ciphermq._common.clock import now_ms
@@ -139,11 +140,28 @@ class ReceiptTracker:
             _log.warning("the broker has another store: messages without a receipt are sent again")
         return lost
 
-    async def save(self) -> None:
-        """Commit the receipts that have arrived."""
-        if not (arrived := self._arrived.copy()):
-            return
-        counts = await self._write(self._settle([receipt for receipt, _ in arrived]))
+    @property
+    def has_arrivals(self) -> bool:
+        """Whether receipts wait for their commit."""
+        return bool(self._arrived)
+
+    @property
+    def is_review_due(self) -> bool:
+        """Whether `review` would look at the tables now."""
+        return self.started and (bool(self._overdue) or self._loop.time() >= self._review_at)
+
+    @contextmanager
+    def saving(self) -> Iterator[Operation[None]]:
+        """Yield the operation that settles the receipts which have arrived. The block commits it,
+        and then they are acked."""
+        arrived, counts = self._arrived.copy(), []
+
+        def settle() -> Operation[None]:
+            for receipt, _ in arrived:
+                count = yield from outcomes.settle(receipt, self._tables.routes, now_ms())
+                counts.append(count)
+
+        yield settle()
         del self._arrived[: len(arrived)]
         for ((said, _, _), message), count in zip(arrived, counts, strict=True):
             message.ack()
@@ -204,13 +222,6 @@ class ReceiptTracker:
 
     def _write(self, operation: Operation[Any]) -> Awaitable[Any]:
         return self._in_thread(self._tables.database.write, operation)
-
-    def _settle(self, arrived: list[VerifiedReceipt]) -> Operation[list[int]]:
-        counts = []
-        for receipt in arrived:
-            count = yield from outcomes.settle(receipt, self._tables.routes, now_ms())
-            counts.append(count)
-        return counts
 
     def _review(
         self, evidence: dict[int, Evidence], at_ms: int

@@ -90,8 +90,8 @@ def restore(base: bytes, route: int, bits: Bitmap) -> Operation[None]:
     )
 
 
-def release(base: bytes | None = None) -> Operation[None]:
-    """Delete the payloads that no failed entry needs: those with this id, or all."""
+def release(bases: list[bytes] | None = None) -> Operation[None]:
+    """Delete the payloads that no failed entry needs: those with these ids, or all."""
     if not (yield from has_table()):
         return
     unneeded = (
@@ -99,7 +99,8 @@ def release(base: bytes | None = None) -> Operation[None]:
         " FROM ciphermq_outbox_failed f WHERE f.id = k.id AND f.route = k.route"
         " AND f.code <> 'cancelled')"
     )
-    yield Sql(unneeded) if base is None else Sql(f"{unneeded} AND k.id = $1::bytea", base)
+    named = f"{unneeded} AND k.id = ANY ($1::bytea[])"
+    yield Sql(unneeded) if bases is None else Sql(named, bases)
 
 
 def sweep(now_ms: int) -> Operation[None]:

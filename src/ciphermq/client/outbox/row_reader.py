@@ -52,6 +52,7 @@ _COLUMNS: Final = (
 _WAITING: Final = "ciphermq_outbox_waiting"
 _RETAINED: Final = "ciphermq_outbox_retained"
 _FIRST_PAGE: Final = 64
+_SMALL_BODY: Final = 8192
 _REWRITTEN_TOGETHER: Final = 32
 
 _log = get_logger("client")
@@ -63,9 +64,9 @@ class StoredRow(BatchItem):
     __slots__ = ("attempts", "data", "first", "id", "key_id", "receipts", "route", "seq", "skip")
 
     def __init__(self, columns: Sequence[Any]) -> None:
-        """`columns`: `_COLUMNS`, and perhaps the body."""
+        """`columns`: `_COLUMNS`, and the body or None."""
         seq, route, count, expires_ms, due_ms, base_id, key_id, receipts, *rest = columns
-        unsettled, first, attempts, size, *data = rest
+        unsettled, first, attempts, size, data, *_ = rest
         super().__init__(size - body.HEAD_SIZE, expires_ms, count, due_ms)
         self.seq: int = seq
         self.route: int = route
@@ -75,7 +76,7 @@ class StoredRow(BatchItem):
         self.receipts = bool(receipts)
         self.first: int = first
         self.attempts: int = attempts
-        self.data: bytes = data[0] if data else b""
+        self.data: bytes = data or b""
         self.skip: Bitmap = 0
         """Its messages that are not to be sent any more."""
         if key_id is not None and 0 < count <= limits.MAX_BATCH_MESSAGES:
@@ -311,14 +312,16 @@ def _oldest(
 ) -> Operation[tuple[list[StoredRow], bool, bool]]:
     """Such rows, whether they are all, and whether the Outbox has a data key.
 
-    The rows' sizes are read first: one may have 1 MiB.
+    A row may have 1 MiB, so only the first page comes with bodies, and only with small ones.
     """
-    page = _FIRST_PAGE
+    page, has_keys = _FIRST_PAGE, "EXISTS (SELECT 1 FROM ciphermq_outbox_key)"
     while True:
         heads = yield Sql(
-            f"SELECT {_COLUMNS} FROM ciphermq_outbox_waiting WHERE route = $1::bigint"
+            f"SELECT {_COLUMNS}, CASE WHEN length(body) < $2::int THEN body END, {has_keys}"
+            " FROM ciphermq_outbox_waiting WHERE route = $1::bigint"
             f" AND again_ms = 0 AND {condition} ORDER BY seq LIMIT {page:d}",
             route,
+            _SMALL_BODY if page == _FIRST_PAGE else 0,
         )
         seqs = [
             row.seq for group in _grouped(map(StoredRow, heads), batches) for row in group.items
@@ -326,14 +329,14 @@ def _oldest(
         if len(seqs) < page:
             break
         page *= 6
-    if not seqs:
-        return [], True, False
-    rows = yield Sql(
-        f"SELECT {_COLUMNS}, body, EXISTS (SELECT 1 FROM ciphermq_outbox_key)"
-        f" FROM ciphermq_outbox_waiting WHERE seq IN ({numbers(seqs)})"
-        " AND route = $1::bigint ORDER BY seq",
-        route,
-    )
+    rows = heads[: len(seqs)]
+    if any(data is None for *_, data, _ in rows):
+        rows = yield Sql(
+            f"SELECT {_COLUMNS}, body, {has_keys} FROM ciphermq_outbox_waiting"
+            " WHERE seq = ANY ($2::bigint[]) AND route = $1::bigint ORDER BY seq",
+            route,
+            seqs,
+        )
     return list(map(StoredRow, rows)), len(seqs) == len(heads), any(row[-1] for row in rows)
 
 

@@ -291,7 +291,7 @@ class Outbox(OutboxBase):
         )
         for seq, count, expires_ms, due_ms, to, *where in rows:
             route, base_id = Route(to.split(","), *where), ids.new_batch_id(now_ms())
-            yield from self._route_number(route, key)
+            self._route_number(route, key)
             ((data,),) = yield Sql("SELECT body FROM ciphermq_outbox_waiting WHERE seq = $1", seq)
             claims = RowClaims(base_id, count, expires_ms, due_ms, False, route.to, *where)
             everything = bitmap.full(count).to_bytes((count + 7) // 8, "little")
@@ -337,10 +337,10 @@ class Outbox(OutboxBase):
         with self._store.joined():
             return self._read(operation)
 
-    def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
-        yield Sql(
-            "INSERT OR IGNORE INTO ciphermq_outbox_key VALUES ($1, $2, $3)",
-            *(key.id, key.sealed, now_ms()),
+    def _route_number(self, route: Route, key: RowKey) -> int:
+        self._store.run(
+            "INSERT OR IGNORE INTO ciphermq_outbox_key VALUES (?, ?, ?)",
+            (key.id, key.sealed, now_ms()),
         )
         return self._route(route)
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import re
-from functools import lru_cache
+from collections.abc import Iterable
+from functools import lru_cache, partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from ciphermq._common import disk
-from ciphermq.client.database.operations import Operation, Rows, Sql, perform
+from ciphermq.client.database.operations import PARAMETER, JoinedSql, Operation, Rows, Sql, perform
 from ciphermq.client.outbox import retained
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import StoreError, StoreNotWritten
@@ -135,7 +136,9 @@ RETAINED: Final = """
 """A relay creates this table. It has no version, since 2.0.0b2 would refuse a higher one."""
 
 _CAST: Final = re.compile(r"::\w+")
-_PARAMETER: Final = re.compile(r"\$(\d+)")
+_ANY: Final = re.compile(r"= ANY \(\$(\d+)::\w+\[\]\)")
+_UNNEST: Final = re.compile(r"unnest\([^)]+\) AS \w+ \(([^)]+)\)")
+_RETURNING: Final = " RETURNING seq"
 
 
 @lru_cache(maxsize=64)
@@ -143,22 +146,41 @@ def _for_sqlite(statement: str) -> tuple[str, list[int]]:
     """The statement, and which value each ``?`` takes. Some Pythons warn of ``?1``."""
     if statement == retained.FIND_USABLE_TABLE:
         return "SELECT 1 FROM sqlite_master WHERE name = 'ciphermq_outbox_retained'", []
-    order = [int(number) - 1 for number in _PARAMETER.findall(statement)]
-    return _PARAMETER.sub("?", _CAST.sub("", statement)), order
+    statement = _UNNEST.sub(_one_row, statement).removesuffix(_RETURNING)
+    order = [int(number) - 1 for number in PARAMETER.findall(statement)]
+    return PARAMETER.sub("?", _CAST.sub("", statement)), order
+
+
+def _one_row(unnest: re.Match[str]) -> str:
+    columns = (f"${number} AS {name}" for number, name in enumerate(unnest[1].split(","), 1))
+    return f"(SELECT {', '.join(columns)})"
+
+
+def _among(keys: Iterable[Any]) -> str:
+    # Not parameters, of which SQLite takes a limited number.
+    literals = (f"x'{key.hex()}'" if isinstance(key, bytes) else f"{key:d}" for key in keys)
+    return f"IN ({', '.join(literals)})"
+
+
+def _execute(store: SqliteStore, statement: Sql) -> Rows:
+    if isinstance(statement, JoinedSql):
+        return [_execute(store, part) for part in statement.parts][-1]
+    given, values = statement.text, statement.values
+    text, order = _for_sqlite(_ANY.sub(lambda found: _among(values[int(found[1]) - 1]), given))
+    if text.startswith(("SELECT", "WITH RECURSIVE")):
+        return store.ask(text, [values[index] for index in order])
+    rows = zip(*values, strict=True) if "unnest(" in given else [values]
+    seqs = [(store.run(text, [row[index] for index in order]).lastrowid,) for row in rows]
+    return seqs if given.endswith(_RETURNING) else []
 
 
 def perform_on(store: SqliteStore, operation: Operation[T]) -> T:
-    """Perform an operation that is written for PostgreSQL: without its casts, it suits SQLite."""
+    """Perform an operation that is written for PostgreSQL.
 
-    def execute(statement: Sql) -> Rows:
-        text, order = _for_sqlite(statement.text)
-        values = [statement.values[index] for index in order]
-        if text.startswith(("SELECT", "WITH RECURSIVE")):
-            return store.ask(text, values)
-        store.run(text, values)
-        return []
-
-    return perform(operation, execute)
+    Casts are dropped, and ``= ANY`` becomes a list. A write whose parameters are all in one
+    ``unnest`` runs once for each row. An insert may return its `seq`.
+    """
+    return perform(operation, partial(_execute, store))
 
 
 class SqliteRelayDatabase:
