@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 import shutil
 import time
@@ -20,8 +19,8 @@ from ciphermq.client.identity import files
 from ciphermq.crypto.keystore.passphrase import CHEAP
 from ciphermq.crypto.pki.authority import CaDirectory
 from ciphermq.errors import CertificateError, CertificateKeyChanged, KeyRecordError, TransportError
+from support import runbooks
 from support.machines import SET_UP, Machines, machines
-from support.pages import DOCS
 
 __all__ = ["machines"]
 
@@ -40,12 +39,7 @@ class Production:
 
     def follow(self, page: str, *, without: str | None = None) -> str:
         """Run a runbook but for one section, and return its warnings."""
-        sections = (DOCS / f"runbooks/{page}.md").read_text().split("\n## ")
-        chosen = [each for each in sections if each.partition("\n")[0] != without]
-        assert len(chosen) == len(sections) - bool(without)
-        commands = re.findall(r"^\$ (.*)$", "\n".join(chosen), re.MULTILINE)
-        assert 0 < len(commands) < 10
-        return "".join(map(self.do, commands))
+        return "".join(map(self.do, runbooks.commands(page, without)))
 
     def do(self, command: str) -> str:
         command = command.replace("/var/backups", f"{self.root}/backups").replace("ssh -t", "ssh")
@@ -68,8 +62,7 @@ class Production:
             case words:
                 self.machines.do(shlex.join(words))
         said = self._capsys.readouterr()
-        if found := re.search(r"(?s)certificate.key.*?\s((?:[0-9a-fA-F] *){64})", said.out):
-            self._fingerprint = found[1].strip()
+        self._fingerprint = runbooks.fingerprint_in(said.out) or self._fingerprint
         return said.err
 
     def _path(self, word: str) -> Path:

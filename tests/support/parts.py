@@ -30,8 +30,8 @@ BUILDS_ON = {
 }
 """Every extension, and the others without which it doesn't work."""
 
-PROJECT = ("manual", "project")
-"""The folders that check docs, benchmarks and the repository. They need every extension."""
+PROJECT = ("drill", "examples", "manual", "project")
+"""These folders check docs, examples, benchmarks and the repository, and need every extension."""
 
 PARTS = ("core", *BUILDS_ON, "project")
 

@@ -1,0 +1,90 @@
+"""Events for which there is a runbook. The commands are read from its page.
+
+One operator follows one runbook at a time. What a page says in prose, such as "stop the service
+first", is written out here.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Iterable
+from random import Random
+
+from drill.machines import RETIRED, REVOKED
+from drill.shop import Shop
+from support import runbooks
+
+
+async def stolen_client_key(shop: Shop, _: Random, *, has_files: bool) -> None:
+    """Revoke billing's key, make a new one, and confirm it at the other two services."""
+    shop.expected |= {"sender-revoked", *(() if has_files else ("unknown-key", "rejected"))}
+    other = "If its directories are gone" if has_files else "Make new keys"
+    *commands, trust = runbooks.commands("stolen-client-key", without=other)
+    async with shop.locks["operator"], shop.locks["billing"]:
+        with shop.held(*shop.units["billing"]):
+            for unit in shop.units["billing"]:
+                await shop.order()
+                await unit.stop()
+            if not has_files:
+                shutil.rmtree(shop.site.root / "app/billing")
+            await _follow(shop, commands[:3])
+            for unit in (*shop.units["shop"], *shop.units["shipping"]):
+                with shop.held(unit):
+                    await unit.stop()
+            fingerprint = await _follow(shop, commands[3:])
+        await shop.clocks.sleep(15)
+        await _follow(shop, [trust, trust.replace("shop", "shipping")], fingerprint)
+
+
+async def lost_broker(page: str, without: str | None, shop: Shop, _: Random) -> None:
+    """Back the broker up, take its disk away a little later, and set up another."""
+    shop.expected.add("rejected")  # a dead letter is lost with the disk
+    machine, (unit,) = shop.site.root / "broker", shop.units["broker"]
+    commands = runbooks.commands(page, without)
+    start = 1 + next(index for index, each in enumerate(commands) if "service install" in each)
+    async with shop.locks["operator"]:
+        shutil.rmtree(machine / "backups/broker", ignore_errors=True)
+        await shop.operate(
+            "ssh queue.example.org ciphermq backup /etc/ciphermq/server /var/backups/broker"
+        )
+        # Confirmed orders must be on the disk that is lost.
+        await shop.operate("ciphermq queues pause billing")
+        await shop.clocks.sleep(10)
+        with shop.held(unit):
+            unit.kill()
+            shutil.move(machine / "server", tempfile.mkdtemp(prefix="lost-", dir=machine))
+            shutil.rmtree(machine / "units", ignore_errors=True)
+            await _follow(shop, commands[:start])
+        await _follow(shop, commands[start:])
+
+
+async def restore_the_ca(shop: Shop, _: Random) -> None:
+    """Lose the CA after a revocation that its backup doesn't have."""
+    async with shop.locks["operator"]:
+        before = [
+            "rsync -a ciphermq /var/backups",
+            f"ciphermq ca revoke {REVOKED} --passphrase-file ca.passphrase",
+            "ciphermq ca renew --passphrase-file ca.passphrase",
+            "rm -rf ciphermq",
+        ]
+        commands = [each.replace("shop", REVOKED) for each in runbooks.commands("restore-the-ca")]
+        await _follow(shop, [*before, *commands])
+    await shop.next_hour()
+
+
+async def retire_a_service(shop: Shop, _: Random) -> None:
+    """Remove a fourth service, which gives the others a new CRL."""
+    async with shop.locks["operator"]:
+        await shop.operate(f"ciphermq queues declare {RETIRED}")
+        commands = runbooks.commands("retire-a-service")
+        await _follow(shop, [each.replace("billing", RETIRED) for each in commands])
+    await shop.next_hour()
+
+
+async def _follow(shop: Shop, commands: Iterable[str], fingerprint: str = "") -> str:
+    """Run commands, and return the last fingerprint that they have printed."""
+    for command in commands:
+        output = await shop.operate(command.replace("FINGERPRINT", fingerprint))
+        fingerprint = runbooks.fingerprint_in(output) or fingerprint
+    return fingerprint

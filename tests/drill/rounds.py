@@ -1,0 +1,131 @@
+"""One round: a new shop, some events under traffic, the recovery, and the checks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from random import Random
+from typing import Final, NamedTuple
+
+from drill import checks, emergencies, outages
+from drill.machines import SERVICES
+from drill.shop import Shop
+from drill.waiting import DrillFailed, until
+
+Event = Callable[[Shop, Random], Awaitable[None]]
+
+_ANYWHERE: Final[dict[str, Event]] = {
+    **{f"kill-{each}": partial(outages.kill, each) for each in ("broker", *SERVICES)},
+    **{f"freeze-{each}": partial(outages.freeze, each) for each in ("broker", *SERVICES)},
+    "rolling-deploy": outages.rolling_deploy,
+    "restart-database": outages.restart_database,
+    "freeze-database": outages.freeze_database,
+}
+ON_THE_CLUSTER: Final[dict[str, Event]] = {
+    **_ANYWHERE,
+    "kill-node": outages.kill_node,
+    "freeze-node": outages.freeze_node,
+}
+ON_ONE_BROKER: Final[dict[str, Event]] = {
+    **_ANYWHERE,
+    "hung-handler": partial(outages.hang_handler, "billing"),
+    "hung-async-handler": partial(outages.hang_handler, "shop"),
+    "failing-handler": outages.fail_handler,
+    "pause": outages.pause,
+    "redrive": outages.redrive,
+    "wrong-clock": outages.wrong_clock,
+    "weeks": outages.weeks,
+    "stolen-client-key": partial(emergencies.stolen_client_key, has_files=True),
+    "stolen-client-key-no-files": partial(emergencies.stolen_client_key, has_files=False),
+    "stolen-broker": partial(emergencies.lost_broker, "stolen-broker", None),
+    "lost-broker-disk": partial(emergencies.lost_broker, "lost-broker-disk", "Without a backup"),
+    "lost-broker-disk-no-backup": partial(
+        emergencies.lost_broker, "lost-broker-disk", "With a backup"
+    ),
+    "restore-the-ca": emergencies.restore_the_ca,
+    "retire-a-service": emergencies.retire_a_service,
+}
+
+
+class Outcome(NamedTuple):
+    """A round that has passed."""
+
+    failures: Counter[str]
+    """How many messages have visibly failed, for each documented reason."""
+    recovery: float
+    """The shop's seconds from the end of the last event until no message was waiting."""
+
+
+async def play(shop: Shop, names: Sequence[str], seed: int, speed: int = 1) -> Outcome:
+    """Run these events at about the same time. `speed`: the shop's seconds in a real one."""
+    async with asyncio.TaskGroup() as background:
+        ticking = background.create_task(_tick(shop, speed))
+        async with shop.customers():
+            await shop.wait_for_business()
+            async with asyncio.TaskGroup() as events:
+                for name in names:
+                    events.create_task(_happen(shop, name, Random(f"{seed} {name}")))
+            ended = shop.clocks.elapsed
+            await shop.wait_until_ready()
+            await shop.wait_for_business()
+        await _wait_until_idle(shop)
+        recovery = shop.clocks.elapsed - ended
+        ticking.cancel()
+    found, failures = await checks.effects(shop)
+    await _give_up_expected_failures(shop)
+    found += await checks.dead_letters(shop) + await checks.plaintext(shop)
+    if found := found or await _lasting_alerts(shop):
+        raise DrillFailed("\n".join(found))
+    return Outcome(failures, recovery)
+
+
+async def _tick(shop: Shop, speed: int) -> None:
+    while speed > 1:
+        await asyncio.sleep(1 / (speed - 1))
+        shop.clocks.skip(1)
+
+
+async def _happen(shop: Shop, name: str, random: Random) -> None:
+    await asyncio.sleep(random.uniform(0, 3))
+    shop.site.note(f"{name} begins")
+    await (ON_THE_CLUSTER if shop.nodes else ON_ONE_BROKER)[name](shop, random)
+    shop.site.note(f"{name} is over")
+
+
+async def _wait_until_idle(shop: Shop) -> None:
+    """Wait for each queue and Outbox in the order of an order's way, and then once more."""
+
+    async def is_idle(service: str) -> bool:
+        age = await shop.metric("broker", "ciphermq_queue_oldest_message_seconds", queue=service)
+        waiting = "SELECT 1 FROM ciphermq_outbox_waiting LIMIT 1"
+        return age == 0 and not await shop.database.query(service, waiting)
+
+    for service in 2 * SERVICES:
+        await until(partial(is_idle, service), f"the queue and the Outbox of {service} to drain")
+
+
+async def _give_up_expected_failures(shop: Shop) -> None:
+    """Cancel the messages that a runbook says can't be sent, which ends their alert."""
+    for service in SERVICES:
+        with shop.outbox(service) as outbox:
+            entries = await asyncio.to_thread(outbox.failed)
+        if ids := {
+            one for each in entries if each.code in shop.expected for one in each.message_ids
+        }:
+            await shop.site.do(
+                f"ciphermq outbox cancel {shop.database.url(service)} {' '.join(ids)}"
+            )
+
+
+async def _lasting_alerts(shop: Shop) -> list[str]:
+    """Clients withdraw their alerts at their hourly checks, so allow three of those."""
+    for _ in range(3):
+        if not (firing := await checks.alerts(shop)):
+            return []
+        shop.site.note(f"waiting an hour: {firing}")
+        await shop.next_hour()
+        await asyncio.sleep(3)
+        await shop.wait_until_ready()
+    return await checks.alerts(shop)

@@ -1,0 +1,63 @@
+"""One short drill, and proof that each of its checks can fail."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from drill import checks
+from drill.machines import Site
+from drill.rounds import ON_ONE_BROKER, play
+from drill.shop import SECRET, running
+from drill.waiting import until
+from support.pages import DOCS
+
+
+@pytest.fixture
+def site() -> Iterator[Site]:
+    # PostgreSQL's user can't enter pytest's directories.
+    with tempfile.TemporaryDirectory(prefix="drill-") as directory:
+        yield Site(Path(directory))
+
+
+@pytest.mark.slow
+@pytest.mark.crash
+@pytest.mark.timeout(500)
+async def test_the_shop_outlasts_two_kills_and_the_checks_notice_damage(site: Site) -> None:
+    async with running(site) as shop:
+        outcome = await play(shop, ["kill-broker", "kill-billing"], seed=3)  # brief outages
+        assert not outcome.failures
+
+        lost, doubled, forgotten = sorted(shop.confirmed)[:3]
+        for service, statement in (
+            ("billing", f"DELETE FROM invoices WHERE order_id = {lost}"),
+            ("billing", f"INSERT INTO invoices (order_id) VALUES ({doubled})"),
+            ("shop", f"DELETE FROM orders WHERE id = {forgotten}"),
+        ):
+            await shop.database.execute(statement, service)
+        assert set((await checks.effects(shop))[0]) >= {
+            f"order {lost} has 0 invoices, and the Outbox says done",
+            f"order {doubled} has 2 invoices",
+            f"order {forgotten} was confirmed and is gone",
+            f"order {forgotten} has 1 invoices, but shop has not committed it",
+        }
+
+        (leak := site.root / "broker/server/leak").write_bytes(b"\0\xff" + SECRET.encode())
+        assert await checks.plaintext(shop) == [f"{leak} has plaintext"]
+
+        (site.root / "ca/note").write_text("hello")
+        await shop.operate("ciphermq send billing note --identity reports")
+        await until(lambda: checks.dead_letters(shop), "the refusal of that sender")
+
+        async def alerts_of_the_pause() -> bool:
+            return any("CipherMQQueuePaused" in each for each in await checks.alerts(shop))
+
+        await shop.operate("ciphermq queues pause billing")
+        await until(alerts_of_the_pause, "the alert")
+
+
+def test_each_runbook_has_an_event() -> None:
+    assert {page.stem for page in DOCS.glob("runbooks/*.md")} - {"README"} <= set(ON_ONE_BROKER)
