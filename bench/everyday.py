@@ -83,8 +83,8 @@ COUNTED_ROWS: Final = {
     "count-task": Row("a task and its result", ("alone", "results"), celery=True),
 }
 _ROW_NAMES: Final = (*ROWS, *COUNTED_ROWS)
-_COUNTED_MESSAGES: Final = 5
-_COUNTED_ROUNDS: Final = 9
+_COUNTED_MESSAGES: Final = 20
+_COUNTED_ROUNDS: Final = 3
 """The median round leaves out rare work, such as the broker's reload of its configuration."""
 _PROCESSES: Final = ("sender", "broker", "receiver")
 USUAL_PEERS: Final = ("ciphermq", "nats-synced", "rabbitmq-quorum")
