@@ -69,7 +69,7 @@ def count(argument: str, value: object, least: int = 0) -> int:
     """A whole number from `least` on. ``1e6`` is one, and infinity stands for the largest."""
     if isinstance(value, float) and (value.is_integer() or value == math.inf):
         value = int(min(value, _LARGEST))
-    if not isinstance(value, SupportsIndex) or int(value) < least:
+    if not isinstance(value, (int, SupportsIndex)) or int(value) < least:
         raise wrong(argument, f"a whole number of at least {least}", value)
     return min(int(value), _LARGEST)
 

@@ -52,6 +52,8 @@ class QueueConsumer:
         admission: MessageAdmission,
         prefetch: ChannelPrefetch,
         wakeup: Wakeup,
+        *,
+        credit_step: int,
     ) -> None:
         """`queue`: the broker's name."""
         self.ready: deque[AdmittedMessage] = deque()
@@ -67,9 +69,8 @@ class QueueConsumer:
         self._held: dict[_Key, Message] = {}
         """The latest delivery of each message that is not settled."""
         self._acked: OrderedDict[_Key, None] = OrderedDict()
-        # A source gives credit in steps of its first prefetch. With larger steps than one, a free
-        # process of a worker would wait until other tasks have ended too.
-        self._source = client.source(queue, prefetch=1, **admission.client_options)
+        # A source gives credit in steps of its first prefetch.
+        self._source = client.source(queue, prefetch=credit_step, **admission.client_options)
         self._source.feed.set_prefetch(0)
         self._steps = ReceiveLoop(
             self._source,
@@ -135,7 +136,8 @@ class QueueConsumer:
                 self._acked.popitem(last=False)
         if self.cancelled:
             self._source.wake()
-        self._wakeup.set()  # now the application may have another one
+        if self._prefetch.has_ready:
+            self._wakeup.set()  # now the application may have another one
 
     def _receipt(self, message: Message, *, rejected: bool) -> None:
         """Return a receipt, where an Inbox stands between the message and its effect."""

@@ -2,13 +2,14 @@
 
 The broker deletes a reply queue that has no consumer for `limits.REPLY_QUEUE_UNUSED` seconds. A
 program may ask for a task's result later than that, so it holds a consumer without credit on the
-queue. All of this runs in the client's thread.
+queue. All but `KeepAlive.renew` runs in the client's thread.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from itertools import count
+from typing import Final
 
 from ciphermq._common import limits
 from ciphermq.client.client import Client
@@ -19,10 +20,13 @@ _MAX_QUEUES: Final = limits.MAX_CONSUMERS_PER_CONNECTION // 4
 thread that calls a task, and doesn't say when the thread has ended."""
 
 
-class _KeptQueue(NamedTuple):
+@dataclass(slots=True)
+class _KeptQueue:
     consumer: Subscription
     holders: set[object]
     exclusive: bool
+    declared: int
+    """The number of its latest declaration."""
 
 
 class KeepAlive:
@@ -30,15 +34,21 @@ class KeepAlive:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._kept: OrderedDict[str, _KeptQueue] = OrderedDict()
+        self._kept: dict[str, _KeptQueue] = {}
+        self._declarations = count()
 
     def share(self, queue: str, holder: object) -> bool:
         """Keep `queue` for `holder` too, if it is kept already and still exists."""
+        if self.is_consuming(queue):
+            self._kept[queue].holders.add(holder)
+        return self.renew(queue, holder)
+
+    def renew(self, queue: str, holder: object) -> bool:
+        """Count `queue` as just declared, if it is kept for `holder` and still exists."""
         kept = self._kept.get(queue)
-        if kept is None or kept.consumer.feed.failure is not None:
+        if kept is None or kept.consumer.feed.failure is not None or holder not in kept.holders:
             return False
-        kept.holders.add(holder)
-        self._kept.move_to_end(queue)
+        kept.declared = next(self._declarations)
         return True
 
     def is_consuming(self, queue: str) -> bool:
@@ -52,14 +62,13 @@ class KeepAlive:
             return
         failed = self._kept.pop(queue, None)
         consumer = self._client.source(queue, prefetch=0)
-        self._kept[queue] = _KeptQueue(consumer, {holder}, exclusive)
+        self._kept[queue] = _KeptQueue(consumer, {holder}, exclusive, next(self._declarations))
         consumer.start()
         if failed is not None:
             await failed.consumer.close()
         # An exclusive queue lasts as long as its connection.
-        for name in [name for name, kept in self._kept.items() if not kept.exclusive][
-            :-_MAX_QUEUES
-        ]:
+        order = [(kept.declared, name) for name, kept in self._kept.items() if not kept.exclusive]
+        for _, name in sorted(order)[:-_MAX_QUEUES]:
             await self.drop(name)
 
     async def drop(self, queue: str) -> None:

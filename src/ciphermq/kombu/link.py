@@ -18,11 +18,12 @@ from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import UsageError, WaitTimeout
-from ciphermq.kombu import shared
+from ciphermq.kombu import celery_hooks, shared
 from ciphermq.kombu.admission import AdmittedMessage, MessageAdmission
 from ciphermq.kombu.connection import ConnectionSettings
 from ciphermq.kombu.consumer import Answer, QueueConsumer
 from ciphermq.kombu.prefetch import ChannelPrefetch
+from ciphermq.kombu.senders import SenderPool
 from ciphermq.kombu.topology import KombuTopology
 from ciphermq.kombu.wakeup import Wakeup
 
@@ -53,6 +54,7 @@ class BrokerLink:
         self._loop = self._shared.loop
         self.client = self._shared.client
         self.topology = KombuTopology(self.client, settings.prefix, self._shared.keep_alive)
+        self.senders = SenderPool(self.client, settings.to or (self.client.name,))
 
     @property
     def load(self) -> int:
@@ -134,12 +136,19 @@ class BrokerLink:
 
     # --- receiving --------------------------------------------------------------------------------
 
-    async def consume(self, queue: str, prefetch: ChannelPrefetch) -> QueueConsumer | None:
+    async def consume(
+        self, queue: str, prefetch: ChannelPrefetch, *, no_ack: bool
+    ) -> QueueConsumer | None:
         """A consumer that sets `wakeup` when a message is ready; None if there is no such queue."""
         name = await self.topology.find(queue)
         if name is None:
             return None
-        consumer = QueueConsumer(self.client, name, self._admission(queue), prefetch, self.wakeup)
+        # With larger steps than one, a free process of a worker would wait until other tasks have
+        # ended too. Results need no process, and a frame of credit for each would wake the broker.
+        step = limits.DEFAULT_PREFETCH if no_ack and celery_hooks.is_results(queue) else 1
+        consumer = QueueConsumer(
+            self.client, name, self._admission(queue), prefetch, self.wakeup, credit_step=step
+        )
         self._consumers = [each for each in self._consumers if not each.ended] + [consumer]
         return consumer
 

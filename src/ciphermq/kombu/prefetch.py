@@ -12,6 +12,7 @@ no message follows. All of this runs in the client's thread.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sized
 from typing import Final, Protocol
 
 from ciphermq._common import limits
@@ -27,6 +28,10 @@ class LimitedConsumer(Protocol):
 
     credit: int
     """Messages that the broker may still deliver."""
+
+    @property
+    def ready(self) -> Sized:
+        """Messages that the application has not taken."""
 
     @property
     def unacked(self) -> int:
@@ -64,6 +69,11 @@ class ChannelPrefetch:
         """Forget a consumer that has ended."""
         self._consumers.remove(consumer)
         self.update()
+
+    @property
+    def has_ready(self) -> bool:
+        """Whether a message of any queue waits for the application."""
+        return any(consumer.ready for consumer in self._consumers)
 
     @property
     def _free(self) -> int:

@@ -44,12 +44,9 @@ async def _send(
 ) -> None:
     payload, (ttl, due) = encode(message), timing(message)
     missing: Exception | None = None
-    for place, place_key in await link.topology.destinations(exchange, key, transient=transient):
-        sender = link.client.sender(
-            link.settings.to or link.client.name, exchange=place, routing_key=place_key
-        )
+    for destination in await link.topology.destinations(exchange, key, transient=transient):
         try:
-            await sender.send(payload, ttl=ttl, at=due)
+            await link.senders.send(destination, payload, ttl, due)
             return
         except (Unroutable, NotFound, AccessRefused, ConnectionLost) as error:
             # After an attempt that had no answer, the refusal is the cause of a `ConnectionLost`.

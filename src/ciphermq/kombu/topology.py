@@ -114,7 +114,7 @@ class KombuTopology:
                 await self._keep_alive.keep(name, self, exclusive=exclusive)
         self._queues[queue] = name
         if short_lived and celery_hooks.is_results(queue):
-            return QueueCounts()  # Celery declares it with every call of a task, and reads no count
+            return QueueCounts()  # Celery reads no count
         row = await self._row("queues", name)
         if row is not None:
             route = {key: properties[key] for key in _DEAD_LETTER_ROUTE if key in properties}
@@ -124,6 +124,12 @@ class KombuTopology:
                 row |= route
             _warn_of_differences(queue, properties, row)
         return self._counts_in(row)
+
+    def renew_results(self, queue: str) -> bool:
+        """Keep a queue for results that this connection has declared; False if it needs
+        `declare_queue`. Celery declares it with every call of a task, so any thread may ask."""
+        name = self._queues.get(queue) if celery_hooks.is_results(queue) else None
+        return name is not None and self._keep_alive.renew(name, self)
 
     async def _declare(self, name: str, properties: dict[str, Any]) -> None:
         try:

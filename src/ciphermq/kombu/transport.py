@@ -41,7 +41,7 @@ from ciphermq.kombu.link import BrokerLink
 from ciphermq.kombu.payload import decode_body, encode_origin
 from ciphermq.kombu.prefetch import ChannelPrefetch
 from ciphermq.kombu.publishing import publish
-from ciphermq.kombu.topology import KombuTopology
+from ciphermq.kombu.topology import KombuTopology, QueueCounts
 from ciphermq.transport import address
 
 _DELIVERIES_PER_ROUND: Final = 64
@@ -136,16 +136,19 @@ class Channel(virtual.Channel):
         self, queue: str | None = None, passive: bool = False, **options: Any
     ) -> queue_declare_ok_t:
         """Make a queue, or with `passive` only look whether it is there."""
-        topology = self.connection.topology
+        link, topology = self.connection.link, self.connection.topology
         queue = queue or f"amq.gen-{uuid()}"
         exclusive = bool(options.get("exclusive"))
+        short_lived = exclusive or bool(options.get("auto_delete"))
+        if short_lived and not passive and link.usable and topology.renew_results(queue):
+            return queue_declare_ok_t(queue, *QueueCounts())
         counts = self._do(
             topology.counts(queue)
             if passive
             else topology.declare_queue(
                 queue,
                 options.get("arguments") or {},
-                short_lived=exclusive or bool(options.get("auto_delete")),
+                short_lived=short_lived,
                 exclusive=exclusive,
             )
         )
@@ -221,7 +224,7 @@ class Channel(virtual.Channel):
         """Deliver the messages of a queue to `callback`."""
         _warn_of(queue, options.get("arguments"))
         link = self.connection.link
-        source = link.run(link.consume(queue, self._prefetch))
+        source = link.run(link.consume(queue, self._prefetch, no_ack=no_ack))
         if source is None:
             raise _not_found(queue)
         result_queue = results.register(queue, partial(link.cancel, source))

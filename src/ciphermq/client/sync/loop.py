@@ -10,7 +10,7 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Generic, ParamSpec, TypeVar
 
 from ciphermq._common import greenlets
 from ciphermq.client.finaliser import Finaliser
@@ -18,9 +18,12 @@ from ciphermq.errors import UsageError
 from ciphermq.transport.forking import forked
 
 P = ParamSpec("P")
+R = TypeVar("R")
 T = TypeVar("T")
+_Work = Coroutine[Any, Any, T]
 
 _CLOSED = "this client is closed"
+_CLOSED_MEANWHILE = f"{_CLOSED}: another thread has closed it"
 
 
 class _LoopThread:
@@ -45,6 +48,36 @@ class _LoopThread:
         with suppress(RuntimeError):  # this needs another thread, and the interpreter may be ending
             self.loop.run_until_complete(self.loop.shutdown_default_executor())
         self.loop.close()
+
+
+class _BlockingCall(Generic[T]):
+    """Work in the loop that one thread waits for. A plain lock does that with a fraction of the
+    work of `asyncio.run_coroutine_threadsafe`, which chains two futures."""
+
+    def __init__(self, work: _Work[T], loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._pending = threading.Lock()
+        self._pending.acquire()
+        loop.call_soon_threadsafe(self._begin, work)
+
+    def _begin(self, work: _Work[T]) -> None:
+        self._task = self._loop.create_task(work)
+        self._task.add_done_callback(lambda _: self._pending.release())
+
+    def result(self) -> T:
+        """Wait for the result; Ctrl-C cancels the work."""
+        try:
+            self._pending.acquire()
+        except BaseException:
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._cancel)
+            raise
+        if self._task.cancelled():
+            raise UsageError(_CLOSED_MEANWHILE)
+        return self._task.result()
+
+    def _cancel(self) -> None:
+        self._task.cancel()
 
 
 class Loop:
@@ -84,12 +117,17 @@ class Loop:
 
     def start(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Start `work` in the loop. Raises `UsageError` if it could never run."""
+        return self._hand_over(work, asyncio.run_coroutine_threadsafe)
+
+    def _hand_over(
+        self, work: _Work[T], begin: Callable[[_Work[T], asyncio.AbstractEventLoop], R]
+    ) -> R:
         try:
             if os.getpid() != self._running.process:  # a thread may have held the lock at the fork
                 self.check()
             with self._running.starting:
                 self.check()
-                return asyncio.run_coroutine_threadsafe(work, self.loop)
+                return begin(work, self.loop)
         except BaseException:
             work.close()
             raise
@@ -102,7 +140,7 @@ class Loop:
                 "this was called in the client's own thread (by a `progress` function, or by the "
                 "garbage collector), where it would wait for itself: call it from another"
             )
-        return wait_for_result(self.start(work))
+        return self._hand_over(work, _BlockingCall).result()
 
     def call(self, function: Callable[..., object], *args: object) -> None:
         """Have the loop's thread call `function` soon; does nothing once the loop has ended."""
@@ -167,7 +205,7 @@ def wait_for_result(future: concurrent.futures.Future[T]) -> T:
     try:
         return future.result()
     except concurrent.futures.CancelledError:
-        raise UsageError(f"{_CLOSED}: another thread has closed it") from None
+        raise UsageError(_CLOSED_MEANWHILE) from None
     except BaseException:
         future.cancel()
         raise

@@ -1,0 +1,38 @@
+"""Keeps a Kombu connection's senders from one message to the next, in the client's thread."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Final
+
+from ciphermq.client.client import Client
+from ciphermq.client.sending.sender import Sender
+from ciphermq.kombu.routes import Destination
+
+_MAX_IDLE: Final = 64
+"""Senders that are kept, the most recently used ones. A worker has a destination for each thread
+that waits for results."""
+
+
+class SenderPool:
+    """Gives each message a sender that no other message is using.
+
+    Concurrent messages of one sender would share a batch, and so go to the same worker.
+    """
+
+    def __init__(self, client: Client, to: tuple[str, ...]) -> None:
+        self._client = client
+        self._to = to
+        self._idle: dict[Destination, Sender] = {}
+
+    async def send(
+        self, destination: Destination, payload: bytes, ttl: float | None, at: datetime | None
+    ) -> None:
+        """See `Sender.send`. The destination has the broker's names."""
+        if (sender := self._idle.pop(destination, None)) is None:
+            exchange, key = destination
+            sender = self._client.sender(self._to, exchange=exchange, routing_key=key)
+        await sender.send(payload, ttl=ttl, at=at)
+        self._idle[destination] = sender
+        if len(self._idle) > _MAX_IDLE:
+            del self._idle[next(iter(self._idle))]
