@@ -36,11 +36,10 @@ def is_forwarded(crl: RevocationList) -> bool:
 def crl_numbers_to_send(identity: Identity) -> dict[str, int]:
     """The CRL numbers that this identity's batches carry, by CA. Receivers of releases that don't
     know the header pass it to their application, so the CA or the identity must switch it on."""
-    chosen = identity.settings.crl_number_in_batches
     return {
         crl.issuer_id: crl.number
         for crl in identity.verifier.revocation_lists
-        if (crl.number_in_batches if chosen is None else chosen)
+        if identity.settings.sends_number_of(crl)
     }
 
 

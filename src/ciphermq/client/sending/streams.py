@@ -10,7 +10,6 @@ from typing import Final
 
 from ciphermq._common.clock import now_ms
 from ciphermq.client.identity.identity import Identity
-from ciphermq.crypto.pki import names
 from ciphermq.protocol import spans
 from ciphermq.protocol.numbering import MAX_CONFIRMED, new_stream
 from ciphermq.protocol.spans import Spans
@@ -21,14 +20,8 @@ a new stream."""
 
 
 def numbers_messages(identity: Identity) -> bool:
-    """Whether this identity numbers its messages. Released receivers show the header to their
-    application, so the default is on only under a CA that is newer than they are."""
-    if identity.settings.numbering is not None:
-        return identity.settings.numbering
-    return all(
-        any(extension.oid == names.NUMBERING for extension in authority.extensions)
-        for authority in identity.verifier.authorities
-    )
+    """Whether this identity numbers its messages."""
+    return identity.settings.numbers_messages(identity.verifier.authorities)
 
 
 class StreamNumbers:
