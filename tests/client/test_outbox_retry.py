@@ -145,6 +145,8 @@ async def test_a_changed_row_is_not_sent_by_a_retry(
     await relayed(alice, stored)
     assert (stored.codes(), stored.outbox.retry(sent)) == (["row-forged"], 0)
     assert await bob.purge("bob") == 0
+    # Only that ends its alert.
+    assert (stored.outbox.cancel(sent), stored.codes()) == (1, ["cancelled"])
 
 
 async def test_a_row_that_was_revoked_after_it_failed_is_not_sent_by_a_retry(

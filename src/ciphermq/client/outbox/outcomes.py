@@ -250,11 +250,13 @@ def cancel(message_ids: Iterable[str], now_ms: int) -> Operation[int]:
     asked = by_row(message_ids)
     yield Sql(_LOCK)
     retryable, cancelled = (yield from retained.retryable(now_ms)), 0
+    # Also the entries that can't be retried: their alert fires until they are cancelled.
+    pending = f"(f.code NOT IN ('cancelled', 'batch-expired') OR {retryable})"
     for base, wanted in asked.items():
         rows = yield Sql(
             "SELECT 0, seq, route, count, unsettled FROM ciphermq_outbox_waiting"
             " WHERE id = $1::bytea UNION ALL SELECT 1, seq, route, count, bits"
-            f" FROM ciphermq_outbox_failed f WHERE id = $1::bytea AND {retryable} ORDER BY 1, 2",
+            f" FROM ciphermq_outbox_failed f WHERE id = $1::bytea AND {pending} ORDER BY 1, 2",
             base,
         )
         found, left = 0, _Remainders()
