@@ -168,10 +168,10 @@ class Cmq2Machine:
 
     def _cut(self, size: int) -> None:
         """Decode every complete frame in the scratch buffer, and keep the rest."""
-        scratch, head = self._scratch, self._head
-        scratch[: len(head)] = head
-        at, end = 0, len(head) + size
-        self._head = b""
+        scratch, at, end = self._scratch, 0, size
+        if head := self._head:
+            scratch[: len(head)] = head
+            self._head, end = b"", len(head) + size
         while end - at >= HEAD.size:
             length, kind = HEAD.unpack_from(scratch, at)
             # Checked before any memory is allocated for the frame.
@@ -184,13 +184,12 @@ class Cmq2Machine:
                 self._body[: self._filled] = scratch[start:end]
                 return
             body = scratch[start:stop]
-            if kind in _CARRY_BATCHES:
-                body = memoryview(
-                    bytes(body)
-                )  # a batch is used longer than the scratch buffer's content
+            if kind in _CARRY_BATCHES:  # a batch is used longer than the scratch buffer's content
+                body = memoryview(bytes(body))
             self._take(kind, body)
             at = stop
-        self._head = bytes(scratch[at:end])
+        if at < end:
+            self._head = bytes(scratch[at:end])
 
     def _refuse(self, kind: int, length: int) -> NoReturn:
         """Raise why a frame of this type and length may not come now."""
@@ -210,14 +209,14 @@ class Cmq2Machine:
         frame = decode(kind, body)
         if isinstance(frame, NUMBERED) and (wrong := self._numbering.check(frame)):
             raise MalformedFrame(wrong)
-        if isinstance(frame, Hello) and frame.version != VERSION:
-            raise RemoteProtocolError(
-                f"the {self.role.peer.value} speaks version {frame.version} of the protocol; "
-                f"this side speaks version {VERSION}"
-            )
         if isinstance(frame, DeliverFrame) and self._repeats is not None:
             frame = self._repeats.complete(frame, body[DELIVER_FLAGS])
         if frame.TYPE in _MOVING:
+            if isinstance(frame, Hello) and frame.version != VERSION:
+                raise RemoteProtocolError(
+                    f"the {self.role.peer.value} speaks version {frame.version} of the protocol; "
+                    f"this side speaks version {VERSION}"
+                )
             self._note_repeats(frame, self.role.peer)
             self.theirs = AFTER_OWN[self.theirs, frame.TYPE]
             self.ours = AFTER_PEER.get((self.ours, frame.TYPE), self.ours)

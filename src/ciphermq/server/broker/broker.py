@@ -317,8 +317,10 @@ class Broker:
             self._resume(consumer)
 
     def _resume(self, consumer: Consumer) -> None:
-        consumer.queue.consumers.ready(consumer)
-        self.state.wake(consumer.queue)
+        queue = consumer.queue
+        queue.consumers.ready(consumer)
+        if queue.messages > queue.unacked:  # a consumer that keeps up has nothing waiting
+            self.state.wake(queue)
 
     def cancel(self, number: int, *, release: bool, now: int) -> ConsumerSink | None:
         """Stop delivering to the consumer; return its sink, or None if there is no such consumer.

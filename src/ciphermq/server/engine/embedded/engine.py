@@ -435,7 +435,8 @@ class EmbeddedEngine:
     def add_credit(self, consumer: int, messages: int) -> None:
         """Grant the consumer credit for more messages."""
         self._broker.add_credit(consumer, messages)
-        self._dispatch.wake()
+        if self._broker.state.busy:
+            self._dispatch.wake()
 
     def take_credit(self, consumer: int, messages: int) -> bool:
         """Use the consumer's credit for messages that are in no queue; false if it has none."""
