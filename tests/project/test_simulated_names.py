@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 
 SOURCE = Path(__file__).resolve().parents[2] / "src" / "ciphermq"
-CORE = ("_common", "protocol", "crypto", "transport", "client", "server")
+CORE = ("_common", "protocol", "crypto", "transport", "client", "server", "service")
 
 
 class Rule(NamedTuple):

@@ -38,10 +38,12 @@ def place(shop: Service, *numbers: int, **where: Any) -> list[str]:
         return [shop.send(db, Order(each), **{"to": "billing"} | where) for each in numbers]
 
 
-def dead_letters(broker: TemporaryBroker, queue: str = "billing") -> list[tuple[str, str]]:
+def dead_letters(broker: TemporaryBroker) -> list[tuple[str, str]]:
     """The reason and the detail of each."""
     with broker.connect_sync("billing") as client:
-        return [(each.dead.reason, each.dead.detail) for each in client.fetch(f"dead.{queue}", 99)]
+        count = client.queue_info("dead.billing")["messages_ready"]
+        with client.receiver("dead.billing", limit=count) as letters:
+            return [(each.dead.reason, each.dead.detail) for each in letters]
 
 
 def count_of(service: Service, series: str) -> float:

@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from ciphermq._common import threads
 from ciphermq.client.sync.loop import Loop
 from ciphermq.errors import UsageError
 
@@ -46,7 +47,10 @@ class BorrowedLoop(Loop):
             raise
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        return self.start(work).result()
+        future, done = self.start(work), threads.Event()  # a wait that the simulation replaces
+        future.add_done_callback(lambda _: done.set())
+        done.wait()
+        return future.result()
 
     def call(self, function: Callable[..., object], *args: object) -> None:
         with suppress(RuntimeError):  # the loop is closed

@@ -60,10 +60,6 @@ class PostgresDatabase(ServiceDatabase):
             self._outboxes = {True: asking, False: plain}
         return self._outboxes[receipts]
 
-    async def _open_outbox(self) -> None:
-        if not self._outboxes:
-            await in_thread(self._outbox)
-
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
         self._pool.check(is_async=is_async)
 
@@ -128,7 +124,8 @@ class PostgresDatabase(ServiceDatabase):
     async def add_async(
         self, db: object, payload: Payload, *, receipts: bool, **options: Any
     ) -> str:
-        await self._open_outbox()
+        if not self._outboxes:
+            await in_thread(self._outbox)
         return await self._outbox(receipts=receipts).add_async(db, payload, **options)
 
 

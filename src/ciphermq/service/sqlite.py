@@ -87,15 +87,23 @@ class SqliteDatabase(ServiceDatabase):
             clock.source.sleep(_PAUSE)
             self._busy_since = now
         try:
-            with self._only_writer(), inbox.transaction(message) as db, _rows_as_tuples(db):
+            with (
+                self._only_writer(),
+                inbox.transaction(message) as db,
+                _rows_as_tuples(db),
+                _refusing_commits(db),
+            ):
                 yield db
         finally:
             self._busy_until = clock.source.monotonic()
 
     @contextmanager
     def transaction(self, *, alone: bool = False) -> Iterator[sqlite3.Connection]:
-        with self._only_writer(), self._connect() as store, store.transaction() as db:
-            yield db
+        with self._only_writer(), self._connect() as store:
+            if alone:  # `on_start` may use `executescript`, which commits
+                store.run("BEGIN IMMEDIATE")
+            with store.connection if alone else store.transaction() as db:
+                yield db
 
     @contextmanager
     def _only_writer(self) -> Iterator[None]:
@@ -140,6 +148,27 @@ def _rows_as_tuples(db: sqlite3.Connection) -> Iterator[None]:
         yield
     finally:
         db.row_factory = former
+
+
+@contextmanager
+def _refusing_commits(db: sqlite3.Connection) -> Iterator[None]:
+    """A handler's own commit would lack the Inbox's record, and be repeated at each attempt."""
+
+    def authorise(action: int, *_: object) -> int:
+        return sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_TRANSACTION else sqlite3.SQLITE_OK
+
+    db.set_authorizer(authorise)
+    try:
+        yield
+    except sqlite3.DatabaseError as error:
+        if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_AUTH:
+            raise
+        raise UsageError(
+            "the service commits when the handler returns: leave out `db.commit()`, `with db:` "
+            "and `db.executescript()`"
+        ) from error
+    finally:
+        db.set_authorizer(None)
 
 
 class _SharedOutbox(Outbox):

@@ -54,6 +54,7 @@ class QueueWorker:
         self._receiver: Receiver | sync.Receiver | None = None
         self._receiving = False
         self._stopping = False
+        self._looks_hung = False
 
     @property
     def ready(self) -> bool:
@@ -67,7 +68,9 @@ class QueueWorker:
         """Raise `Unfinished` if only a new process can help: a thread can't be cancelled."""
         ages = self._ages()
         all_hung = len(ages) >= self.concurrency and min(ages) > _ALL_HUNG
-        if all_hung or max(ages, default=0) > _ONE_HUNG:
+        # It takes two checks: after a SIGSTOP, every call looks hung for a moment.
+        before, self._looks_hung = self._looks_hung, all_hung or max(ages, default=0) > _ONE_HUNG
+        if before and self._looks_hung:
             raise Unfinished(
                 f"handler `{self.handler.name}` is hung: a call has not returned for "
                 f"{max(ages) * self.handler.timeout:.0f} s, and its timeout is "

@@ -26,6 +26,7 @@ from ciphermq._common import chance, clock, disk, system, threads
 from ciphermq.client import sqlite
 from ciphermq.client.receiving import watchdog
 from ciphermq.crypto.keystore import signatures
+from ciphermq.service.borrowed_loop import BorrowedLoop
 from ciphermq.transport import keepalive_thread, sockets
 from simulation.runtime.network import Network
 from simulation.runtime.process import current
@@ -37,6 +38,7 @@ from simulation.runtime.threads import (
     SimulatedPool,
     SimulatedQueue,
     SimulatedThread,
+    in_simulated_thread,
     sleep,
 )
 
@@ -79,6 +81,7 @@ def _seams(scheduler: Scheduler, network: Network, stack: ExitStack) -> list[_Re
         (threads, "shared", SimulatedPool(scheduler)),
         (keepalive_thread, "keep_alive", lambda _connection: None),  # no loop is ever blocked
         (watchdog, "watching", nullcontext),
+        (BorrowedLoop, "inside", property(lambda _: not in_simulated_thread())),
         (sockets, "listen", network.listen),
         (sockets, "connect", network.connect),
         (disk, "claim", partial(_claim, scheduler, stack, {}, disk.claim)),

@@ -1,0 +1,140 @@
+"""Payload types, and the mistakes that are found before any message comes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import Annotated, Literal
+
+import msgspec
+import pydantic
+import pytest
+
+from ciphermq import Service
+from ciphermq.errors import UsageError
+from ciphermq.service.payloads import decoder_for, encode
+from support.services import Order, bill
+
+
+class Paid(msgspec.Struct, tag=True):
+    id: int
+
+
+class Refunded(Paid):
+    pass
+
+
+@dataclass
+class Placed:
+    id: int
+    kind: Literal["placed"] = "placed"
+
+
+@dataclass
+class Cancelled:
+    id: int
+    kind: Literal["cancelled"] = "cancelled"
+
+
+class Packed(pydantic.BaseModel):
+    kind: Literal["packed"] = "packed"
+    parcel_count: int = pydantic.Field(gt=0, alias="parcelCount")
+
+
+class Shipped(Packed):
+    kind: Literal["shipped"] = "shipped"
+
+
+@dataclass
+class Positive:
+    id: pydantic.PositiveInt
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "misfit"),
+    [
+        (Order, Order(1), b'{"id": "1"}'),
+        (list[Order], [Order(1)], b"[" * 100_000),
+        (dict, {"a": 1}, b"\xff"),
+        (Paid | Refunded, Refunded(1), b'{"id": 1}'),
+        (Placed | Cancelled, Cancelled(1), b'{"id": 1, "kind": "lost"}'),
+        (Packed, Packed(parcelCount=1), b'{"parcelCount": 0}'),
+        (Packed | Shipped, Shipped(parcelCount=1), b"{}"),
+        (
+            Annotated[Packed | Shipped, pydantic.Field(discriminator="kind")],
+            Shipped(parcelCount=1),
+            b'{"parcelCount": 1}',
+        ),
+        (Positive, Positive(1), b'{"id": 0}'),
+    ],
+    ids=lambda each: type(each).__name__,
+)
+def test_a_value_arrives_as_it_was_sent(annotation, value, misfit):
+    decode = decoder_for(annotation)
+    assert decode(SimpleNamespace(payload=encode(value)[0])) == value
+    with pytest.raises((ValueError, msgspec.DecodeError)):
+        decode(SimpleNamespace(payload=misfit))
+
+
+def no_annotation(order, db): ...
+def no_db(order: Order): ...
+def unknown_name(order: Missing, db): ...  # noqa: F821
+def not_json(order: SimpleNamespace, db): ...
+def untagged(order: Order | Placed, db): ...
+def generator(order: Order, db):
+    yield
+
+
+async def coroutine(order: Order, db): ...
+
+
+@pytest.mark.parametrize(
+    "function", [no_annotation, no_db, unknown_name, not_json, untagged, generator]
+)
+def test_a_wrong_function_is_named(function, file):
+    with pytest.raises(UsageError, match=function.__name__):
+        Service("billing", database=file).handler(senders="*")(function)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"senders": None},
+        {"senders": []},
+        {"senders": "shop, web"},
+        {"queue": "a", "group": "shop/a"},
+        {"queue": ""},
+        {"group": "orders"},
+        {"routing_key": "a"},
+        {"concurrency": 0},
+        {"timeout": None},
+        {"timeout": 0},
+        {"max_size": "1 MiB"},
+        {"key": "id"},
+        {"queue": "taken"},
+    ],
+    ids=str,
+)
+def test_a_wrong_option_names_the_handler(options, file):
+    service = Service("billing", database=file)
+    service.handler(senders="*", queue="taken")(coroutine)
+    with pytest.raises(UsageError, match="`bill`"):
+        service.handler(**{"senders": "*"} | options)(bill)
+
+
+@pytest.mark.parametrize(("function", "concurrency"), [(coroutine, None), (bill, 2)])
+async def test_what_sqlite_cant_run_fails_at_the_start(function, concurrency, file):
+    service = Service("billing", database=file)
+    service.handler(senders="*", concurrency=concurrency)(function)
+    with pytest.raises(UsageError, match=function.__name__):
+        await service.run()
+    assert not file.exists()
+
+
+@pytest.mark.parametrize(
+    "where", [None, "", ":memory:", "mysql://u:secret@h/d", '"postgresql://u:secret@h/d"', 5]
+)
+def test_a_wrong_database_is_refused_without_its_password(where):
+    with pytest.raises(UsageError) as caught:
+        Service("billing", database=where)
+    assert "secret" not in str(caught.value)

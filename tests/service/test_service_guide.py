@@ -1,0 +1,18 @@
+"""The guide's code runs, and its own test passes."""
+
+import re
+import sys
+from pathlib import Path
+from types import ModuleType
+
+GUIDE = Path(__file__).resolve().parents[2] / "docs" / "guides" / "service.md"
+
+
+def test_the_guide(tmp_path, broker, monkeypatch):
+    monkeypatch.setitem(sys.modules, "guide", guide := ModuleType("guide"))
+    exec("".join(re.findall(r"(?s)```python\n(.*?)```", GUIDE.read_text())), vars(guide))
+    guide.test_an_order_is_billed(broker, tmp_path)
+    guide.remind(1)
+    broker.wait_until_idle()
+    texts = {each.text for each in broker.connect_sync("shop").fetch(messages=9)}
+    assert texts == {'{"invoice":1}', '{"reminder":1}'}
