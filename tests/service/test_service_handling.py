@@ -178,3 +178,28 @@ def test_a_test_sees_the_handlers_error_and_what_is_stuck(file, broker, shop):
     place(shop, 2, to="nobody")
     with pytest.raises(WaitTimeout, match="nobody"):
         broker.wait_until_idle(timeout=0)
+
+
+def test_a_key_keeps_its_order_through_failures_and_a_takeover(where, broker, shop):
+    replicas, calls = [billing_service(), billing_service()], []
+
+    def handle(order: Order, db):
+        calls.append(order.id)
+        if order.id == 3 or calls.count(order.id) == order.id == 1:
+            raise ValueError("fails")
+        bill(order, db)
+
+    for service in replicas:  # the second is ready as a standby
+        service.handler(senders="shop", key=lambda order: "ababab"[order.id])(handle)
+        broker.run(service, database=where)
+    broker.connect_sync("shop").sender("billing").send("no order")
+    ids = place(shop, 1, 2, 3, 99, 5)  # 99 has no key
+    broker.wait_until_idle(allow_errors=True)
+    assert [each for each in calls if each != 2] == [1, 1, 3, 3, 3, 5]
+    assert [shop.state(each).status for each in ids[2:]] == ["rejected", "rejected", "done"]
+    assert count_of(replicas[1], "handler_seconds_count") == 0
+
+    replicas[0].stop()
+    place(shop, 4)
+    broker.wait_until_idle()
+    assert invoices(replicas[1]) == [1, 2, 4, 5]

@@ -15,10 +15,19 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 from ciphermq import PostgresInbox, Service
-from ciphermq.service import postgres
+from ciphermq.service import postgres, worker
 from support.databases import url_of
 from support.postgres import database_link
-from support.services import Order, bill, billing_service, count_of, invoices, place, until
+from support.services import (
+    Order,
+    bill,
+    billing_service,
+    count_of,
+    dead_letters,
+    invoices,
+    place,
+    until,
+)
 
 PATH = {"options": "-csearch_path=own"}
 SETTINGS = {"server_settings": {"search_path": "own"}}
@@ -124,3 +133,44 @@ async def test_it_waits_for_its_database_at_no_cost_in_attempts(
             service.stop()
             await task
     assert database.rows("SELECT id FROM invoices") == [(1,)]
+
+
+async def hang(order: Order, db):
+    await asyncio.Event().wait()
+
+
+def test_a_message_that_always_times_out_is_one_dead_letter(database, broker, shop, monkeypatch):
+    monkeypatch.setattr(worker, "_ONE_HUNG", 1000)  # a busy machine is slow to cancel
+    service = billing_service()
+    service.handler(senders="shop", timeout=0.2)(hang)
+    broker.run(service, database=database.url)
+    (message_id,) = place(shop, 1)
+    broker.wait_until_idle(allow_errors=True)
+    assert shop.state(message_id).status == "rejected"
+    assert dead_letters(broker) == [("timeout", "")]
+
+
+def test_members_of_a_group_share_an_inbox_and_no_outbox(database, broker, shop):
+    with PostgresInbox(database.url) as inbox:
+        inbox.create_tables()
+    database.execute("CREATE TABLE invoices (id integer); CREATE SCHEMA a; CREATE SCHEMA b")
+    members = [Service(name, database=database.url) for name in "ab"]
+    try:
+        broker.connect_sync("shop").groups.create(
+            "shop/work", [broker.identity(each.name).name for each in members]
+        )
+        for member in members:
+            member.handler(senders="shop", group="shop/work")(bill)
+            path = f"?options=-csearch_path%3D{member.name},public"
+            broker.run(member, database=database.url + path)
+        place(shop, 1, 2, to="shop/work")
+        broker.wait_until_idle()
+        assert invoices(members[0]) == [1, 2]
+        find = "SELECT schemaname FROM pg_tables WHERE tablename = %s ORDER BY 1"
+        assert database.rows(find, "ciphermq_inbox_schema") == [("public",)]
+        assert database.rows(find, "ciphermq_outbox_schema") == [("a",), ("b",)]
+    finally:
+        for member in members:
+            member.stop()
+        until(lambda: all(each._runner is None for each in members))
+        database.execute("DROP SCHEMA a, b CASCADE")

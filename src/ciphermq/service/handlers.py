@@ -77,7 +77,8 @@ def define(
     )
     if not (takes_message or accepts(function, 2)):
         raise UsageError("its parameters must be (payload, db) or (payload, db, message)")
-    if key is not None and not (callable(key) and accepts(key, 1) and not is_async(key)):
+    arguments.callback("key", key)
+    if key is not None and (is_async(key) or not accepts(key, 1)):
         raise arguments.wrong("key", "a plain function that takes the payload", key)
     if not 0 < (seconds := arguments.seconds("timeout", timeout)) <= limits.DAY:
         raise arguments.wrong("timeout", "above 0 seconds and at most a day", timeout)

@@ -61,8 +61,7 @@ class QueueWorker:
         """Whether it consumes, or stands by for an exclusive queue."""
         if (receiver := self._receiver) is None or receiver.closed:
             return False
-        stands_by = self.handler.key is not None and not receiver.source.feed.starting
-        return receiver.source.consuming or stands_by
+        return receiver.source.consuming or receiver.source.feed.standby
 
     def check_not_hung(self) -> None:
         """Raise `Unfinished` if only a new process can help: a thread can't be cancelled."""
@@ -142,6 +141,7 @@ class QueueWorker:
             routes=handler.routes,
             max_size=handler.max_size,
             max_payload=handler.max_size,  # a file would have the plaintext
+            exclusive=handler.key is not None,
             whole_stream=True,
             on_gap=self._count_gap,
         )
@@ -152,6 +152,7 @@ class QueueWorker:
             partial(call, inbox),
             concurrency=self.concurrency,
             handler_timeout=handler.timeout,
+            key=None if handler.key is None else partial(self._attempts.key_of, handler.key),
         )
 
     def _count_gap(self, gap: MessageGap) -> None:

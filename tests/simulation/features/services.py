@@ -161,10 +161,11 @@ class Shop(ServiceProgram):
 class Billing(ServiceProgram):
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
+        self._key = self.choices.choice((None, lambda order: order.number % 3))
         self._failures: Counter[int] = Counter()
 
     def define(self, service: ciphermq.Service) -> None:
-        @service.handler(senders=_SHOP)
+        @service.handler(senders=_SHOP, key=self._key)
         def bill(order: Order, db: sqlite3.Connection) -> None:
             db.execute("INSERT INTO effects VALUES (?)", [order.number])
             service.send(db, order, to=_SHOP)
