@@ -162,7 +162,7 @@ def api_page(notice: str = "") -> str:
 
 
 _INTRODUCTION = """\
-[The Python library](../guides/python.md) explains how these work together, and
+[Which API should I use?](../guides/which-api.md) leads to the guides, and
 [Errors](errors.md) has the classes of `ciphermq.errors`. A `Seconds` argument takes a number of
 seconds or a `datetime.timedelta`.
 """

@@ -295,7 +295,7 @@ async def test_many_routes_are_not_listed_for_each_commit_and_can_be_deleted(
     assert len(listed) == 80
     sent.append((stored.add(b"waits"), b"waits"))
     stored.outbox.cancel(stored.add(b"fails", queue="work"))
-    (script,) = blocks(DOCS / "guides/exactly-once.md", "sql", "Many destinations")
+    (script,) = blocks(DOCS / "reference/outbox.md", "sql", "Many destinations")
     for statement in re.findall(r"[^;]+(?=;)", script):
         stored.sql(statement)
     assert stored.sql("SELECT count(*) FROM @route") == [(2,)]

@@ -14,10 +14,10 @@ import pytest
 from ciphermq import PostgresInbox, PostgresOutbox
 from ciphermq.testing import TemporaryBroker
 from support.databases import Database, django_settings
-from support.pages import DOCS, blocks
+from support.pages import DOCS, blocks, programs
 
 SETTINGS, OUTBOX = blocks(DOCS / "guides/django.md", "python", "Set it up")
-(TESTS,) = blocks(DOCS / "guides/django.md", "python", "Tests")
+(TESTS,) = programs("django-tests")
 
 MORE_TESTS = """
     def test_each_test_begins_empty(self):

@@ -23,11 +23,11 @@ from kombu import Connection
 from support.celery_apps import Application, application
 from support.databases import Database, django_settings
 from support.kombu_connections import SOON, wait_until
-from support.pages import DOCS, blocks
+from support.pages import programs
 
 pytestmark = [pytest.mark.crash, pytest.mark.slow]
 
-TASKS, VIEWS = blocks(DOCS / "guides/postgresql.md", "python", "Celery")
+TASKS, VIEWS = programs("celery-transactions")
 
 MODELS = """
 from django.db import models
@@ -178,7 +178,7 @@ def project(
         "models": MODELS,
         "migrations/__init__": "",
         "migrations/0001_initial": MIGRATION.format(OWN_TABLES),
-        "tasks": TASKS + MORE_TASKS,
+        "tasks": TASKS.replace("receipts=True", "receipts=False") + MORE_TASKS,
         "views": VIEWS,
     }
     (tmp_path / "shop/migrations").mkdir(parents=True)
@@ -245,8 +245,7 @@ def test_each_committed_task_has_its_effect_once(
 def test_with_receipts_a_task_that_the_broker_loses_is_sent_again(
     project: Application, temporary: TemporaryBroker, database: Database
 ) -> None:
-    policy = "identity='shop', receipts=ciphermq.Receipts(resend_after=1))"
-    tasks = TASKS.replace('identity="shop")', policy)
+    tasks = TASKS.replace("receipts=True", "receipts=ciphermq.Receipts(resend_after=1)")
     assert tasks != TASKS
     (project.directory / "shop/tasks.py").write_text(tasks + MORE_TASKS)
     python(project, "-m", "django", "migrate")

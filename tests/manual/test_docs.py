@@ -14,6 +14,10 @@ from typing import Any
 import pytest
 import typer.main
 
+from ciphermq import hsm
+from ciphermq.client.v1_peers import V1Peers
+from support.pages import section
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*/*.md")])
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -157,3 +161,17 @@ def generator() -> Any:
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(ROOT / "docs")
         return importlib.import_module("generate")
+
+
+@pytest.mark.parametrize(
+    ("page", "heading", "owner"),
+    [
+        ("tokens.md", "Encrypt from a Python program", hsm),
+        ("ciphermq-1.x.md", "Sending to 1.x clients", V1Peers),
+    ],
+)
+def test_methods_in_tables_exist(page: str, heading: str, owner: object) -> None:
+    cells = re.findall(r"^\| (`[^|]+) \|", section(ROOT / "docs/reference" / page, heading), re.M)
+    named = {name for cell in cells for name in re.findall(r"(\w+)\(", cell)}
+    assert named
+    assert named - set(dir(owner)) == set()

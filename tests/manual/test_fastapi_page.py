@@ -1,43 +1,39 @@
-"""The worker of the FastAPI guide ends with its server, and the server with its worker."""
+"""The web server of the FastAPI guide takes an order without a broker, and gets its invoice."""
 
 from __future__ import annotations
 
 import asyncio
-import signal
+from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 
-from ciphermq.errors import InboxError
 from ciphermq.testing import TemporaryBroker
-from support.pages import DOCS
+from support.pages import programs
 
 
-async def test_only_a_failed_worker_ends_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
-    code = (DOCS / "guides/fastapi.md").read_text().split("```")[1].removeprefix("python")
-    page: dict[str, Any] = {}
-    exec(code, page)
-    events: asyncio.Queue[Any] = asyncio.Queue()
-    monkeypatch.setattr(signal, "raise_signal", events.put_nowait)
+def load(program: str) -> dict[str, Any]:
+    names: dict[str, Any] = {"__name__": __name__}
+    exec(compile(program, "guide", "exec", dont_inherit=True), names)
+    return names
 
-    async def bill(message: Any) -> None:
-        if message.text == "fail":
-            raise InboxError("the database is gone")
-        events.put_nowait(message.text)
 
-    page["bill"] = bill
+async def test_an_order_gets_its_invoice(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    shop, billing = load(*programs("fastapi")), load(programs("getting-started")[0])
+    app, service = shop["app"], shop["service"]
     async with TemporaryBroker() as broker:
-        for name, value in broker.environment("billing").items():
+        for name, value in broker.environment("shop").items():
             monkeypatch.setenv(name, value)
-        await broker.connect("billing")
-        sender = (await broker.connect("shop")).sender("billing")
-
-        async def serve(text: str, expected: object) -> None:
-            async with page["lifespan"](page["app"]):
-                await sender.send(text)
-                assert await events.get() == expected
-
-        await serve("2 chairs", "2 chairs")
-        assert events.empty()
-        with pytest.raises(InboxError, match="is gone"):
-            await serve("fail", signal.SIGTERM)
+        broker.run(billing["service"], database=tmp_path / "billing.db")
+        broker.stop()
+        async with (
+            app.router.lifespan_context(app),
+            httpx.AsyncClient(transport=httpx.ASGITransport(app)) as web,
+        ):
+            assert (await web.post("http://localhost/orders?item=tea")).json() == 1
+            broker.start()
+            await asyncio.to_thread(broker.wait_until_idle, service)
+            with service.transaction() as db:
+                assert db.execute("SELECT * FROM invoices").fetchall() == [("invoice 1 for tea",)]

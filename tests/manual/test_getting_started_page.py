@@ -1,55 +1,90 @@
-"""The commands of Getting started work in the page's order, in the directory that it makes."""
+"""The README, the tutorial and the guide to a second machine work from an empty directory."""
 
 from __future__ import annotations
 
-import io
-import re
-import shlex
 import shutil
-import sys
+import signal
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from ciphermq.cli.main import run
-from ciphermq.client.identity.enrol import fingerprint_of
-from support.background import background_broker
-from support.deployment import make_deployment
-from support.pages import DOCS
+from ciphermq.testing.processes import free_port
+from support.pages import ROOT, commands, programs
+from support.terminals import Terminals
 
-PAGE = (DOCS / "guides/getting-started.md").read_text()
-COMMANDS = re.findall(r'^\$ (?:echo "(.*)" \| )?ciphermq (.*)$', PAGE, re.MULTILINE)
-ON_THE_CLIENTS_MACHINE = re.compile(r"identity (import|request)|receive .*billing")
+BROKER_READY, SERVICE_READY = "ciphermq ready on", "the service is ready"
 
 
-def test_the_commands_succeed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    deployment = make_deployment(tmp_path / "made")
-    beside_ca, client_machine = tmp_path / "first-queue", tmp_path / "client"
-    beside_ca.mkdir()
-    client_machine.mkdir()
-    (beside_ca / "ciphermq").symlink_to(deployment.home)
-    monkeypatch.delenv("CIPHERMQ_HOME", raising=False)
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(client_machine))
-    with background_broker(deployment) as broker:
-        monkeypatch.setenv("CIPHERMQ_URL", broker.url)
-        for piped, command in COMMANDS:
-            line = command.replace("/run/secrets/", "").replace("/data/", f"{client_machine}/")
-            words = shlex.split(line, comments=True)
-            if words[0] in {"init", "server"}:  # the deployment and its broker are there
-                continue
-            if words[0] == "receive":
-                words += ["--wait", "0"]
-            if words[:2] == ["keys", "trust"]:  # in place of the person who confirms it
-                fingerprint = fingerprint_of(deployment.load(words[2]).certificate)
-                words += ["--fingerprint", fingerprint.hex()]
-            here, other = beside_ca, client_machine
-            if ON_THE_CLIENTS_MACHINE.match(command):
-                here, other = other, here
-            for carried in words:
-                if (other / carried).is_file() and not (here / carried).exists():
-                    shutil.copy(other / carried, here)
-            monkeypatch.chdir(here)
-            monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(f"{piped}\n".encode())))
-            assert run(words) == 0, f"{command}: {capsys.readouterr().err}"
+@pytest.fixture
+def terminals(tmp_path: Path) -> Iterator[Terminals]:
+    environment = {"CIPHERMQ_HTTP__ADDRESS": "", "XDG_CONFIG_HOME": str(tmp_path / "config")}
+    with Terminals(tmp_path, environment) as made:
+        yield made
+
+
+def on_a_free_port(init: str) -> str:
+    return init.replace("ciphermq init", f"ciphermq init --port {free_port()}")
+
+
+def test_the_readme(terminals: Terminals) -> None:
+    *_, init, add, server, run, send = commands(ROOT / "README.md")
+    terminals.save("billing.py", *programs(ROOT / "README.md"))
+    terminals.run(on_a_free_port(init))
+    terminals.run(add)
+    terminals.start(server).shows(BROKER_READY)
+    billing = terminals.start(run).shows(SERVICE_READY)
+    terminals.run(send)
+    billing.shows("billed order 1").stop()
+    assert terminals.rows("billing.db", "invoices") == [(1,)]
+
+
+@pytest.mark.slow
+def test_the_tutorial(terminals: Terminals) -> None:
+    init, add, server, run_billing, run_shop, chairs, *later = commands("getting-started")
+    desk, peek, grep, delete, start_empty, server_again, billing_again = later
+    for name, program in zip(("billing.py", "shop.py"), programs("getting-started"), strict=True):
+        terminals.save(name, program)
+    terminals.run(on_a_free_port(init))
+    terminals.run(add)
+    broker = terminals.start(server).shows(BROKER_READY)
+    billing = terminals.start(run_billing).shows(SERVICE_READY)
+    shop = terminals.start(run_shop).shows(SERVICE_READY)
+    terminals.run(chairs)
+    shop.shows("invoice 1 for two chairs")
+
+    billing.process.send_signal(signal.SIGINT)
+    billing.wait()
+    terminals.run(desk)
+    shop.until(lambda: "shop" in terminals.run(peek))
+    broker.stop()  # before grep, which fails if a file vanishes meanwhile
+    assert terminals.start(grep).wait(status=1) == ""
+
+    terminals.run(delete)
+    terminals.run(start_empty)
+    terminals.start(server_again).shows(BROKER_READY)
+    terminals.start(billing_again)
+    shop.shows("invoice 2 for one desk")
+    assert shop.stop() == "invoice 1 for two chairs\ninvoice 2 for one desk\n"
+    assert terminals.rows("billing.db", "invoices") == [(1, 1), (2, 2)]
+
+
+def test_a_client_on_another_machine(terminals: Terminals, tmp_path: Path) -> None:
+    request, sign, install, connect, add, export, install_copy = commands("add-a-client")
+    terminals.run(on_a_free_port("ciphermq init --no-passphrase"))
+    terminals.start("ciphermq server").shows(BROKER_READY)
+    (machine := tmp_path / "machine").mkdir()
+    with Terminals(machine, {"XDG_CONFIG_HOME": str(machine / "config")}) as client:
+        client.run(request)
+        shutil.copy(machine / "shipping.request", tmp_path)
+        terminals.run(sign)
+        shutil.copy(tmp_path / "shipping.signed", machine)
+        client.run(install)
+        client.run(connect)
+
+        terminals.run(add)
+        terminals.run(export)
+        shutil.copy(tmp_path / "billing.identity", machine)
+        client.run(install_copy)
+        client.run("echo hello | ciphermq send shipping - --identity billing")
+        assert client.run("ciphermq receive --count 1 --identity shipping") == "hello\n"

@@ -21,3 +21,17 @@ def blocks(page: Path, language: str, heading: str) -> list[str]:
     """Return that section's code blocks in `language`."""
     text = section(page, heading)
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+
+
+def _guide(page: str | Path) -> str:
+    return (page if isinstance(page, Path) else DOCS / f"guides/{page}.md").read_text()
+
+
+def programs(page: str | Path, language: str = "python") -> list[str]:
+    """Return all code blocks in `language` of a page, or of the guide with this name."""
+    return re.findall(rf"^```{language}\n(.*?)^```$", _guide(page), re.MULTILINE | re.DOTALL)
+
+
+def commands(page: str | Path) -> list[str]:
+    """Return the lines to type of a page, or of the guide with this name."""
+    return re.findall(r"^\$ (.*)$", _guide(page), re.MULTILINE)

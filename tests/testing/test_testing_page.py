@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
 
-from support.pages import DOCS
+from support.pages import programs
 
-CONFTEST, *EXAMPLES = re.findall(
-    r"^```python\n(.*?)^```$", (DOCS / "guides/testing.md").read_text(), re.MULTILINE | re.DOTALL
-)
+CONFTEST, *EXAMPLES = programs("testing") + programs("testing-failures")
 
 
 def python(*arguments: str, **options: object) -> str:
@@ -28,11 +25,13 @@ def test_the_examples_pass_in_an_applications_own_pytest_run(tmp_path: Path) -> 
     application.mkdir()
     temporary.mkdir()
     (application / "conftest.py").write_text(CONFTEST)
+    for name, program in zip(("billing", "shop"), programs("getting-started"), strict=True):
+        (application / f"{name}.py").write_text(program)
     for number, example in enumerate(EXAMPLES):
         (application / f"test_{number}.py").write_text(example)
     environment = {name: value for name, value in os.environ.items() if "PYTEST" not in name}
     environment |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "TMPDIR": str(temporary)}
-    options = ["-q", "-W", "error", "-p", "pytest_asyncio.plugin"]
+    options = ["-q", "-W", "error", "-p", "pytest_asyncio.plugin", "--basetemp", "databases"]
     options += ["-o", "asyncio_default_fixture_loop_scope=function"]
     output = python("-m", "pytest", *options, cwd=application, env=environment)
     assert f"{len(EXAMPLES)} passed" in output

@@ -72,7 +72,7 @@ def test_the_documents_chain_holds_the_lock_to_its_end() -> None:
 
 
 def test_the_documented_example() -> None:
-    (program,) = blocks(DOCS / "guides/python.md", "python", "A map that threads share")
+    (program,) = blocks(DOCS / "reference/client.md", "python", "A map that threads share")
     names: dict[str, Any] = {}
     exec(program, names)
     assert names["high"] == 240

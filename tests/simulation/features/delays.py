@@ -13,8 +13,8 @@ from simulation.promises import breach_of, excuse, with_an_honest_broker
 
 _OVERTAKEN: Final = excuse(
     order_holds_for_one_sender_queue_and_consumer,
-    "docs/guides/messaging.md",
-    "other messages | don't wait for it",
+    "docs/reference/messaging.md",
+    "Other messages don't wait for [a delayed message]",
 )
 _ROUNDING: Final = 0.005
 """Times are whole milliseconds."""

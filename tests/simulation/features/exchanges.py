@@ -43,8 +43,8 @@ _REST: Final = "orders.rest"
 """Takes everything once the faults have stopped, so that an Outbox can drain."""
 _UNBOUND: Final = excuse(
     a_confirmed_message_is_not_lost,
-    "docs/guides/python.md",
-    "affects what is published from then on",
+    "docs/reference/api.md",
+    "The binding applies to messages that are published from now on",
 )
 
 

@@ -48,7 +48,7 @@ _WRITER: Final = "fiona"
 _FOR_EVER: Final = 1 << 62
 _SENT_AGAIN: Final = excuse(
     each_effect_happens_once_with_an_inbox,
-    "docs/guides/messaging.md",
+    "docs/reference/messaging.md",
     "the next `send_file` begins again",
 )
 

@@ -14,7 +14,7 @@ from simulation.receivers import HandlerFailed, InboxReceiver
 
 NACKED: Final = excuse(
     order_holds_for_one_sender_queue_and_consumer,
-    "docs/guides/python.md",
+    "docs/reference/delivery.md",
     "as long as nothing is nacked",
 )
 

@@ -25,8 +25,8 @@ from simulation.receivers import InboxReceiver
 _QUEUE: Final = "jobs"
 _REMOVED: Final = excuse(
     a_confirmed_message_is_not_lost,
-    "docs/guides/python.md",
-    "removes waiting messages, not unacked ones; returns how many messages",
+    "docs/reference/api.md",
+    "Delete the waiting messages of a queue",
 )
 
 

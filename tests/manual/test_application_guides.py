@@ -1,0 +1,284 @@
+"""The programs and commands in the guides for application developers do what the guides say."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+
+import ciphermq
+from ciphermq.testing import TemporaryBroker
+from support.databases import Database
+from support.pages import DOCS, commands, programs
+from support.postgres import PASSWORD, USER, Postgres, required_binaries
+from support.terminals import Terminals
+
+PAYMENTS = """
+class UnknownCard(Exception): ...
+
+failures = {"outage": [ConnectionError] * 2, "unknown": [UnknownCard], "bug": [KeyError]}
+
+def charge(card, idempotency_key):
+    if failures[card]:
+        raise failures[card].pop()
+    print("charged", card)
+"""
+
+
+@pytest.fixture
+def settings() -> dict[str, Any]:
+    return {}
+
+
+@pytest.fixture
+def broker(settings: dict[str, Any]) -> Iterator[TemporaryBroker]:
+    with TemporaryBroker(settings=settings) as made:
+        made.identity("billing")
+        yield made
+
+
+@pytest.fixture
+def terminals(broker: TemporaryBroker, tmp_path: Path) -> Iterator[Terminals]:
+    with Terminals(tmp_path, broker.environment("shop")) as made:
+        yield made
+
+
+@pytest.fixture
+def admin(broker: TemporaryBroker) -> ciphermq.sync.Client:
+    return broker.connect_sync("admin")
+
+
+@pytest.fixture
+def sender(broker: TemporaryBroker) -> ciphermq.sync.Sender:
+    return broker.connect_sync("shop").sender("billing")
+
+
+def length(admin: ciphermq.sync.Client, queue: str) -> int:
+    rows = [row for row in admin.rows("queues") if row["name"] == queue]
+    return sum(row[f"messages_{kind}"] for row in rows for kind in ("ready", "unacked", "delayed"))
+
+
+def dead_letters(admin: ciphermq.sync.Client) -> list[str]:
+    batches = admin.peek("dead.billing") if length(admin, "dead.billing") else []
+    return sorted(batch["dead"]["reason"] for batch in batches)
+
+
+# --- send and receive -----------------------------------------------------------------------------
+
+
+def test_send_and_receive(terminals: Terminals) -> None:
+    receive, send = programs("python")
+    receiver = terminals.start(receive)
+    terminals.run(send)
+    items = ["a desk", *(f"chair {number}" for number in range(100))]
+    assert receiver.shows("chair 99").output.splitlines() == [f"shop ordered {i}" for i in items]
+
+
+def test_without_async(terminals: Terminals) -> None:
+    send, work = programs("without-async")
+    terminals.run(send)
+    assert terminals.start(work).shows("desk").stop() == "shop ordered a desk\n"
+
+
+def test_command_line(terminals: Terminals, admin: Any, sender: Any, tmp_path: Path) -> None:
+    receive, send, execute = commands("command-line")
+    terminals.save("orders.txt", "tea\nmilk\n")
+    terminals.run(send)
+    terminals.run(send)
+    receiver = terminals.start(receive)
+    receiver.until(lambda: length(admin, "billing") == 0)
+    receiver.kill()
+    assert (tmp_path / "received.txt").read_text() == "tea\nmilk\n"
+    sender.send("sugar")
+    terminals.start(execute).shows("SUGAR")
+
+
+def test_accept_senders(terminals: Terminals, broker: TemporaryBroker, admin: Any) -> None:
+    for name in ("intern", "web-1"):
+        broker.connect_sync(name).sender("billing").send("tea")
+    receiver = terminals.start(*programs("accept-senders")).shows("from web-1\n")
+    receiver.until(lambda: dead_letters(admin) == ["sender-not-allowed"])
+    assert receiver.output == "accepted from web-1\n"
+
+
+def test_retries(terminals: Terminals, admin: Any, sender: Any) -> None:
+    show, redrive, update = commands("retries")
+    terminals.run(update.replace("5", "1"))
+    terminals.save("payments.py", PAYMENTS)
+    terminals.save("billing.py", *programs("retries"))
+    for card in ("outage", "unknown", "bug"):
+        sender.send(card)
+    billing = terminals.start("ciphermq run billing:service").shows("charged outage")
+    billing.until(lambda: dead_letters(admin) == ["tries", "unknown-card"])
+    assert "unknown-card" in terminals.run(show)
+    terminals.run(redrive)
+    billing.shows("charged bug").shows("charged unknown")
+
+
+def test_groups(terminals: Terminals, broker: TemporaryBroker, admin: Any) -> None:
+    work, send = programs("groups")
+    for name in ("alice", "bob", "carol", "dave"):
+        broker.identity(name)
+    *create, add, remove, show = commands("groups")
+    for command in create:
+        terminals.run(command)
+    for member in ("bob", "carol"):  # one at a time, since the broker may choose either
+        terminals.run(send)
+        worker = terminals.start(work, CIPHERMQ_IDENTITY=member)
+        worker.until(lambda: length(admin, "shop/orders") == 0)
+        assert worker.output.splitlines() == [f"{member} packs order {n}" for n in range(100)]
+        worker.kill()
+    terminals.run(add)
+    terminals.run(remove)
+    assert "  carol, dave, shop\n" in terminals.run(show)
+
+
+@pytest.mark.parametrize("settings", [tomllib.loads(*programs("publish-subscribe", "toml"))])
+def test_publish_subscribe(terminals: Terminals, broker: TemporaryBroker, admin: Any) -> None:
+    subscribe, publish = programs("publish-subscribe")
+    declare, unsubscribe = commands("publish-subscribe")
+
+    def subscribed() -> set[str]:
+        return {row["queue"] for row in admin.rows("bindings") if row["exchange"] == "orders"}
+
+    broker.identity("stock")
+    terminals.run(declare)
+    assert terminals.run(publish) == "nobody has subscribed\n"
+    billing = terminals.start(subscribe, CIPHERMQ_IDENTITY="billing")
+    stock = terminals.start(subscribe, CIPHERMQ_IDENTITY="stock")
+    stock.until(lambda: subscribed() == {"billing", "stock"})
+    terminals.run(publish)
+    for subscriber in (billing, stock):
+        subscriber.shows("eu.de seven chairs").kill()
+    terminals.run(unsubscribe)
+    assert subscribed() == {"billing"}
+
+
+@pytest.mark.parametrize(
+    ("steps", "printed"), [(programs, "billing HELLO\n"), (commands, "HELLO\n")]
+)
+def test_request_reply(terminals: Terminals, admin: Any, steps: Any, printed: str) -> None:
+    respond, request = steps("request-reply")
+    terminals.start(respond).until(lambda: list(admin.rows("consumers")))
+    assert terminals.run(request) == printed
+
+
+@pytest.mark.parametrize("steps", [programs, commands])
+def test_large_files(terminals: Terminals, steps: Any, tmp_path: Path) -> None:
+    (tmp_path / "scan.tiff").write_bytes(scan := os.urandom(3_000_000))
+    for step in steps("large-files"):
+        terminals.run(step)
+    assert (tmp_path / "received.tiff").read_bytes() == scan
+
+
+def test_delay(terminals: Terminals, admin: Any) -> None:
+    for step in programs("delay") + commands("delay"):
+        terminals.run(step)
+    assert admin.queue_info("billing")["messages_delayed"] == 4
+
+
+def test_tracing(terminals: Terminals, sender: Any) -> None:
+    trace_id = "5e" * 16
+    sender.send("tea", headers={"traceparent": f"00-{trace_id}-{'7a' * 8}-01"})
+    receiver = terminals.start(
+        *programs("tracing"), OTEL_PYTHON_TRACER_PROVIDER="sdk_tracer_provider"
+    )
+    receiver.shows(f"in trace {trace_id}")
+
+
+# --- lose no message ------------------------------------------------------------------------------
+
+
+def test_outbox_and_inbox(terminals: Terminals) -> None:
+    with_service, with_client = programs("outbox")
+    order, run = commands("outbox")
+    terminals.start(*programs("inbox"))
+    terminals.run(with_client)
+    assert terminals.rows("billing.db", "invoices") == [("milk",)]
+    terminals.save("shop.py", with_service)
+    terminals.run(order)
+    terminals.start(run).until(lambda: len(terminals.rows("billing.db", "invoices")) == 2)
+    assert terminals.rows("billing.db", "invoices") == terminals.rows("shop.db", "orders")
+
+
+def closed_except_for_orders_and_receipts() -> dict[str, Any]:
+    (receipts,) = tomllib.loads(*programs("missing-receipts", "toml"))["access"]["rules"]
+    orders = {"clients": ["shop"], "actions": ["publish"], "objects": ["queue:billing"]}
+    return {"access": {"default_exchange": "closed", "rules": [orders, receipts]}}
+
+
+@pytest.mark.parametrize("settings", [closed_except_for_orders_and_receipts()])
+def test_receipts(terminals: Terminals) -> None:
+    terminals.start(*programs("inbox"))
+    assert terminals.run(*programs("exactly-once")) == "done\n"
+    assert terminals.run(*programs("proof-of-delivery")) == "signed by billing\n"
+    for command in commands("missing-receipts"):
+        terminals.run(command)
+    (defaults,) = programs(DOCS / "reference/receipts.md")
+    terminals.run(f"import ciphermq\n{defaults}assert policy == ciphermq.Receipts()")
+
+
+def test_relay(terminals: Terminals, broker: TemporaryBroker, admin: Any, tmp_path: Path) -> None:
+    with ciphermq.Outbox(tmp_path / "shop.db", identity=broker.identity("shop")) as outbox:
+        outbox.add("tea", to="billing")
+    relay, *others = commands("relay")
+    terminals.start(relay).until(lambda: length(admin, "billing") == 1)
+    for command in others:
+        terminals.run(command)
+
+
+def test_gaps(terminals: Terminals, admin: Any, sender: Any) -> None:
+    sender.send("first")
+    receiver = terminals.start(*programs("gaps"))
+    receiver.until(lambda: length(admin, "billing") == 0)
+    admin.pause_queue("billing")
+    sender.send("second")
+    assert admin.purge("billing") == 1
+    admin.resume_queue("billing")
+    sender.send("third")
+    receiver.shows("third").shows("lost from shop to billing: 1")
+
+
+def test_postgresql_with_migrations(terminals: Terminals, database: Database) -> None:
+    database.execute("CREATE TABLE orders (item text); CREATE TABLE invoices (item text)")
+    for command in commands("postgresql-migrations"):
+        database.execute(terminals.run(command.partition(" > ")[0]))
+    billing, shop = programs("postgresql")
+    terminals.start(billing, DATABASE_URL=database.url)
+    terminals.run(shop, DATABASE_URL=database.url)
+    assert database.rows("SELECT * FROM orders, invoices") == [("2 chairs", "2 chairs")]
+
+
+@pytest.mark.crash
+def test_workers_outlast_a_kill_and_their_database(
+    terminals: Terminals, admin: Any, sender: Any
+) -> None:
+    terminals.save("billing.py", *programs("workers"))
+    items = [f"{number:03}" for number in range(200)]
+    with Postgres(required_binaries()) as postgres:
+
+        def invoices() -> list[str]:
+            rows = asyncio.run(postgres.rows("SELECT item FROM invoices ORDER BY 1", "postgres"))
+            return [item for (item,) in rows]
+
+        url = f"postgresql://{USER}:{quote(PASSWORD, safe='')}@127.0.0.1:{postgres.port}/postgres"
+        first, second = (
+            terminals.start(*commands("workers"), DATABASE_URL=url).shows("the service is ready")
+            for _ in range(2)
+        )
+        sender.send_many(items[:100])
+        first.until(invoices)
+        first.kill()
+        postgres.kill()
+        sender.send_many(items[100:])
+        postgres.start()
+        second.until(lambda: length(admin, "billing") == 0)
+        second.stop()
+        assert invoices() == items
+    assert dead_letters(admin) == []
