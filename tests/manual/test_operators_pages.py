@@ -1,0 +1,174 @@
+"""The commands of the operators' how-tos do what their pages say."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from ciphermq import sync
+from ciphermq.cli.main import run
+from ciphermq.crypto.pki.dates import DAY_MS
+from ciphermq.errors import CertificateKeyChanged, CipherMQError
+from ciphermq.testing.processes import CommandProcess
+from support.background import background_broker
+from support.deployment import Deployment, make_deployment, now_ms
+from support.pages import DOCS, ROOT
+
+
+def commands(page: str) -> list[str]:
+    found = re.findall(r"^\$ (.*)$", (DOCS / f"guides/{page}.md").read_text(), re.MULTILINE)
+    assert found
+    return found
+
+
+def do(*lines: str) -> None:
+    for line in lines:
+        match shlex.split(line.replace("./deployment", "."), comments=True):
+            case ["ciphermq", *words]:
+                if {"purge", "drop", "repair"} & {*words}:  # these ask a person first
+                    words.append("--yes")
+                assert run([word.removeprefix("/var/backups/") for word in words]) == 0, line
+            case ["mkdir", name]:
+                Path(name).mkdir()
+            case [program, source, target]:
+                {"mv": shutil.move, "cp": shutil.copy}[program](source, target)
+            case _:
+                pytest.fail(line)
+
+
+def enter(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> Deployment:
+    monkeypatch.chdir(deployment.home)
+    monkeypatch.setenv("CIPHERMQ_HOME", str(deployment.home))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(deployment.home / "config"))
+    return deployment
+
+
+@pytest.fixture
+def deployment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Deployment:
+    return enter(make_deployment(tmp_path, ["orders", "billing"]), monkeypatch)
+
+
+@contextmanager
+def serving(deployment: Deployment) -> Iterator[None]:
+    with background_broker(deployment) as broker, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("CIPHERMQ_URL", broker.url)
+        yield
+
+
+def send(*texts: str) -> list[str]:
+    with sync.connect(identity="billing") as billing, sync.connect(identity="orders") as orders:
+        billing.register_key()
+        return [str(orders.sender("billing").send(text)) for text in texts]
+
+
+def receive() -> str:
+    with sync.connect(identity="billing") as billing, billing.receiver(limit=1) as messages:
+        (text,) = [message.text for message in messages]
+    return text
+
+
+def test_a_restore_keeps_messages_and_later_revocations(deployment: Deployment) -> None:
+    back_up, *restore = commands("backup")
+    with serving(deployment):
+        send("kept")
+        do(back_up)
+    do(commands("revoke")[0].replace("billing", "admin"), *restore)
+    assert Path("server/crl.pem").read_bytes() == Path("ca/crl.pem").read_bytes()
+    do(*commands("repair")[:-1])
+    with serving(deployment):
+        assert receive() == "kept"
+
+
+@pytest.mark.parametrize(
+    ("lost", "remedy"),
+    [("data", commands("start-empty")[0]), ("data/journal", commands("repair")[-1])],
+    ids=["start-empty", "repair"],
+)
+def test_a_broker_starts_once_its_loss_is_accepted(
+    deployment: Deployment, tmp_path: Path, lost: str, remedy: str
+) -> None:
+    def start() -> None:
+        # Only the command writes and checks the markers by which a broker notices a loss.
+        words = ["server", "--config", str(deployment.config)]
+        broker = CommandProcess("broker", words, log=tmp_path / "broker.log", environment={})
+        try:
+            broker.wait_for("ciphermq ready on", 120)
+        finally:
+            broker.kill()
+
+    start()
+    shutil.rmtree(deployment.server_dir / lost)
+    assert run(["journal", "verify", "server"]) != 0
+    do(remedy)
+    start()
+
+
+def test_a_queue_works_after_a_purge_new_limits_and_a_pause(deployment: Deployment) -> None:
+    with serving(deployment):
+        send("purged")
+        do(*commands("disk-full"))
+        send("kept")
+        do(*commands("queue-limits"), *commands("stuck-queue"))
+        assert receive() == "kept"
+
+
+def test_the_causes_of_a_stuck_queue_are_in_the_brokers_words() -> None:
+    page = (DOCS / "guides/stuck-queue.md").read_text()
+    causes = re.findall(r"^\| (.*?) \|", page, re.MULTILINE)[2:]
+    source = "".join(path.read_text() for path in (ROOT / "src/ciphermq/server").rglob("*.py"))
+    assert causes
+    assert [cause for cause in causes if f'"{cause}' not in source] == []
+
+
+def test_dead_letters(deployment: Deployment, capsys: pytest.CaptureFixture[str]) -> None:
+    listing, redrive_all, show, peek, redrive, drop, purge = commands("dead-letters")
+    with serving(deployment):
+        first, second, _ = send("tea", "milk", "sugar")
+        with sync.connect(identity="billing") as billing, billing.receiver(limit=3) as messages:
+            for message in messages:
+                message.reject()
+        do(listing, peek)
+        assert "milk" not in capsys.readouterr().out
+        do(show)
+        assert "milk" in capsys.readouterr().out
+        do(re.sub(r"\S+$", first, drop), re.sub(r"\S+$", second, redrive))
+        assert receive() == "milk"
+        do(redrive_all, purge)
+        assert receive() == "sugar"
+
+
+def test_expired_certificates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    deployment = enter(make_deployment(tmp_path, at_ms=now_ms() - 500 * DAY_MS), monkeypatch)
+    deployment.add("billing", at_ms=now_ms() - 500 * DAY_MS)
+    *_, renew_broker, renew_crl = commands("certificates")
+    do(renew_broker, renew_crl)
+    deployment.add("orders")
+    with serving(deployment):
+        with pytest.raises(CipherMQError, match="identity renew billing"):
+            send("refused")
+        do(*commands("expired-certificate")[:2])
+        send("back")
+        assert receive() == "back"
+    Path("billing.signed").unlink()
+    do(*commands("certificates"))
+
+
+def test_a_revoked_client_comes_back_with_a_new_key(deployment: Deployment) -> None:
+    with serving(deployment):
+        send("waited")
+    do(commands("revoke")[0], commands("replace-key")[0])
+    (trust,) = (line for line in commands("replace-key") if "keys trust" in line)
+    with serving(deployment):
+        assert receive() == "waited"
+        with pytest.raises(CertificateKeyChanged) as refusal:
+            send("refused")
+        fingerprint = str(refusal.value).partition("--fingerprint ")[2]
+        do(re.sub(r"\w+…", fingerprint, trust))
+        send("trusted")
+        assert receive() == "trusted"
