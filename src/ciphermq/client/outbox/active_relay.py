@@ -177,13 +177,14 @@ class ActiveRelay:
 
         `awaited`: somebody waits for the tables to be empty, so results are saved at once.
         """
-        if not self.closing:
+        looks = not self.polls.lingers(self._loop.time())
+        if looks and not self.closing:
             if await self.tracker.notice_loss():
                 self.paused.until.clear()
             await self._expire_held()
             await self._admit_retries()
         worked = await self._send_sealed()
-        if not (self.closing or self.polls.lingers(self._loop.time())):
+        if looks and not self.closing:
             worked = await self._seal_waiting() or worked
         if self.polls.is_busy(self._loop.time()) and not (awaited or self.closing or self._failed):
             return worked

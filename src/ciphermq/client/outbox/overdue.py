@@ -28,8 +28,10 @@ def routes_to_review(evidence: Mapping[int, Evidence], now_ms: int) -> Operation
         f" SELECT its_route FROM heard WHERE (SELECT min(sent_ms) {rows} AND again_ms > 0"
         f"  AND sent_ms < reached_ms AND again_ms <= {now_ms:d}) IS NOT NULL"
         f" OR (SELECT min(expires_ms) {rows} AND expires_ms > 0 AND again_ms > 0) {past}"
-        f" OR silent = 1 AND (SELECT again_ms {rows} AND receipts = 1"
-        f"  AND sent_ms BETWEEN reached_ms AND {now_ms:d} ORDER BY seq LIMIT 1) {past}"
+        # With `route = its_route`, PostgreSQL may search the primary key through other backlogs.
+        " OR silent = 1 AND (SELECT again_ms FROM ciphermq_outbox_waiting"
+        "  WHERE route BETWEEN its_route AND its_route AND receipts = 1"
+        f"  AND sent_ms BETWEEN reached_ms AND {now_ms:d} ORDER BY route, seq LIMIT 1) {past}"
     )
     return [row[0] for row in found]
 

@@ -318,8 +318,9 @@ def _oldest(
     while True:
         heads = yield Sql(
             f"SELECT {_COLUMNS}, CASE WHEN length(body) < $2::int THEN body END, {has_keys}"
-            " FROM ciphermq_outbox_waiting WHERE route = $1::bigint"
-            f" AND again_ms = 0 AND {condition} ORDER BY seq LIMIT {page:d}",
+            # With `route =`, PostgreSQL may search the primary key through all rows that were sent.
+            " FROM ciphermq_outbox_waiting WHERE route BETWEEN $1::bigint AND $1::bigint"
+            f" AND again_ms = 0 AND {condition} ORDER BY route, seq LIMIT {page:d}",
             route,
             _SMALL_BODY if page == _FIRST_PAGE else 0,
         )
