@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
-from ciphermq import Client, Inbox, Message, Outbox, Requeue
+from ciphermq import Client, Inbox, Message, Outbox, Receipts, Requeue
 from ciphermq._common import limits
 from ciphermq.errors import InboxError, UsageError, WaitTimeout
 from support.broker import Broker
 from support.handler_worker import Handler, Worker, kind, take, url, worker
+from support.pages import DOCS, blocks
 
 __all__ = ["kind", "url", "worker"]
 
@@ -22,6 +23,7 @@ pytestmark = pytest.mark.usefixtures("short_backoff")
 each_inbox = pytest.mark.parametrize("kind", ["none", "sqlite", "postgres"])
 on_virtual_time = pytest.mark.usefixtures("virtual_time")
 HOUR = 3600
+GUIDE = DOCS / "guides/order.md"
 FULL = "fill the prefetch"
 
 
@@ -296,6 +298,40 @@ async def test_retried_and_dead_messages_get_their_receipts(
         await alice.drain(outbox, limit=60)
         assert [outbox.state(each).status for each in sent] == ["rejected", "done"]
     assert worker.seen == ["a1", "a1", "a2", "a2"]
+
+
+@pytest.mark.parametrize("kind", ["sqlite"])
+async def test_a_waiting_message_that_is_sent_again_makes_no_dead_letter(
+    broker: Broker, alice: Client, bob: Client, worker: Worker, tmp_path: Path
+) -> None:
+    await bob.update_queue("bob", max_tries=1)
+    receipts = Receipts(resend_after=0.05, max_attempts=2)
+    with Outbox(tmp_path / "outbox", identity=alice.identity, receipts=receipts) as outbox:
+        with outbox.transaction():
+            outbox.add("a1", to="bob")
+        async with alice.relay(outbox):
+            await broker.reaches("bob", 2, 0)
+    start(worker, hold_up_a)
+    await broker.reaches("bob", 0, 1)
+    assert "dead.bob" not in [row["name"] async for row in bob.rows("queues")]
+
+
+async def test_the_guide_s_partitions_keep_each_account_s_order(
+    broker: Broker, alice: Client, bob: Client
+) -> None:
+    recipe: dict[str, Any] = {}
+    exec(*blocks(GUIDE, "python", "Use several processes"), recipe)
+    booked: list[Message] = []
+    async with asyncio.TaskGroup() as group:
+        workers = [group.create_task(recipe["work"](bob, n, booked.append)) for n in range(4)]
+        await broker.until(lambda _: broker.consumers == 4)
+        for event in ("a1", "b1", "a2", "b2"):
+            await recipe["send"](alice, event[0], event)
+        await broker.until(lambda _: len(booked) == 4)
+        for task in workers:
+            task.cancel()
+    assert [each.text for each in sorted(booked, key=letter)] == ["a1", "a2", "b1", "b2"]
+    assert len({each.queue for each in booked}) == 2
 
 
 @pytest.mark.parametrize("key", ["account", succeed, lambda: 1, lambda each: succeed(each)])

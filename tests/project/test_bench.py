@@ -173,6 +173,13 @@ def test_requests(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
+def test_order(tmp_path: Path) -> None:
+    found = bench("order", 100, tmp_path)
+    assert [each["receiver"] for each in found["results"]] == ["async", "blocking"]
+    assert all(each["per_second_with_key"] > 0 for each in found["results"])
+
+
+@pytest.mark.soak
 def test_what_waits(tmp_path: Path) -> None:
     found = bench("waiting", 600, tmp_path)
     many, one = found["results"]

@@ -253,8 +253,8 @@ class Client(Administration):
             name: The consumer's name. A receiver replaces this client's earlier one of the same
                 name.
             exclusive: Whether to be the queue's only consumer. While the queue has another, this
-                receiver is a standby, and then takes over in the queue's order. At a server that
-                can't guarantee this, receiving raises `PreconditionFailed`.
+                receiver is a standby, and then takes over in the queue's order. On a cluster or
+                an older broker, receiving raises `PreconditionFailed`.
             max_payload: The largest payload to keep in memory, in bytes. A larger one is in
                 `Message.file`.
             directory: Where those files are. They are not encrypted. The default is `payloads` in

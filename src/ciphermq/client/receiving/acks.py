@@ -353,8 +353,9 @@ class AckFlusher:
     def settle_twins(self, origin: DeliveryInfo, bits: Bitmap, delivery: DeliveryHolder) -> None:
         """Settle the second copies of `unacked` messages.
 
-        They are requeued, since the broker may have taken the first delivery back. It takes none
-        back from a receiver that retries in place, where a copy could outlast its attempts.
+        They are requeued, since the broker may have taken the first delivery back. A receiver
+        that retries in place is exclusive, and still has the first. It acks the copies, which
+        would otherwise use up their attempts during its retries, and become dead letters.
         """
         held = self._by_batch.get(_batch_of(origin), ())
         if any(each.on_requeue is not None for each in held):

@@ -182,10 +182,10 @@ class InboxBase(ABC):
             delivery.ack(done)
             teller.duplicate(origin, done)
         fresh = arrival.live & ~known
-        # Delivered twice at the same time, by a broker that redelivered too early or is hostile.
-        # When it comes again, it will be known.
+        # Delivered twice at the same time, by a broker that redelivered too early or is hostile,
+        # or because an Outbox has sent it again.
         if twin := fresh & (teller.unacked(origin) | busy):
-            delivery.nack(twin, requeue=True, reason="", detail="")
+            teller.settle_twins(origin, twin, delivery)
         if not (fresh := fresh & ~twin):
             return []
         return [Batch(arrival.messages, origin, BatchAcks(origin, fresh, delivery, teller))]
