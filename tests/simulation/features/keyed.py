@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import random
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -38,7 +39,8 @@ class KeyedCalls:
     keys: dict[int, int] = dataclasses.field(default_factory=dict)
     overlapping: list[int] = dataclasses.field(default_factory=list)
     """Calls that began while another call of the same `run` had their key."""
-    failed: list[int] = dataclasses.field(default_factory=list)
+    failures: Counter[int] = dataclasses.field(default_factory=Counter)
+    """A reject counts as all of a message's attempts."""
 
 
 class KeyedHandlers(Feature):
@@ -73,6 +75,17 @@ class KeyedHandlers(Feature):
 
     def sending(self, application: Application, sent: Sent) -> None:
         self.world.ledger.record(KeyedCalls).keys[sent.number] = self.choices.randrange(self._keys)
+
+    async def conclude(self) -> None:
+        ledger, dead = self.world.ledger, f"dead.{_NAME}"
+        if (engine := self.world.broker.engine) is not None and engine.queue(dead) is None:
+            return
+        async with Application(self.world, _NAME).connected() as client:
+            for message in await client.fetch(dead, len(ledger.sent)):
+                sent = ledger.origin(message.payload)
+                if sent and ledger.record(KeyedCalls).failures[sent.number] >= _MAX_TRIES:
+                    sent.excuse(DEAD_LETTER)
+                    sent.excuse(FORMER_WORKER)
 
 
 class KeyedWorker(Application):
@@ -111,8 +124,8 @@ class KeyedWorker(Application):
         busy.append(key)
         try:
             await asyncio.sleep(self.choices.choice((0, 0.01, 0.1)))
-            unlucky = self.choices.random() < (0.5 if message.redelivered else 0.2)
-            if unlucky and self.world.busy and await self._misbehave(message, sent):
+            unlucky = self.choices.random() < (0.3 if message.redelivered else 0.15)
+            if unlucky and await self._misbehave(message, sent):
                 return
             with self._inbox.transaction(message):
                 pass  # no crash can come between the commit and the next statement
@@ -126,10 +139,7 @@ class KeyedWorker(Application):
         counted = ("raises", "nacks", "nacks", "hangs")
         way = self.choices.choice((*counted, "rejects", "releases", "requeues", "stops"))
         self.world.happened(f"a keyed handler {way}", str(sent))
-        if way in counted:
-            self._record.failed.append(sent.number)
-        if way == "rejects" or self._record.failed.count(sent.number) >= _MAX_TRIES:
-            sent.excuse(DEAD_LETTER)
+        self._record.failures[sent.number] += _MAX_TRIES if way == "rejects" else way in counted
         match way:
             case "raises":
                 raise KeyError
@@ -162,6 +172,13 @@ def messages_of_one_key_have_their_effects_in_order(ledger: Ledger) -> Iterator[
             if sent.number < latest.get(key, -1):
                 yield f"{sent} had its effect after message {latest[key]}"
             latest[key] = sent.number
+
+
+FORMER_WORKER: Final = excuse(
+    messages_of_one_key_have_their_effects_in_order,
+    "docs/reference/order.md",
+    "can still commit a message that its successor has made a dead letter",
+)
 
 
 @with_an_honest_broker
