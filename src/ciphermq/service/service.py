@@ -20,7 +20,7 @@ from contextlib import asynccontextmanager, contextmanager
 from datetime import datetime
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from ciphermq._common import arguments, textfile
 from ciphermq._common.quantities import Seconds
@@ -40,6 +40,10 @@ from ciphermq.service.handlers import SERVICE_MAX_SIZE, SERVICE_TIMEOUT, Handler
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.runner import ServiceRunner
 from ciphermq.service.sqlite import SqliteDatabase
+
+SERVICE_CLOSE: Final = 10.0  # limit
+"""How long a stopping service waits for the broker's last confirmations. What is left stays in the
+Outbox or in the queue, and Kubernetes kills a process after 30 seconds."""
 
 _Result = Awaitable[None] | None
 H = TypeVar("H", bound=Callable[[Any, Any], _Result] | Callable[[Any, Any, Any], _Result])
@@ -452,7 +456,9 @@ class Service:
         for function, slots in (*functions, *((each, None) for each in self._on_start)):
             with handlers.naming(function):
                 database.check_function(is_async=handlers.is_async(function), concurrency=slots)
-        connecting = partial(connect, url or self._url, **options)
+        connecting = partial(
+            connect, url or self._url, **{"close_timeout": SERVICE_CLOSE, **options}
+        )
         self._runner = ServiceRunner(database, defined, self._on_start, connecting)
         former, self._database = self._database, database
         try:

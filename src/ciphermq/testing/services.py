@@ -19,8 +19,6 @@ from ciphermq.service.service import Service
 # ruff: noqa: SLF001 - a service shows its runner only to this helper and to `ciphermq run`
 
 _POLL: Final = 0.02
-_CLOSE_TIMEOUT: Final = 2.0
-"""A test may end while its broker is stopped."""
 
 _UNSETTLED: Final = (
     "SELECT DISTINCT receivers, routing_key, again_ms = 0 FROM ciphermq_outbox_waiting"
@@ -43,9 +41,7 @@ class ServiceThread:
 
         async def run() -> None:
             try:
-                with service._running(
-                    database, identity, url, close_timeout=_CLOSE_TIMEOUT
-                ) as self._runner:
+                with service._running(database, identity, url) as self._runner:
                     self._runner.on_error = self.handler_errors.append
                     begun.set()
                     await self._runner.run(None)
