@@ -181,7 +181,8 @@ def test_the_broker_is_stolen(production: Production) -> None:
 def test_the_brokers_disk_is_lost(production: Production, has_backup: bool) -> None:
     production.do(BACK_UP)
     production.do("ciphermq identity add eve --passphrase-file ca.passphrase")
-    production.do(f"ciphermq identity mount eve {production.root}/app/eve/identity")
+    eve = production.root / "app/eve"
+    production.do(f"ciphermq identity mount eve {eve}/identity --state {eve}/state")
     production.do("ciphermq ca revoke eve --passphrase-file ca.passphrase")
     production.lose_broker()
     other = "Without a backup" if has_backup else "With a backup"
