@@ -10,6 +10,7 @@ theme:
   logo: icon.svg
   features: [content.code.copy, navigation.footer, navigation.path, search.highlight]
   palette:
+    - { media: "(prefers-color-scheme)" } # keeps following the system after the first visit
     - { media: "(prefers-color-scheme: light)", scheme: default }
     - { media: "(prefers-color-scheme: dark)", scheme: slate }
 validation:
