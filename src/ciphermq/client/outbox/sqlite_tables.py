@@ -139,6 +139,7 @@ _CAST: Final = re.compile(r"::\w+")
 _ANY: Final = re.compile(r"= ANY \(\$(\d+)::\w+\[\]\)")
 _UNNEST: Final = re.compile(r"unnest\([^)]+\) AS \w+ \(([^)]+)\)")
 _RETURNING: Final = " RETURNING seq"
+_ROWS_TOGETHER: Final = 100
 
 
 @lru_cache(maxsize=64)
@@ -146,14 +147,24 @@ def _for_sqlite(statement: str) -> tuple[str, list[int]]:
     """The statement, and which value each ``?`` takes. Some Pythons warn of ``?1``."""
     if statement == retained.FIND_USABLE_TABLE:
         return "SELECT 1 FROM sqlite_master WHERE name = 'ciphermq_outbox_retained'", []
-    statement = _UNNEST.sub(_one_row, statement).removesuffix(_RETURNING)
     order = [int(number) - 1 for number in PARAMETER.findall(statement)]
     return PARAMETER.sub("?", _CAST.sub("", statement)), order
 
 
-def _one_row(unnest: re.Match[str]) -> str:
-    columns = (f"${number} AS {name}" for number, name in enumerate(unnest[1].split(","), 1))
-    return f"(SELECT {', '.join(columns)})"
+def _write_rows(store: SqliteStore, statement: Sql) -> Rows:
+    """Make a write whose ``unnest`` has all its parameters."""
+    returns = statement.text.endswith(_RETURNING)
+    before, names, after = _UNNEST.split(statement.text.removesuffix(_RETURNING))
+    columns = ", ".join(f"column{n} AS {name}" for n, name in enumerate(names.split(","), 1))
+    places = f"({', '.join('?' * len(statement.values))})"
+    rows, step = list(zip(*statement.values, strict=True)), 1 if returns else _ROWS_TOGETHER
+    seqs: Rows = []
+    for at in range(0, len(rows), step):
+        some = rows[at : at + step]
+        table = f"(SELECT {columns} FROM (VALUES {', '.join([places] * len(some))}))"  # noqa: S608
+        cursor = store.run(before + table + after, [value for row in some for value in row])
+        seqs.append((cursor.lastrowid,))
+    return seqs if returns else []
 
 
 def _among(keys: Iterable[Any]) -> str:
@@ -165,20 +176,20 @@ def _among(keys: Iterable[Any]) -> str:
 def _execute(store: SqliteStore, statement: Sql) -> Rows:
     if isinstance(statement, JoinedSql):
         return [_execute(store, part) for part in statement.parts][-1]
+    if "unnest(" in statement.text:
+        return _write_rows(store, statement)
     given, values = statement.text, statement.values
     text, order = _for_sqlite(_ANY.sub(lambda found: _among(values[int(found[1]) - 1]), given))
     if text.startswith(("SELECT", "WITH RECURSIVE")):
         return store.ask(text, [values[index] for index in order])
-    rows = zip(*values, strict=True) if "unnest(" in given else [values]
-    seqs = [(store.run(text, [row[index] for index in order]).lastrowid,) for row in rows]
-    return seqs if given.endswith(_RETURNING) else []
+    store.run(text, [values[index] for index in order])
+    return []
 
 
 def perform_on(store: SqliteStore, operation: Operation[T]) -> T:
     """Perform an operation that is written for PostgreSQL.
 
-    Casts are dropped, and ``= ANY`` becomes a list. A write whose parameters are all in one
-    ``unnest`` runs once for each row. An insert may return its `seq`.
+    Casts are dropped, and arrays become lists. An insert from ``unnest`` may return its `seq`.
     """
     return perform(operation, partial(_execute, store))
 
