@@ -52,7 +52,6 @@ _FAILURES: Final = (
 )
 
 _READ_ONLY: Final = "SELECT WHERE current_setting('transaction_read_only') = 'on'"
-_SERIALISABLE: Final = "SELECT WHERE current_setting('transaction_isolation') = 'serializable'"
 
 _MOST_DESCRIBED: Final = 128
 
@@ -374,8 +373,8 @@ class _DatabaseSession:
         if await self._connection.execute(_READ_ONLY) != "SELECT 0":
             raise asyncpg.ReadOnlySQLTransactionError("it is a standby, or read-only")
         # A serialisable query could make the application's transactions fail.
-        serialisable = await self._connection.execute(_SERIALISABLE) != "SELECT 0"
-        self._reads_directly = not (serialisable or self._local)
+        level = await self._connection.fetchval("SHOW transaction_isolation")
+        self._reads_directly = level != "serializable" and not self._local
 
     def _disconnect(self) -> None:
         connection, self._connection, self._checked = self._connection, None, False
