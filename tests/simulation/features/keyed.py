@@ -81,11 +81,13 @@ class KeyedHandlers(Feature):
         if (engine := self.world.broker.engine) is not None and engine.queue(dead) is None:
             return
         async with Application(self.world, _NAME).connected() as client:
-            for message in await client.fetch(dead, len(ledger.sent)):
-                sent = ledger.origin(message.payload)
-                if sent and ledger.record(KeyedCalls).failures[sent.number] >= _MAX_TRIES:
-                    sent.excuse(DEAD_LETTER)
-                    sent.excuse(FORMER_WORKER)
+            while messages := await client.fetch(dead, len(ledger.sent)):
+                for message in messages:
+                    sent = ledger.origin(message.payload)
+                    if sent and ledger.record(KeyedCalls).failures[sent.number] >= _MAX_TRIES:
+                        sent.excuse(DEAD_LETTER)
+                        sent.excuse(FORMER_WORKER)
+                    message.ack()
 
 
 class KeyedWorker(Application):
