@@ -22,8 +22,8 @@ from ciphermq.testing.processes import TemporaryDeployment, free_port
 HANDLERS = 32
 WAIT = 0.01
 KEYS = 50
-MAX_PER_ROUND = 4_000
-"""About 1.3 seconds of work."""
+MAX_PER_ROUND = 3_500
+"""About a second of work."""
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:

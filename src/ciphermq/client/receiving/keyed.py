@@ -105,10 +105,13 @@ class KeyedScheduler(HandlerScheduler):
         while now >= self._paused_until and source.feed.failure is None:
             if queues.has_ready(now):
                 if (call := self._start(queues.take())) is not None:
+                    self._wake_if_needed(now)
                     return call
             elif queues.size >= limits.PREFETCH_BYTES or not self._enqueue_next():
                 self._warn_if_full(now)
                 break
+        if source.feed.failure is None:
+            self._wake_if_needed(now)  # another worker may be the one that waits for deliveries
         self._worker_waits = True
         self._loop.full = now < self._paused_until or queues.size >= limits.PREFETCH_BYTES
         self._loop.hold_timeout(self._loop.full or not queues.idle)
@@ -167,7 +170,7 @@ class KeyedScheduler(HandlerScheduler):
         self._running[name] = taken
         call = self._calls[name] = HandlerCall(message, name, self._context.copy())
         self._buffer.count(1)
-        if self._buffer.over or self._loop.full:
+        if self._buffer.over:
             self._wake_worker()
         return call
 
@@ -231,10 +234,9 @@ class KeyedScheduler(HandlerScheduler):
                 self._failures.pop(identity_of(message), None)
             self._free_after_reject(key)
             return
-        self._queues.free(key)
+        self._queues.free(key)  # this worker asks for a call next, so none needs to be woken
         if first is not None:
             self._call_soon(self._check)  # for the timer of its back-off
-        self._wake_if_needed(call.ended)
 
     def _free_after_reject(self, key: Hashable) -> None:
         if (background := self._buffer.background) is not None:

@@ -214,6 +214,15 @@ class Receiver:
                     self._ack_interval = self._source.ack_interval
         return None
 
+    def _look_at_once(self, look: Callable[[], T | None]) -> T | None:
+        """What `look` finds, without queueing behind a thread that waits for deliveries."""
+        with self._buffer.lock:
+            if self._closed or self._is_over():
+                return None
+            if clock.source.monotonic() - self._flushed_at > self._ack_interval:
+                self._flush_acks()
+            return look()
+
     def _is_over(self) -> bool:
         return self._stopped or self._source.stopping or self._buffer.over
 
@@ -309,6 +318,8 @@ class Receiver:
         def next_call() -> HandlerCall | None:
             if timeout is not None and self._buffer.inbox is not None:
                 self._flush_acks()  # no thread would commit them once all handlers hang
+            if key is not None and (call := self._look_at_once(scheduler.next_call)) is not None:
+                return call  # its last call has freed a key
             return self._next(scheduler.next_call)
 
         workers = HandlerThreads(handler, scheduler, next_call)
