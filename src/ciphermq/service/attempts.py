@@ -23,6 +23,7 @@ from ciphermq.client.receiving.handling import HandlerFailure
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.remote import RemoteInbox
 from ciphermq.errors import CertificateError, OutboxFull, Requeue
+from ciphermq.service.copies import FailingCopies, batch_of
 from ciphermq.service.database import ServiceDatabase, is_unavailable
 from ciphermq.service.handlers import HandlerDefinition
 from ciphermq.service.metrics import ServiceMetrics
@@ -54,10 +55,14 @@ class Attempts:
         self._metrics = metrics
         self._on_error = on_error
         self._lock = threading.Lock()
-        self._failures: dict[tuple[str | None, str], int] = {}
+        self._failures: dict[tuple[str | None, str, bytes], int] = {}
+        between_attempts = limits.NACK_BACKOFF_MAX + handler.timeout
+        self._copies = FailingCopies(2 * between_attempts, SERVICE_FAILING)
 
     def call(self, inbox: Any, message: Message) -> None:
         """Handle a message with a plain function."""
+        if self._copies.drop_if_later(message):
+            return
         try:
             with self._measured(message):
                 payload = self._decode(message)
@@ -70,6 +75,8 @@ class Attempts:
 
     async def call_async(self, inbox: Any, message: Message) -> None:
         """Handle a message with a coroutine function."""
+        if self._copies.drop_if_later(message):
+            return
         try:
             with self._measured(message):
                 payload = self._decode(message)
@@ -148,7 +155,8 @@ class Attempts:
 
     def _count_failure(self, message: Message) -> int:
         self._metrics.count("failed_attempts", self._handler.queue)
-        key = message.sender, message.id
+        self._copies.failed(message)
+        key = message.sender, message.id, batch_of(message)
         with self._lock:
             count = self._failures[key] = self._failures.pop(key, 0) + 1
             if len(self._failures) > SERVICE_FAILING:
@@ -157,10 +165,11 @@ class Attempts:
 
     def _forget(self, message: Message) -> None:
         with self._lock:
-            self._failures.pop((message.sender, message.id), None)
+            self._failures.pop((message.sender, message.id, batch_of(message)), None)
 
     def _note_rejection(self, message: Message, reason: str) -> None:
         self._forget(message)  # after a redrive it has all its attempts again
+        self._copies.failed(message, rejected=True)
         self._metrics.count("rejected_messages", self._handler.queue, reason)
         _log.error("a message is rejected", **self._names(message), reason=reason)
 

@@ -31,6 +31,8 @@ _ALL_HUNG: Final = 2
 """Timeouts after which calls that fill every slot end the service."""
 _ONE_HUNG: Final = 5
 """Timeouts after which a single call ends it. The call's transaction locks its message."""
+_HUNG_CHECKS: Final = 5
+"""Checks in a row that must agree: after a SIGSTOP, every call looks hung for a moment."""
 _LAST_ACKS: Final = 10.0
 """Seconds that a stopping receiver gets after its last call."""
 _POLL: Final = 0.1
@@ -54,7 +56,7 @@ class QueueWorker:
         self._receiver: Receiver | sync.Receiver | None = None
         self._receiving = False
         self._stopping = False
-        self._looks_hung = False
+        self._hung_checks = 0
 
     @property
     def ready(self) -> bool:
@@ -67,9 +69,9 @@ class QueueWorker:
         """Raise `Unfinished` if only a new process can help: a thread can't be cancelled."""
         ages = self._ages()
         all_hung = len(ages) >= self.concurrency and min(ages) > _ALL_HUNG
-        # It takes two checks: after a SIGSTOP, every call looks hung for a moment.
-        before, self._looks_hung = self._looks_hung, all_hung or max(ages, default=0) > _ONE_HUNG
-        if before and self._looks_hung:
+        looks_hung = all_hung or max(ages, default=0) > _ONE_HUNG
+        self._hung_checks = self._hung_checks + 1 if looks_hung else 0
+        if self._hung_checks >= _HUNG_CHECKS:
             raise Unfinished(
                 f"handler `{self.handler.name}` is hung: a call has not returned for "
                 f"{max(ages) * self.handler.timeout:.0f} s, and its timeout is "
