@@ -226,3 +226,21 @@ def test_a_poison_message_that_was_sent_again_is_one_dead_letter(key, file, brok
     broker.wait_until_idle(allow_errors=True)
     assert shop.state(message_id).status == "rejected"
     assert (calls, dead_letters(broker)) == ([1, 1, 1], [("tries", "")])
+
+
+def test_the_copies_of_a_slow_message_become_no_dead_letters(database, file, broker):
+    shop = Service("shop", database=file, receipts=Receipts(resend_after=0.1, max_attempts=None))
+    service, admin = billing_service(), broker.connect_sync("admin")
+    admin.update_queue("billing", max_tries=1)
+
+    @service.handler(senders="shop", timeout=200)
+    def handle(order: Order, db, message: Message):
+        until(lambda: shop.state(message.id).attempts >= 4)
+        bill(order, db)
+
+    broker.run(shop, database=file)
+    broker.run(service, database=database.url)
+    place(shop, 1)
+    broker.wait_until_idle(timeout=120)
+    assert invoices(service) == [1]
+    assert not list(admin.rows("queues", "dead."))

@@ -360,6 +360,10 @@ class AckFlusher:
         held = self._by_batch.get(_batch_of(origin), ())
         if any(each.on_requeue is not None for each in held):
             delivery.ack(bits)
+        elif origin.receipts:
+            # A slow handler has made the sender send it again. That is no failed attempt.
+            delay = limits.NACK_BACKOFF_INITIAL * 2 ** min(origin.redeliveries, 30)
+            delivery.requeue_later(bits, delay=min(delay, limits.NACK_BACKOFF_MAX), tried=False)
         else:
             delivery.nack(bits, requeue=True, reason="", detail="")
 
