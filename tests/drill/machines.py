@@ -60,7 +60,6 @@ class Site:
             (self.root / name).mkdir()
         (self.root / "ca/ca.passphrase").write_text("a long random line\n")
         (self.root / "ca/ca.passphrase").chmod(0o600)
-        # The services keep their identities in `app`, under the names of the example's modules.
         shutil.copytree(ROOT / "examples/shop", self.root / "app/code")
         secret = "--passphrase-file ca.passphrase"
         await self.do(f"ciphermq init --production --port {self.ports[0]} {secret}")

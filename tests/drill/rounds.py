@@ -58,7 +58,7 @@ class Outcome(NamedTuple):
     """The shop's seconds from the end of the last event until no message was waiting."""
 
 
-async def play(shop: Shop, names: Sequence[str], seed: int, speed: int = 1) -> Outcome:
+async def play(shop: Shop, names: Sequence[str], seed: int, speed: int) -> Outcome:
     """Run these events at about the same time. `speed`: the shop's seconds in a real one."""
     async with asyncio.TaskGroup() as background:
         ticking = background.create_task(_tick(shop, speed))

@@ -28,7 +28,7 @@ def site() -> Iterator[Site]:
 @pytest.mark.timeout(500)
 async def test_the_shop_outlasts_two_kills_and_the_checks_notice_damage(site: Site) -> None:
     async with running(site) as shop:
-        outcome = await play(shop, ["kill-broker", "kill-billing"], seed=3)  # brief outages
+        outcome = await play(shop, ["kill-broker", "kill-billing"], seed=3, speed=5)
         assert not outcome.failures
 
         lost, doubled, forgotten = sorted(shop.confirmed)[:3]
