@@ -104,8 +104,8 @@ async def rolling_deploy(shop: Shop, random: Random) -> None:
 
 
 async def hang_handler(service: str, shop: Shop, random: Random) -> None:
-    """Lock the handler's table for longer than its timeout, or than twice that."""
-    seconds = random.choice((75, 150))
+    """Lock the handler's table for longer than its timeout, or until the service gives up."""
+    seconds = random.choice((75, 240))
     shop.site.note(f"{_TABLES[service]} is locked for {seconds} s")
     async with shop.locks["database"]:
         connection = await shop.database.connect(service)
