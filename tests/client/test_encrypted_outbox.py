@@ -358,6 +358,7 @@ async def test_relays_that_keep_deposing_each_other_send_each_message_once_and_i
 ) -> None:
     """Behind PgBouncer in transaction mode."""
     monkeypatch.setattr(postgres_tables, "OUTBOX_LEASE", 3600)
+    blocked = "SELECT count(*) FROM pg_locks WHERE relation = '@relay'::regclass AND NOT granted"
     with pgbouncer(database.server, "transaction") as port, ExitStack() as stack:
         stored = AnyOutbox(stack, database.url, alice.identity)
         pooled = stack.enter_context(
@@ -369,10 +370,12 @@ async def test_relays_that_keep_deposing_each_other_send_each_message_once_and_i
             for _ in range(4):
                 stored.sql("UPDATE @relay SET until_ms = 0")
                 await until(lambda: first.active and second.active)  # one doesn't know yet
-                sent += stored.add_many([b"x"] * 10)
-                while first.active and second.active:
+                # Both must see the rows before one takes them, or the deposed one never writes.
+                with psycopg.connect(database.url) as holder:
+                    holder.execute("LOCK ciphermq_outbox_relay IN EXCLUSIVE MODE")
                     sent += stored.add_many([b"x"] * 10)
-                    await asyncio.sleep(0.05)
+                    await until(lambda: stored.sql(blocked)[0][0] == 2)
+                await until(lambda: not (first.active and second.active))
                 await first.drained(TIMEOUT)
             assert min(first.confirmed, second.confirmed) > 0
     await broker.holds("bob", len(sent), 0)
