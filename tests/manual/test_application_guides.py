@@ -81,7 +81,7 @@ def test_send_and_receive(terminals: Terminals) -> None:
 
 
 def test_without_async(terminals: Terminals) -> None:
-    send, work = programs("without-async")
+    work, send = programs("without-async")
     terminals.run(send)
     assert terminals.start(work).shows("desk").stop() == "shop ordered a desk\n"
 

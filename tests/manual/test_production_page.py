@@ -1,4 +1,4 @@
-"""The commands of "Run it in production" make what the page says, in at most ten steps."""
+"""The commands of "Run CipherMQ in production" do what the page says, in at most ten steps."""
 
 from __future__ import annotations
 
