@@ -108,7 +108,7 @@ def explained(words: Sequence[str]) -> str:
             f"{name} ({TOPICS[name].costs}):\n\n{TOPICS[name].about}" for name in named
         )
     rows = [
-        f"  {name:10}{topic.about.partition(chr(10))[0]}\n{'':12}{topic.costs}"
+        f"  {name:14}{topic.about.partition(chr(10))[0]}\n{'':16}{topic.costs}"
         for name, topic in TOPICS.items()
     ]
     head = (

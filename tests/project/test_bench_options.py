@@ -7,13 +7,18 @@ import re
 
 import pytest
 
+from bench import orders
 from bench.__main__ import TOPICS, explained
+
+PARTS = {"transactions": [orders]}
+"""The other modules to which a topic passes its options."""
 
 
 @pytest.mark.parametrize("name", TOPICS)
 def test_the_options_that_count(name: str) -> None:
     topic = TOPICS[name]
-    read = set(re.findall(r"\boptions\.(\w+)", inspect.getsource(topic.module)))
+    modules = [topic.module, *PARTS.get(name, ())]
+    read = set(re.findall(r"\boptions\.(\w+)", "".join(map(inspect.getsource, modules))))
     assert set(topic.counts) == read
     for words in ([], [name]):
         assert topic.costs in explained(words)
