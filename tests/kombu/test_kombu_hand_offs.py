@@ -82,3 +82,30 @@ def test_an_ack_wakes_nobody_while_no_message_waits(connect: Connect) -> None:
         link.run(called(link.wakeup.wait, 0))  # after the delivery's own wake-up
         got[0].ack()
         assert not link.run(called(link.wakeup.wait, 0))
+
+
+@pytest.mark.parametrize("freed_by", ["ack", "ack of a fetched message", "higher limit"])
+def test_a_message_that_waits_for_the_prefetch_limit_wakes_the_application(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, freed_by: str
+) -> None:
+    monkeypatch.setattr("ciphermq.kombu.prefetch._EXCESS_LINGER", 1e5)
+    connection, queue = connect(path="freed"), Queue("q")
+    link, producer = connection.connect().link, Producer(connection)
+    got: list[Message] = []
+    producer.publish(1, routing_key="q", declare=[queue])
+    if freed_by == "ack of a fetched message":
+        got.append(queue(connection).get())
+    with Consumer(connection, [queue], on_message=got.append, prefetch_count=2) as consumer:
+        if not got:
+            connection.drain_events(timeout=SOON)
+        consumer.qos(prefetch_count=1)
+        producer.publish(2, routing_key="q")
+        wait_until(lambda: connection.transport.consumers[0].source.ready)
+        link.run(called(link.wakeup.wait, 0))  # after the delivery's own wake-up
+        if freed_by == "higher limit":
+            consumer.qos(prefetch_count=2)
+        else:
+            got[0].ack()
+        assert link.run(called(link.wakeup.wait, 0))
+        connection.drain_events(timeout=SOON)
+    assert [message.payload for message in got] == [1, 2]

@@ -176,6 +176,7 @@ class BrokerLink:
         # Celery looks at a task's state and requeues it. That is no failed delivery attempt, and a
         # back-off would deliver this state after a newer one.
         (Message.release if answer is Message.nack else answer)(message)
+        self.wakeup.set()  # it counted towards its channel's prefetch limit
 
     def _admission(self, queue: str) -> MessageAdmission:
         return MessageAdmission(self.settings, self.client.name, self.topology.routes, queue)

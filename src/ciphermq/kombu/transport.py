@@ -212,6 +212,7 @@ class Channel(virtual.Channel):
         """Allow `prefetch_count` unacked messages, from all queues together; 0: any number."""
         self.qos.prefetch_count = prefetch_count
         self.connection.link.call(self._prefetch.set_limit, prefetch_count)
+        self.connection.link.wakeup.set()  # a message may have waited for a higher limit
 
     def basic_consume(
         self,
