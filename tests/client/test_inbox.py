@@ -533,6 +533,23 @@ def test_a_clock_that_runs_ahead_makes_nothing_forgotten(path: Path) -> None:
             assert inbox.duplicates == 3
 
 
+@pytest.mark.parametrize("whole", [False, True])
+def test_new_batches_are_taken_after_all_clocks_were_ahead(path: Path, whole: bool) -> None:
+    start = now = 1e9
+    with Inbox(path, remember=30 * DAY, clock=lambda: now) as inbox:
+        (batch,) = admit(inbox, arrival(1, made=start))
+        with inbox.transaction(batch if whole else batch[0]):
+            pass
+        now = start + 365 * DAY
+        do(inbox, arrival(2, made=now))
+        inbox.prune()
+        inbox.prune()
+        now = start + 3600
+        do(inbox, arrival(3, made=now))
+        assert admit(inbox, replayed := arrival(1, made=start)) == []
+        assert delivered(replayed).nacked == [(0b111, False, "batch-too-old")]
+
+
 def test_messages_that_nobody_signed_are_forgotten_by_when_they_came(path: Path) -> None:
     now = 1e9
     with Inbox(path, remember=30 * DAY, clock=lambda: now) as inbox:

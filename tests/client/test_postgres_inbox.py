@@ -159,6 +159,19 @@ def test_old_messages_are_forgotten_and_then_refused(
         PostgresInbox(database.url, remember=60)
 
 
+def test_new_batches_are_taken_after_all_clocks_were_ahead(
+    inbox: PostgresInbox, db: Any, database: Database
+) -> None:
+    ahead = NOW + 365 * limits.DAY * 1000
+    with inbox.transaction(db, *deliver(inbox), *deliver(inbox, ids.new_batch_id(ahead))):
+        pass
+    with PostgresInbox(database.url, remember=limits.DAY, clock=lambda: ahead / 1000) as wrong:
+        assert [wrong.prune(), wrong.prune()] == [3, 0]
+    assert deliver(inbox, ids.new_batch_id(NOW + 3_600_000))
+    assert deliver(inbox, BATCH, replayed := Settled()) == []
+    assert replayed.nacked == ["batch-too-old"]
+
+
 async def test_workers_share_it_and_plain_acks_are_remembered(
     alice: Client, bob: Client, join: Join, inbox: PostgresInbox, pool: Any, database: Database
 ) -> None:

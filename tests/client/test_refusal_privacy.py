@@ -71,14 +71,14 @@ async def test_refusals_of_the_receiver_and_of_its_inbox(
     await alice.register_key()
     await alice.sender("alice", queue="bob").send("for another")
     await alice.sender("bob").send("too large")
-    await alice.sender("bob").send("new")
-    with monkeypatch.context() as old:
-        new_batch_id = ids.new_batch_id
-        old.setattr(ids, "new_batch_id", lambda _: new_batch_id(now_ms() - 9 * limits.DAY * 1000))
-        await alice.sender("bob").send("old")
-    await alice.sender("bob").send("end")
+    new_batch_id = ids.new_batch_id
+    for days in (8, 0, 9, 0):  # the third is older than the first, which is forgotten by then
+        with monkeypatch.context() as old:
+            made_ms = now_ms() - days * limits.DAY * 1000
+            old.setattr(ids, "new_batch_id", lambda _, made_ms=made_ms: new_batch_id(made_ms))
+            await alice.sender("bob").send("a")
     with Inbox(tmp_path / "inbox", remember=limits.DAY) as inbox:
-        for _ in range(2):
+        for _ in range(3):
             async with bob.receiver(inbox=inbox, max_size=3, limit=1, timeout=20) as messages:
                 assert len([message async for message in messages]) == 1
             inbox.prune()

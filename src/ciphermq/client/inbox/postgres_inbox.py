@@ -57,8 +57,8 @@ class PostgresInbox(RemoteInbox):
             engine, or Django's connection. It must lead to the same tables as the connections that
             `transaction` gets.
         timeout: How long to wait for a statement of its own, and for a database that is down.
-        remember: How long done messages are remembered, at least a day. Older batches become dead
-            letters, done or not. None: forever.
+        remember: How long done messages are remembered, at least a day. Older batches may become
+            dead letters, done or not. None: forever.
         clock: Returns the time in seconds since 1970.
         prepare: Let a psycopg connection prepare the statement of `transaction`, which saves
             PostgreSQL the planning. The statement then stays in the session, which a pooler must

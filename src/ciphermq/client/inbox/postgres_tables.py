@@ -223,7 +223,15 @@ def forget_before(now_ms: int, remember_ms: int) -> Operation[int]:
     )
     # By the clock, but not beyond the newest batch: a clock that runs ahead for a moment must not
     # make the Inbox forget everything.
-    before_ms = max(0, min(now_ms, made_ms(newest[0][0]) if newest else 0) - remember_ms)
+    old_ms = max(0, min(now_ms, made_ms(newest[0][0]) if newest else 0) - remember_ms)
+    # Only as far as batches are deleted. If all clocks are ahead, a later time would have every
+    # new batch refused after their correction.
+    old = yield Sql(
+        "SELECT batch_id FROM ciphermq_inbox_done WHERE seen_ms IS NULL AND batch_id < $1::bytea"
+        " ORDER BY batch_id DESC LIMIT 1",
+        old_ms.to_bytes(6, "big"),
+    )
+    before_ms = made_ms(old[0][0]) + 1 if old else 0
     yield Sql(
         "INSERT INTO ciphermq_inbox_forgotten AS f (before_ms) VALUES ($1::bigint)"
         " ON CONFLICT (only_row) DO UPDATE SET before_ms = $1::bigint"

@@ -73,8 +73,8 @@ class Inbox(InboxBase):
         store_payloads: Store opened messages until they are done, and ack them to the broker at
             once. They are readable in the database.
         timeout: How long to wait for another process that is writing to the file.
-        remember: How long done messages are remembered, at least a day. Older batches become dead
-            letters, done or not. None: forever.
+        remember: How long done messages are remembered, at least a day. Older batches may become
+            dead letters, done or not. None: forever.
         clock: Returns the time in seconds since 1970.
 
     Attributes:

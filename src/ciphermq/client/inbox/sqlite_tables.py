@@ -131,6 +131,11 @@ _NEWEST: Final = """
     SELECT (SELECT max(batch_id) FROM ciphermq_inbox_done WHERE source = number)
     FROM ciphermq_inbox_source WHERE sender != ''
 """
+_NEWEST_BEFORE: Final = """
+    SELECT (SELECT max(batch_id) FROM ciphermq_inbox_done WHERE source = number AND batch_id < :id),
+        (SELECT max(batch_id) FROM ciphermq_inbox_batch WHERE source = number AND batch_id < :id)
+    FROM ciphermq_inbox_source WHERE sender != ''
+"""
 _FORGET: Final = (
     """
     DELETE FROM ciphermq_inbox_done WHERE (source, batch_id) IN (
@@ -317,7 +322,11 @@ class InboxTables:
         # By the clock, but not beyond the newest batch: a clock that runs ahead for a moment must
         # not make the Inbox forget everything.
         newest = (made_ms(row[0]) for row in self._store.ask(_NEWEST) if row[0] is not None)
-        before_ms = max(0, min(now_ms, max(newest, default=0)) - remember_ms)
+        old_ms = max(0, min(now_ms, max(newest, default=0)) - remember_ms)
+        # Only as far as batches are deleted. If all clocks are ahead, a later time would have
+        # every new batch refused after their correction.
+        old = self._store.ask(_NEWEST_BEFORE, {"id": old_ms.to_bytes(6, "big")})
+        before_ms = max((made_ms(each) + 1 for row in old for each in row if each), default=0)
         with self._store.transaction():
             # Stored before anything is deleted.
             if before_ms > self._forgotten_ms():
