@@ -22,6 +22,9 @@ ASSETS: Final = {".css", ".png", ".svg"}
 CODE_OR_LINK: Final = re.compile(
     r"^ *```.*?^ *```$|`[^`]*`|\]\((?!\w+:)(?P<path>[^)#\s]+)", re.MULTILINE | re.DOTALL
 )
+CODE_OR_LIST_ITEM: Final = re.compile(
+    r"^```(?s:.*?)^```$|^(?P<marker>- |\d\. ).*(?:\n+ +\S.*)*", re.MULTILINE
+)
 
 
 class Pages:
@@ -55,7 +58,7 @@ class Pages:
 
     def _markdown(self, source: Path) -> str:
         if source.suffix == ".md":
-            text = source.read_text(encoding="utf-8")
+            text = from_github(source.read_text(encoding="utf-8"))
             return CODE_OR_LINK.sub(lambda match: self._relink(source, match), text)
         title = f"---\nsearch:\n  exclude: true\n---\n\n# {source.relative_to(self._root)}\n\n"
         if source.is_dir():
@@ -71,6 +74,21 @@ class Pages:
         if not (target.exists() and target.is_relative_to(self._root)):
             sys.exit(f"{page} links to {match['path']}, which is not in the repository.")
         return "](" + os.path.relpath(self.add(target), self._copy_of(page).parent)
+
+
+def from_github(text: str) -> str:
+    """Rewrite the two things that the generator would render differently from GitHub."""
+
+    def indent(item: re.Match[str]) -> str:
+        # With fewer than four spaces, a code block ends the list, and the numbers begin again.
+        missing = 4 - len(item["marker"]) if item["marker"] else 0
+        return item[0].replace("\n ", "\n " + " " * missing)
+
+    def unescape(code: re.Match[str]) -> str:
+        return code[0].replace(r"\|", "|")
+
+    text = re.sub(r"^\|.*", lambda row: re.sub("`.*?`", unescape, row[0]), text, flags=re.MULTILINE)
+    return CODE_OR_LIST_ITEM.sub(indent, text)
 
 
 def navigation(index: str) -> list[dict[str, object]]:

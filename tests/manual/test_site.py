@@ -43,6 +43,15 @@ def test_files_outside_of_the_docs_become_pages(tmp_path: Path) -> None:
     assert "groups" in (site / "repository/alerts.yaml.html").read_text()
 
 
+def test_steps_and_tables_look_as_on_github(tmp_path: Path) -> None:
+    steps = "1. Run:\n\n   ```sh\n   true\n   ```\n\n2. Stop."
+    table = "| type |\n| --- |\n| `int \\| str` |"
+    build(repository(tmp_path, f"{steps}\n\n{table}"), site := tmp_path / "site")
+    page = (site / "page.html").read_text().partition("<article")[2]
+    assert re.findall("<ol|<li|<pre", page.partition("<table")[0]) == ["<ol", "<li", "<pre", "<li"]
+    assert "<code>int | str</code>" in page
+
+
 @pytest.mark.parametrize("target", ["missing.md", "missing.svg", "../SECURITY.md#missing"])
 def test_a_broken_link_fails_the_build(
     target: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
