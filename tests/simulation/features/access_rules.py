@@ -23,7 +23,16 @@ from ciphermq.protocol.envelope import read_header
 from simulation.applications import Application
 from simulation.broker import TappedConnection
 from simulation.features import Feature
-from simulation.features.office import CLERKS, GRACE, GROUP, MEMBER, OWNER, SENDER, office_of
+from simulation.features.office import (
+    CLERKS,
+    GRACE,
+    GROUP,
+    MEMBER,
+    OWNER,
+    RELOAD,
+    SENDER,
+    office_of,
+)
 from simulation.ledger import Ledger
 from simulation.plan import BROKER
 from simulation.promises import breach_of, with_an_honest_broker
@@ -55,7 +64,10 @@ class AccessRules(Feature):
 
     def prepare(self) -> None:
         self.world.broker.reads_access_rules = True
-        self._other_sections = _SECTION.sub("", self.world.deployment.config.read_text())
+        others = _SECTION.sub("", self.world.deployment.config.read_text())
+        # The time between the broker's two reads of a changed file follows this setting.
+        self._other_sections = others.replace("\n[tls]\n", f"\n[tls]\nreload_seconds = {RELOAD}\n")
+        assert self._other_sections != others
         self._write()
 
     async def set_up(self) -> None:
@@ -85,7 +97,9 @@ class AccessRules(Feature):
         world = self.world
         await asyncio.sleep(self.choices.uniform(0, world.plan.seconds / 3))
         for name in self.choices.sample((SENDER, MEMBER), self.choices.randint(1, 2)):
-            self._withdrawn[name] = world.scheduler.now
+            # The broker takes only a file that has stopped changing, so an earlier withdrawal may
+            # take effect only together with this one.
+            self._withdrawn = dict.fromkeys([*self._withdrawn, name], world.scheduler.now)
             self._write()
             world.happened("withdrew a right", name)
             await asyncio.sleep(self.choices.choice((0, 0.1, 0.3)))

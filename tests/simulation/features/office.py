@@ -57,7 +57,7 @@ LIFE_OF_KEYS: Final = (
 )
 GRACE: Final = 1.0
 """Seconds in which the broker notices a changed file."""
-_RELOAD: Final = 0.25
+RELOAD: Final = 0.25
 _SHORT: Final = 1.0
 """Seconds that stand for the hour, the five minutes of the key cache, and an Outbox's pause."""
 
@@ -122,7 +122,7 @@ class Office(Feature):
     def server_settings(self) -> dict[str, dict[str, object]]:
         if {"months", "wrong-clock"} & {*self.world.plan.features}:
             check_dates(load_server_settings(self.world.deployment.config))
-        return {"tls": {"reload_seconds": _RELOAD}}
+        return {"tls": {"reload_seconds": RELOAD}}
 
     def receiver_options(
         self, application: Application, queue: str, options: dict[str, Any]
