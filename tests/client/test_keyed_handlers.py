@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -234,6 +235,65 @@ async def test_a_standby_takes_over_when_every_handler_is_hung(
     await broker.until(lambda _: len(worker.seen) == 2)
     async with bob.receiver(exclusive=True, limit=4, timeout=30) as standby:
         assert [each.text async for each in standby] == ["a1", "a2", "b1", "b2"]
+
+
+@on_virtual_time
+@pytest.mark.parametrize("max_tries", [1, 2])
+async def test_messages_behind_a_hung_handler_use_no_attempts(bob: Client, max_tries: int) -> None:
+    await bob.update_queue("bob", ack_timeout_ms=300, max_tries=max_tries)
+    await send(bob, "a1", "a2", "a3", "b1")
+    seen = []
+
+    async def handle(message: Message) -> None:
+        seen.append(message.text)
+        await asyncio.sleep(6 if message.text == "a1" else 0)
+
+    with pytest.raises(WaitTimeout):
+        await bob.receiver(exclusive=True, timeout=1).run(handle, concurrency=2, key=letter)
+    assert seen == ["a1", "b1", "a2", "a3"]
+
+
+async def hang_then_fail(message: Message, seen: list[str]) -> None:
+    """Outlast an ack timeout of 0.3 s in both slots. One returns early, and the other fails late."""
+    seen.append(message.text)
+    if seen.count(message.text) == 1:
+        await asyncio.sleep(3 if message.text == "a1" else 1.5)
+        if message.text == "a1":
+            message.nack(0)
+    elif message.text == "a1":
+        message.reject()
+
+
+@on_virtual_time
+async def test_a_redelivery_is_not_acked_as_a_copy_of_a_timed_out_delivery(
+    bob: Client, tmp_path: Path
+) -> None:
+    await bob.update_queue("bob", ack_timeout_ms=300)
+    await send(bob, "a1", "b1")
+    with Inbox(tmp_path / "inbox") as inbox, pytest.raises(WaitTimeout):
+        await bob.receiver(inbox=inbox, exclusive=True, timeout=1).run(
+            partial(hang_then_fail, seen=[]), concurrency=2, key=letter
+        )
+    assert await take(bob, 1, "dead.bob") == ["a1"]
+
+
+@on_virtual_time
+async def test_a_former_holder_retries_nothing_beside_its_successor(bob: Client) -> None:
+    await bob.update_queue("bob", ack_timeout_ms=300)
+    await send(bob, "a1", "b1")
+    seen: list[str] = []
+    former = bob.receiver(exclusive=True)
+    running = asyncio.create_task(
+        former.run(partial(hang_then_fail, seen=seen), concurrency=2, key=letter)
+    )
+    await asyncio.sleep(0.1)
+    async with bob.receiver(exclusive=True, timeout=3) as standby:
+        with pytest.raises(WaitTimeout):
+            async for _ in standby:
+                pass
+        former.stop()
+        await running
+    assert seen == ["a1", "b1"]
 
 
 @on_virtual_time

@@ -397,6 +397,11 @@ class QueueSubscription:
     def _started(self, consumer: ConsumerDeliveries) -> None:
         # The application may get its first message before `_consume_on` goes on.
         self.ack_timeout = consumer.ack_timeout
+        if self.exclusive:
+            # The broker admits this consumer only once the former ones have nothing unacked. It
+            # doesn't tell a cancelled consumer of an ack timeout.
+            for former in self._consumers:
+                self._revoke(former)
         if self.standby:
             self.standby = False
             _log.info("the standby has taken over", queue=self.queue)
@@ -412,9 +417,7 @@ class QueueSubscription:
 
     def _cancelled(self, consumer: ConsumerDeliveries, error: Refused) -> None:
         if self.exclusive:
-            consumer.revoked = consumer.retired = True
-            consumer.held.clear()
-            self.detach(consumer.connection)
+            self._revoke(consumer)
         if self.exclusive and isinstance(error, Unavailable):
             self.standby = True
             _log.warning(
@@ -422,6 +425,12 @@ class QueueSubscription:
             )
         else:
             self.fail(error)
+
+    def _revoke(self, consumer: ConsumerDeliveries) -> None:
+        """Note that the broker has taken back all deliveries of an exclusive consumer."""
+        consumer.revoked = consumer.retired = True
+        consumer.held.clear()
+        self.detach(consumer.connection)
 
     def fail(self, error: Exception) -> None:
         """No more deliveries will come, because of `error`."""

@@ -9,7 +9,8 @@ four rules keep that order for each key:
 3. A key goes on after a reject only when the broker has stored that. Otherwise a crash could bring
    the message back after its successors.
 4. Waiting messages leave only all together: when the consumer is lost, when the receiver closes,
-   or when every handler is hung. The broker then delivers them again in order.
+   or when every handler is hung. The broker then delivers them again in order. A message that
+   was running then, and fails later, follows them.
 
 The buffer's lock guards all state.
 """
@@ -77,6 +78,8 @@ class KeyedScheduler(HandlerScheduler):
         self._key_of = key
         self._queues = KeyQueues()
         self._positions = itertools.count()
+        self._requeued_before = 0
+        """The waiting messages before this position were requeued, as every handler was hung."""
         self._running: dict[Hashable, KeyedMessage] = {}
         """The messages of `_calls`, both by ack state and bit."""
         self._failures: OrderedDict[Hashable, int] = OrderedDict()
@@ -188,6 +191,10 @@ class KeyedScheduler(HandlerScheduler):
             elif delay is None:
                 delay = limits.NACK_BACKOFF_INITIAL * 2.0 ** min(failures - 1, 30)
                 delay = min(delay, limits.NACK_BACKOFF_MAX)
+        if running.position < self._requeued_before and not self._is_exhausted(running.message):
+            # Its consumer has ended, and a standby may have the queue by now.
+            settling.delivery.requeue_later(bits, delay=None, tried=False)
+            return True
         # Without any delay, a message that is always released would keep its slot from other keys.
         due = clock.source.monotonic() + max(delay or 0, RETRY_INTERVAL)
         self._queues.put_back(running._replace(message=redelivery_of(running.message), due=due))
@@ -298,8 +305,9 @@ class KeyedScheduler(HandlerScheduler):
             task.add_done_callback(self._confirmations.remove)
 
     def _renews(self) -> bool:
-        # Waiting messages are older than the running calls, and would time out before them.
-        return not any(call.overdue for call in list(self._calls.values())) or super()._renews()
+        # Waiting messages must not time out, except together with that of a hung handler.
+        overdue = [call.message for call in list(self._calls.values()) if call.overdue]
+        return all(message.settled or message.settling.delivery.lost for message in overdue)
 
     def _supervise(self, now: float) -> float:
         self._requeue_if_suspended()  # the next line may end the suspension, or begin one
@@ -319,7 +327,7 @@ class KeyedScheduler(HandlerScheduler):
         for message in [*self._queues.remove(lambda _: True), self._unkeyed]:
             if message is not None:
                 self._buffer.put_back(message)
-        self._unkeyed = None
+        self._unkeyed, self._requeued_before = None, next(self._positions)
         if self._loop.requeue_unstarted().done():
             self._buffer.requeue_put_back()
 

@@ -547,11 +547,14 @@ class Broker:
 
     def _time_out(self, now: int) -> list[Consumer]:
         """Take back the overdue deliveries; return the exclusive consumers that end with them."""
-        stalled: dict[Queue, None] = {}
+        stalled: dict[Queue, int] = {}  # with the tag of its oldest delivery
         for held in self.state.deliveries.overdue(now, _SWEEP):
-            if held.entry.queue.exclusive:
-                stalled[held.entry.queue] = None
-            self._retries.timed_out(held, now)
+            queue = held.entry.queue
+            # Keyed handlers settle out of order, so any later delivery may have waited for its key.
+            waited = queue.exclusive and held.tag > stalled.setdefault(
+                queue, next(iter(queue.held))
+            )
+            self._retries.timed_out(held, now, waited=waited)
         # Otherwise they would get these messages again behind newer ones, and a standby never.
         ended = [consumer for queue in stalled for consumer in queue.consumers]
         for consumer in ended:

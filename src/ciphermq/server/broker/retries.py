@@ -146,10 +146,13 @@ class Retries:
         self._missing_deliveries -= len(deliveries)
         return deliveries
 
-    def timed_out(self, held: Unacked, now: int) -> None:
-        """Take back a delivery that was not settled within the queue's ack timeout."""
+    def timed_out(self, held: Unacked, now: int, *, waited: bool = False) -> None:
+        """Take back a delivery that was not settled within the queue's ack timeout.
+
+        `waited`: its consumer may not have begun with it, whatever it has settled since.
+        """
         self._state.deliveries.note_timed_out(held, held.bits)
-        if not self._state.deliveries.blame_timeout(held):
+        if waited or not self._state.deliveries.blame_timeout(held):
             self.returned(held, now)
             return
         entry = held.entry
