@@ -24,6 +24,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq.client import Client, Identity, connect
 from ciphermq.client.context import ClientContext
 from ciphermq.client.group_log import GroupLog
+from ciphermq.client.groups import Groups
 from ciphermq.client.identity import enrol
 from ciphermq.client.rotation.retention import KeyRetention
 from ciphermq.client.rotation.waiting import oldest_waiting
@@ -507,6 +508,74 @@ async def test_the_correction_of_a_clock_that_began_behind_counts_once(scene: Sc
         scene.broker.cut()
         await scene.broker.until(lambda _: bob.connections > 1)
         assert retention._confirmed_ms() // DAY_MS == today
+
+
+async def test_a_jump_that_both_clocks_stay_with_counts_after_three_days(scene: Scene) -> None:
+    """Clocks that were a little behind at the start are corrected in this way."""
+    calendar = scene.calendar
+    async with scene.client("bob") as bob:
+        retention = KeyRetention(bob._context, bob.identity.scheduled_keys)
+
+        async def days_late(ahead: int, waited: float) -> int:
+            connections = bob.connections
+            calendar.set_clocks(clients=ahead, broker=ahead)
+            calendar.wait(waited)
+            scene.broker.cut()
+            await scene.broker.until(lambda _: bob.connections > connections)
+            return round((now_ms() - retention._confirmed_ms()) / DAY_MS)
+
+        assert [await days_late(20, waited) for waited in (0, 2.9)] == [20, 20]
+        assert [await days_late(200, waited) for waited in (0.2, 2.9, 0.2)] == [200, 200, 0]
+
+
+async def test_a_seed_that_a_wrong_clock_has_moved_ahead_names_its_remedy(
+    scene: Scene, caplog: Logs
+) -> None:
+    scene.calendar.set_clocks(clients=200, broker=200)
+    await scene.calendar.run(scene.bob)
+    assert "--new-key" not in caplog.text
+    scene.calendar.set_clocks()
+    async with scene.client("bob") as bob:
+        assert "ciphermq keys renew --new-key" in caplog.text
+        await bob.rotate_key()
+    caplog.clear()
+    await scene.run_on(1)
+    assert "--new-key" not in caplog.text
+
+
+@pytest.mark.parametrize("stalled", [(Groups, "keep"), (KeyRetention, "_replace_record")])
+async def test_a_slow_broker_does_not_move_the_hard_limit_of_a_brief_program(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, caplog: Logs, stalled: tuple[type, str]
+) -> None:
+    first, waits = await scene.recorded(), asyncio.Event()
+
+    async def stall(*_: object, **__: object) -> None:
+        waits.set()
+        await asyncio.Future()
+
+    monkeypatch.setattr(*stalled, stall)
+    for day, expected in ((88, True), (89, True), (91, True), (92, False)):
+        scene.calendar.go_to(day)
+        waits.clear()
+        async with connect(scene.broker.url, identity=scene.bob, close_timeout=0.01):
+            await asyncio.wait_for(waits.wait(), TIMEOUT)
+        assert scene.thief_opens(first) is expected
+    assert levels(caplog, "closed") == {logging.WARNING, logging.ERROR}
+
+
+async def test_an_answer_of_the_wrong_type_does_not_move_the_hard_limit(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = await scene.recorded()
+
+    async def get(*_: object) -> int:
+        return 7
+
+    monkeypatch.setattr(scene.broker.server.context.keys, "get", get)
+    for day, expected in ((89, True), (90, False)):
+        scene.calendar.go_to(day)
+        await scene.calendar.run(scene.bob, receives=False)
+        assert scene.thief_opens(first) is expected
 
 
 async def test_a_broker_that_stays_away_stops_the_deletion_only_until_the_hard_limit(

@@ -276,6 +276,11 @@ class ScheduledKeys(SealingKeys):
         return min(each.seed.day for each in self._seeds.held)
 
     @property
+    def seed_day(self) -> int:
+        """The day of the present seed's oldest key."""
+        return self._seeds.held[-1].seed.day
+
+    @property
     def oldest_day(self) -> int:
         """`first_day`, or the last day of an older key file. The first seed follows from such a
         key, and with it all derived keys, also the deleted ones."""

@@ -52,8 +52,10 @@ def schedule_of(context: ClientContext, groups: Groups) -> Schedule:
     if (keys := identity.scheduled_keys) is not None:
         from ciphermq.client.rotation.retention import KeyRetention
 
-        delete = KeyRetention(context, keys).check
+        retention = KeyRetention(context, keys)
+        delete, enforce = retention.check, retention.check_without_broker
         jobs.append(Job("delete old keys", start | hourly, delete, needs_broker=False))
+        jobs.append(Job("enforce hard limit", Trigger.EARLY_CLOSE, enforce, needs_broker=False))
     watches = []
     if identity.directory.mounted:
         from ciphermq.client.connection.mount_watch import MountWatch

@@ -32,6 +32,9 @@ class Trigger(Flag):
     """After each later connection, and when the client has got a newer CRL."""
     HOURLY = auto()
     DAILY = auto()
+    EARLY_CLOSE = auto()
+    """When the client closes before the jobs of `START` are done. These jobs can't use the
+    broker."""
 
 
 class Job(NamedTuple):
@@ -89,10 +92,13 @@ class Maintenance:
             await asyncio.wait(self._tasks[:1], timeout=limit)
 
     async def close(self) -> None:
-        """Cancel all jobs."""
+        """Cancel all jobs, and run those of `Trigger.EARLY_CLOSE` if that is due."""
+        is_early = bool(self._tasks) and self._process == os.getpid() and not self._tasks[0].done()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        if is_early:
+            await self.run(Trigger.EARLY_CLOSE)
 
     async def run(self, triggers: Trigger) -> None:
         """Run the jobs that have one of `triggers`, and log their failures."""

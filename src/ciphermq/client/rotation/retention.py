@@ -4,17 +4,20 @@ A key can't be brought back, so three things must agree that its time is over:
 
 1. Two clocks. This machine's time counts if the broker's clock says the same, and the process has
    not seen it jump ahead. Otherwise the last such time counts, plus what the steady clock has
-   measured since: a broker that lies or stays away doesn't stop the deletion. One jump counts
-   like a restart: the correction of a clock that was visibly behind at the start.
+   measured since: a broker that lies or stays away doesn't stop the deletion. A jump counts like
+   a restart once the broker has agreed with it for days, or at once if it corrects a clock that
+   was visibly behind at the start.
 2. Two checks. Each acts on the time of the one before, which is an hour ago at least. So after an
    absence, receivers have an hour for what waits, and an Outbox's relay for its rows.
 3. The broker, which must have a newer record and report no waiting message that may need the key.
    An incomplete answer keeps the key, and so can an Outbox (`outbox_holds`), but only until the
-   hard limit. That follows from the key's day and the schedule alone.
+   hard limit. That follows from the key's day and the schedule alone, so it also holds for a
+   program that closes before the broker has answered.
 """
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final, NamedTuple
 
 from ciphermq._common import clock, limits
@@ -36,6 +39,10 @@ sender's clock may be behind."""
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
 
+_JUMP_DAYS: Final = 3
+"""How long both clocks must stay with a jump ahead before it counts. A correction looks like a
+fault, and a fault may last for a weekend."""
+
 _log = get_logger("client")
 
 
@@ -47,6 +54,15 @@ class _KeyHold(NamedTuple):
     reason: str
     holds_files: bool = True
     """Whether the keys from before the schedule are needed too, whose days are unknown."""
+
+
+class _ClockJump(NamedTuple):
+    """A jump ahead that the broker's clock agrees with."""
+
+    steady: clock.SteadyClock
+    """Gives the time as it is since the jump."""
+    seen_ms: int
+    """When the jump was first seen, by that clock."""
 
 
 class KeyRetention:
@@ -62,6 +78,9 @@ class KeyRetention:
         """A time that the identity had seen, and that the clock was behind at the start."""
         self._unconfirmed_ms = max(0, self._steady() - known_ms)
         """How much of the steady clock's time nobody has confirmed."""
+        self._jump: _ClockJump | None = None
+        self._interrupted_ms: int | None = None
+        """The time that a cancelled check was acting on."""
         self._alerted: dict[str, int] = {}
         """By message, the day on which it was last logged."""
         self._overdue_ms: int | None = None
@@ -77,6 +96,16 @@ class KeyRetention:
             _log.error("old sealing keys can't be deleted", error=str(error))
         is_held = self._is_overdue() or any(self._keys.held_groups.values())
         await self._context.alerts.set("key_retention", active=is_held)
+
+    async def check_without_broker(self) -> None:
+        """Delete the keys that have reached the hard limit, when the client closes early.
+
+        A broker could otherwise keep a brief program's keys for ever, by answering too slowly.
+        """
+        checked_ms = self._interrupted_ms or await self._note_check()
+        if checked_ms is not None and self._has_due_keys(checked_ms):
+            reason = "the client was closed before the broker had said what waits"
+            await self._delete(checked_ms, [_KeyHold(0, reason)])
 
     def _is_overdue(self) -> bool:
         """Whether keys have been due for longer than deleting takes, for whatever reason."""
@@ -106,16 +135,42 @@ class KeyRetention:
         return min([self._first_used_day(), *self._keys.file_days])
 
     async def _check(self) -> None:
+        checked_ms = await self._note_check()
+        self._warn_of_postdated_seed()
+        if checked_ms is None or not self._has_due_keys(checked_ms):
+            return
+        try:
+            holds = await self._holds(checked_ms)
+        except asyncio.CancelledError:
+            self._interrupted_ms = checked_ms
+            raise
+        except Exception as error:  # noqa: BLE001  (no answer, however odd, may move the hard limit)
+            holds = [_KeyHold(0, f"it is unknown what waits: {error!r:.200}")]
+        await self._delete(checked_ms, holds)
+
+    async def _note_check(self) -> int | None:
+        return await in_thread(self._keys.note_check, self._confirmed_ms())
+
+    def _has_due_keys(self, checked_ms: int) -> bool:
+        keys = self._keys
+        return keys.oldest_day < _first_retained(checked_ms, keys.schedule.retention_days)
+
+    def _warn_of_postdated_seed(self) -> None:
+        """Earlier keys can't be derived, and a new seed would lock the other copies out."""
+        now_ms, begin_ms = clock.now_ms(), self._keys.seed_day * DAY_MS
+        if begin_ms > now_ms + DAY_MS and self._broker_agrees(now_ms):
+            self._alert(
+                "the sealing key doesn't rotate, since a clock was ahead. If the clocks are right "
+                "now, run `ciphermq keys renew --new-key`, and copy this identity to its other "
+                "machines",
+                until=dates.to_text(begin_ms),
+            )
+
+    async def _delete(self, checked_ms: int, holds: list[_KeyHold]) -> None:
         keys, schedule = self._keys, self._keys.schedule
-        checked_ms = await in_thread(keys.note_check, self._confirmed_ms())
-        if checked_ms is None:
-            return
-        due_day = _first_retained(checked_ms, schedule.retention_days)
-        if keys.oldest_day >= due_day:
-            return
         first_day = keys.first_day
+        due_day = _first_retained(checked_ms, schedule.retention_days)
         limit_day = _first_retained(checked_ms, schedule.limit_days)
-        holds = await self._holds(checked_ms)
         day = max(limit_day, min([due_day, *(hold.day for hold in holds)]))
         file_day = limit_day if any(hold.holds_files for hold in holds) else day
         used_day = self._oldest_used_day()
@@ -139,7 +194,7 @@ class KeyRetention:
 
     def _confirmed_ms(self) -> int:
         """A time that has passed for sure, unless two clocks are wrong alike."""
-        self._follow_correction()
+        self._follow_jump()
         steady_ms, told_ms = self._steady(), clock.now_ms()
         now_ms = min(steady_ms, told_ms)
         if self._broker_agrees(now_ms):
@@ -148,19 +203,23 @@ class KeyRetention:
         if told_ms - confirmed_ms > DAY_MS:
             self._alert(
                 "sealing keys are deleted late: this machine's clock has jumped, or the broker's "
-                "doesn't confirm it. Set the wrong clock, and restart this process",
+                "doesn't confirm it. Set the clock that is wrong. A jump that both "
+                f"clocks agree on counts after {_JUMP_DAYS} days, or after a restart",
                 confirmed=dates.to_text(confirmed_ms),
             )
         return confirmed_ms
 
-    def _follow_correction(self) -> None:
-        """Start the steady clock again, once, when a clock that began behind has been set."""
-        if self._started_before_ms is None:
+    def _follow_jump(self) -> None:
+        """Start the steady clock again after a jump ahead that counts."""
+        now_ms, jump = clock.now_ms(), self._jump
+        if now_ms < self._steady() + _SKEW_MS or not self._broker_agrees(now_ms):
+            self._jump = None
             return
-        corrected = clock.SteadyClock()
-        earliest_ms = max(self._started_before_ms, self._steady() + _SKEW_MS)
-        if corrected() >= earliest_ms and self._broker_agrees(corrected()):
-            self._steady, self._started_before_ms, self._overdue_ms = corrected, None, None
+        if jump is None or abs(jump.steady() - now_ms) > _SKEW_MS:
+            jump = self._jump = _ClockJump(clock.SteadyClock(), now_ms)
+        corrects_start = self._started_before_ms is not None and now_ms >= self._started_before_ms
+        if corrects_start or jump.steady() - jump.seen_ms >= _JUMP_DAYS * DAY_MS:
+            self._steady, self._started_before_ms, self._overdue_ms = jump.steady, None, None
 
     def _broker_agrees(self, now_ms: int) -> bool:
         broker_clock = self._context.connection.broker_clock
