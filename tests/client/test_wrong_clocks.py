@@ -198,6 +198,16 @@ def test_only_its_holders_clock_gives_a_mount_an_older_certificate(
     assert made.load("alice").certificate == (older if days else newer)
 
 
+def test_a_renewal_by_a_fast_clock_leaves_a_mount_its_valid_certificate(tmp_path: Path) -> None:
+    made = enrolled_deployment(tmp_path, ["alice"], days_ago=14)
+    valid = certificate_of(made, "alice")
+    with ahead(6):
+        renewing.decide(made.authority, request_of(made, "alice", ago(-6)), ago(-6))
+        renewed_mounts.update(made.identity("alice"), made.authority)
+        assert made.load("alice").certificate != valid
+    assert made.load("alice").certificate == valid
+
+
 async def test_a_broker_that_started_with_its_clock_behind_returns_to_its_newest_crl(
     tmp_path: Path,
 ) -> None:

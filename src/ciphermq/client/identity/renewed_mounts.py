@@ -8,9 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq._common import disk
 from ciphermq._common.clock import now_ms
 from ciphermq.client.identity import files
 from ciphermq.crypto.pki import certificate_file, crl_file, dates, renewing
@@ -39,8 +37,7 @@ def update(directory: Path, authority: CaDirectory, *, doubts_clock: bool = Fals
             if newest.serial_number in crl.serials:
                 continue
             if is_later(newest, present):
-                text = newest.public_bytes(Encoding.PEM)
-                disk.write_file(path, text, mode=disk.PUBLIC, replace=True)
+                certificate_file.replace(path, newest)  # keeps the former: our clock may be ahead
                 written.append(path)
             elif dates.has_begun(newest, now_ms()) and not dates.has_begun(present, now_ms()):
                 # Either the clocks were ahead, or this one is behind. The holder's clock decides,
