@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -134,6 +135,25 @@ async def test_running_clients_follow_new_keys(
         shop.accept(old_record, billing.name, now_ms())
     with pytest.raises(KeyRecordRolledBack):
         billing.identity.accept_group(old_group, "shop/team", now_ms())
+
+
+async def test_a_new_key_follows_the_version_of_an_expired_certificate(issuer: Issuer) -> None:
+    """A thief or a wrong clock has raised that version, and the owner's state has not seen it."""
+    made, shop, then_ms = issuer.deployment(), issuer.identity("shop"), now_ms() - 3_600_000
+    secret = issuer.issue("billing", start_ms=then_ms - 60_000, end_ms=then_ms + 60_000)
+    assert issuer.imports(secret, "--dedicated-issuer") == 0
+    former = Identity.load(issuer.directory / "billing")
+    raised = former.make_key_record(then_ms, after=now_ms() + 365 * odd.DAY_MS)
+    shop.accept(raised, "billing", then_ms)
+    shutil.rmtree(former.path)
+    async with (
+        running_broker(made, tls=DEDICATED) as broker,
+        connect(f"cmq://localhost:{broker.port}", identity=shop) as sender,
+        connect(f"cmq://localhost:{broker.port}", identity=issuer.identity("billing")) as billing,
+    ):
+        await broker.server.context.keys.put("billing", raised, then_ms)
+        await billing.register_key()
+        await passes(sender, billing)
 
 
 async def test_a_broker_without_the_setting_refuses(issuer: Issuer) -> None:

@@ -18,7 +18,13 @@ from ciphermq.client.renewal_agent import run_once
 from ciphermq.crypto import group_records
 from ciphermq.crypto.pki import forgotten, keyfile, renewing
 from ciphermq.crypto.pki.authority import Authority
-from ciphermq.errors import AuthorityError, CertificateError, KeyRecordRevoked, PreconditionFailed
+from ciphermq.errors import (
+    AuthorityError,
+    CertificateError,
+    IdentityError,
+    KeyRecordRevoked,
+    PreconditionFailed,
+)
 from ciphermq.protocol import grouprecord
 from ciphermq.protocol.signedrecord import MAX_VERSION
 from ciphermq.server.assembly import assemble
@@ -158,6 +164,37 @@ async def test_a_thiefs_highest_version_does_not_block_the_name(tmp_path: Path) 
             assert await keys.get("alice") == record
         with pytest.raises(PreconditionFailed):
             await keys.put("alice", first, now_ms())
+
+
+async def test_a_thief_cannot_make_the_owner_use_up_its_versions(tmp_path: Path) -> None:
+    made = make_deployment(tmp_path, ["alice"])
+    path, stolen = made.identity("alice"), certificate_of(made, "alice").serial_number
+    thief = Identity.load(shutil.copytree(path, tmp_path / "thief"))
+    made.load("alice").rotate_key(now_ms())
+    async with running_broker(made) as broker:
+        highest = thief.make_key_record(now_ms(), after=MAX_VERSION - 2)
+        await broker.server.context.keys.put("alice", highest, now_ms())
+        async with connect(broker.url, identity=path) as alice:
+            with pytest.raises(IdentityError, match="ca revoke alice"):
+                await alice.register_key()
+        crl = made.authority.issue_crl(now_ms=now_ms(), revoke=[stolen])
+        enrol.renew_with_new_key(path, authority=made.authority, now_ms=now_ms(), passphrase=None)
+        await broker.server._tls.adopt([crl])
+        async with connect(broker.url, identity=path) as alice:
+            await alice.register_key()
+            await alice.sender("alice").send("hello")
+
+
+def test_the_ca_does_not_advise_renewing_a_revoked_client(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    made = enrolled_deployment(tmp_path, ["alice", "bob"], days_ago=25)
+    assert ca(made, "revoke", "bob") == 0
+    capsys.readouterr()
+    assert ca(made, "status") == 0
+    warnings = capsys.readouterr().err
+    assert "identity renew alice" in warnings
+    assert "bob" not in warnings
 
 
 def test_a_restored_ca_learns_a_key_that_was_added_and_revoked_after_its_backup(

@@ -22,13 +22,20 @@ from ciphermq.errors import (
     NotFound,
     PreconditionFailed,
     StoreError,
+    UntrustedSender,
     WaitTimeout,
 )
 from ciphermq.protocol import keyrecord
 from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.keyrecord import KeyRecord
+from ciphermq.protocol.signedrecord import MAX_VERSION, SignedRecord
 
 _REGISTRATIONS: Final = 8
 """Attempts to register a key record, as many as processes may begin with one identity at once."""
+
+_HIGHEST_FOLLOWED: Final = MAX_VERSION // 2
+"""Versions are times, so only a thief signs a higher one. Following it could use up this identity's
+versions, also for the keys that it gets after the theft."""
 
 _log = get_logger("client")
 
@@ -135,6 +142,7 @@ class KeyRegistration:
             # A copy whose clock was ahead once leaves versions that outlast their records.
             signed = keyrecord.parse(known)
             is_own = key_records.is_signed_by(signed, self._identity.certificate)
+            is_own = is_own or self._is_of_former_key(signed)
             return self._successor(record, signed.record.version) if is_own else record
         except KeyRecordNotYetValid:
             # Neither a copy whose clock is behind nor one that lacks a newer key may bring its
@@ -164,15 +172,37 @@ class KeyRegistration:
         self._identity.keys.reload()  # another process may have made that key
         if newest.key_id in self._identity.keyring:
             # It is a former key: the present one was chosen after it.
-            return self._identity.make_key_record(now_ms(), after=newest.version)
+            return self._successor(record, newest.version)
         raise IdentityError(
             f"another copy of {self._identity.name!r} has made a newer key, which is not in "
             f"{self._identity.path}: copy the identity from that machine again (`ciphermq identity "
             "export`), or run `ciphermq keys renew` here to return to this key"
         )
 
+    def _is_of_former_key(self, signed: SignedRecord[KeyRecord]) -> bool:
+        """Whether an expired record is of a key that a dedicated issuer has replaced since.
+
+        Senders then require a higher version of the present key too.
+        """
+        identity, said = self._identity, signed.record
+        if not identity.settings.dedicated_issuer or said.version > _HIGHEST_FOLLOWED:
+            return False
+        try:
+            signer = identity.verifier.check_signer(signed.chain, said.not_before_ms, now_ms())
+        except UntrustedSender:
+            return False
+        is_signed = signer.verifies(signed.signature, keyrecord.signed_bytes(signed.body))
+        return is_signed and signer.client_id == identity.name
+
     def _successor(self, record: bytes, version: int) -> bytes:
         """`record`, or a new one if the broker wouldn't take it after `version`."""
         if keyrecord.parse(record).record.version > version:
             return record
+        if version > _HIGHEST_FOLLOWED:
+            name = self._identity.name
+            raise IdentityError(
+                f"the key of {name!r} has signed a key record with a version that no clock gives, "
+                f"so that key is stolen: run `ciphermq ca revoke {name} --reason keyCompromise` "
+                "where the CA is, and make new keys"
+            )
         return self._identity.make_key_record(now_ms(), after=version)

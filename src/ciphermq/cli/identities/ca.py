@@ -323,7 +323,7 @@ def adopt(
 
 def warnings_of(deployment: Deployment, newest: RevocationList) -> list[str]:
     """Warnings about what expires soon: the CA, its CRL, the broker's
-    certificate, and the newest certificate of each client."""
+    certificate, and the newest certificate of each client that is not revoked."""
     from cryptography import x509
 
     from ciphermq.crypto.pki import dates, renewing
@@ -342,10 +342,8 @@ def warnings_of(deployment: Deployment, newest: RevocationList) -> list[str]:
             certificate = [certificate, *renewing.history_of(authority, certificate)][-1]
         said = dates.certificate_warning(certificate, "the broker's certificate", now)
         found.append(said and f"{said}: run `ciphermq ca server`")
-    for name, item in sorted(
-        {item.name: item for item in authority.issued() if item.is_client}.items()
-    ):
-        said = dates.certificate_warning(item.certificate, f"the certificate of {name!r}", now)
+    for name, _, certificate in authority.newest_of_all():
+        said = dates.certificate_warning(certificate, f"the certificate of {name!r}", now)
         found.append(said and f"{said}: run `ciphermq identity renew {name}`")
     return [sentence for sentence in found if sentence]
 
