@@ -50,9 +50,9 @@ def move(
     again with the new engine, and moves its messages while clients go on. After a crash the next
     start of the broker goes on with the move.
 
-    Ends when all messages are over; interrupting it doesn't stop the move. Without a running broker
-    it ends soon, with exit status 1, and the move begins when the broker is started. `--status`
-    has exit status 1, too, if a move is under way and no broker works on it.
+    The command ends when all messages have moved; interrupting it doesn't stop the move. If no
+    broker runs, the command exits with status 1, and the move begins when the broker is started.
+    `--status` has exit status 1, too, if a move is under way and no broker works on it.
     """
     from ciphermq.server.settings import check_files, load_server_settings
     from ciphermq.server.storage.move_note import MoveFile, MoveStep

@@ -57,9 +57,9 @@ def restore(
         bool,
         typer.Option(
             "--in-place",
-            help="Put what the configuration has outside of the server's directory, such as an "
-            "absolute storage.directory, back there. That is the default for the directory that "
-            "was backed up; any other one gets all parts, and a changed configuration.",
+            help="Restore files to the absolute paths in the configuration, such as "
+            "storage.directory. This is the default when you restore the directory that was "
+            "backed up. Otherwise all files go into the target, and its config.toml is adjusted.",
         ),
     ] = False,
     as_json: JsonOption = False,

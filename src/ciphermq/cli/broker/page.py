@@ -32,7 +32,7 @@ def page(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Print a link to the broker's page with which a browser may change things. It works once.
+    """Print a single-use link that logs a browser in to the broker's web page.
 
     Without a link the page is read-only, and open only on the broker's machine."""
     from ciphermq.protocol.cmq2 import frames

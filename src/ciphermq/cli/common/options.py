@@ -36,8 +36,8 @@ HomeOption = Annotated[
     typer.Option(
         "--home",
         envvar=HOME_VARIABLE,
-        help="Deployment directory that `ciphermq init` made. Default: this one, if it holds "
-        "ca/, else ./ciphermq.",
+        help="Deployment directory that `ciphermq init` made. Default: the current directory if "
+        "it holds ca/, else ./ciphermq.",
         show_default=False,
     ),
 ]
@@ -47,7 +47,7 @@ IdentityOption = Annotated[
         "--identity",
         "-i",
         envvar="CIPHERMQ_IDENTITY",
-        help="The identity: its directory or name. Default: the only one there is.",
+        help="The identity: its directory or name. Default: the only identity on this machine.",
         autocompletion=complete_identities,
         show_default=False,
     ),
@@ -58,8 +58,8 @@ AdministratorOption = Annotated[
         "--identity",
         "-i",
         envvar="CIPHERMQ_IDENTITY",
-        help="The identity: its directory or name. Default: the deployment's `admin`, where "
-        "that is here, else the only one there is.",
+        help="The identity: its directory or name. Default: the deployment's `admin` if it is on "
+        "this machine, else the only identity here.",
         autocompletion=complete_identities,
         show_default=False,
     ),

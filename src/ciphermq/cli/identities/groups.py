@@ -119,7 +119,7 @@ def add(
 def remove(
     access: ConnectionOptions, name: _Group, members: _Members, as_json: JsonOption = False
 ) -> None:
-    """Remove members. They can't open what is sealed by the new record, and keep what they have."""
+    """Remove members. They can't open new messages, but keep the keys to earlier ones."""
     _report(
         "is changed",
         _with_groups(access, lambda groups: groups.remove(name, *members)),

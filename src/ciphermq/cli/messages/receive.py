@@ -28,7 +28,7 @@ def receive(
     exchange: Annotated[
         str | None,
         typer.Option(
-            help="Subscribe the queue to this exchange first. It stays subscribed when this ends.",
+            help="Subscribe the queue to this exchange first. The subscription stays afterwards.",
             show_default=False,
         ),
     ] = None,
@@ -41,7 +41,7 @@ def receive(
         ),
     ] = None,
     unsubscribe: Annotated[
-        bool, typer.Option("--unsubscribe", help="End the subscription when this ends.")
+        bool, typer.Option("--unsubscribe", help="End the subscription when the command ends.")
     ] = False,
     to: Annotated[
         Path | None,
@@ -139,7 +139,7 @@ def receive(
     wait_for_broker: BrokerWaitOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Show the messages of a queue and acknowledge them, until it is stopped.
+    """Show the messages of a queue and acknowledge them, until you stop the command.
 
     Without --inbox a message can come twice after a crash. Messages that fail verification
     become dead letters, with the reason. The command waits for a broker that can't be reached,

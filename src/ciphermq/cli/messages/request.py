@@ -75,8 +75,8 @@ def request(
 ) -> None:
     """Send all of a file as one message to a client, and print its reply.
 
-    Only that client can open the request, and only a reply that it has signed counts. Without one
-    in time, nobody knows whether it has done what was asked, or still will.
+    Only that client can open the request, and only a reply that it has signed counts. If no reply
+    comes in time, the client may have carried out the request, or may still do so.
     """
     if raw and as_json:
         raise UsageError("--raw and --json contradict each other: choose one")

@@ -100,8 +100,8 @@ def send(
         bool,
         typer.Option(
             "--encrypt-outbox",
-            help="Encrypt the rows of --outbox under the identity, and send no other rows: whoever "
-            "can write to that file can then neither read nor forge a message.",
+            help="Encrypt the rows of --outbox under the identity, and refuse unencrypted rows. "
+            "Whoever can write to that file can then neither read nor forge a message.",
         ),
     ] = False,
     confirm_timeout: Annotated[
@@ -117,8 +117,8 @@ def send(
 ) -> None:
     """Seal each line for its receivers, send it, and wait until the broker has it on disk.
 
-    Lines keep their line ends, so `receive --raw` gives the same file. The command waits for a
-    broker that can't be reached as long as for a confirmation. A client of CipherMQ 1.x, whose
+    Lines keep their line ends, so `receive --raw` gives the same file. If the broker can't be
+    reached, the command waits for as long as --confirm-timeout. A client of CipherMQ 1.x, whose
     key `keys trust --one-x` has pinned, gets each line as a 1.x message without its line end.
     """
     from ciphermq.cli.common.connecting import load_identity
