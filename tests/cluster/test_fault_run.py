@@ -42,7 +42,10 @@ def test_nothing_is_lost_by_a_cut_network_a_full_disk_and_restarts(tmp_path: Pat
     required_binaries()
     kinds = ["nodes-restarted", "replicas-ended"]
     if not os.geteuid():
-        kinds = ["node-cut-off", "disk-full", *kinds]
+        kinds = ["node-cut-off", *kinds, "disk-full"]
+        # A full disk can damage a replica in a way that shows only when its node starts again. A
+        # rolling restart would then wait for that replica, which no operator replaces here.
+        assert [name for name, _ in islice(plan(1, kinds), len(kinds))][-1] == "disk-full"
     words = ["--kinds", ",".join(kinds), "--faults", str(len(kinds)), "--seed", "1"]
     # Most of the time goes into waiting for nodes, while the senders go on at this pace.
     words += sized(["--pause", "0.2"], soak=[])
