@@ -380,7 +380,8 @@ async def test_the_guide_s_partitions_keep_each_account_s_order(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     recipe: dict[str, Any] = {}
-    exec(*blocks(GUIDE, "python", "Use several processes"), recipe)
+    (program,) = blocks(GUIDE, "python", "Use several processes")
+    exec(program.replace('"shop"', '"alice"').replace('"billing"', '"bob"'), recipe)
     booked: list[Message] = []
     async with asyncio.TaskGroup() as group:
         workers = [group.create_task(recipe["work"](bob, n, booked.append)) for n in range(4)]
