@@ -205,29 +205,6 @@ def test_a_key_keeps_its_order_through_failures_and_a_takeover(where, broker, sh
     assert invoices(replicas[1]) == [1, 2, 4, 5]
 
 
-@pytest.mark.parametrize("key", [None, lambda order: order.id], ids=["unordered", "keyed"])
-def test_a_poison_message_that_was_sent_again_is_one_dead_letter(key, file, broker, monkeypatch):
-    receipts = Receipts(resend_after=0.1, max_attempts=None)
-    shop, service, calls = Service("shop", database=file, receipts=receipts), billing_service(), []
-    broker.run(shop, database=file.with_name("shop.db"))
-    (message_id,) = place(shop, 1)
-    admin = broker.connect_sync("admin")
-    # The Inbox nacks a copy while another is handled, and a busy machine does so more often.
-    admin.update_queue("billing", max_tries=20)
-    monkeypatch.setattr("ciphermq.service.attempts._max_tries", lambda _: 3)
-    until(lambda: admin.queue_info("billing")["messages_ready"] >= 3)
-
-    @service.handler(senders="shop", key=key)
-    def handle(order: Order, db):
-        calls.append(order.id)
-        raise ValueError("poison")
-
-    broker.run(service, database=file)
-    broker.wait_until_idle(allow_errors=True)
-    assert shop.state(message_id).status == "rejected"
-    assert (calls, dead_letters(broker)) == ([1, 1, 1], [("tries", "")])
-
-
 def test_the_copies_of_a_slow_message_become_no_dead_letters(database, file, broker):
     shop = Service("shop", database=file, receipts=Receipts(resend_after=0.1, max_attempts=None))
     service, admin = billing_service(), broker.connect_sync("admin")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import threading
 from contextlib import AsyncExitStack
 from functools import partial
@@ -14,10 +15,11 @@ import sqlalchemy
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
-from ciphermq import PostgresInbox, Service
+from ciphermq import PostgresInbox, PostgresOutbox, Service
+from ciphermq.errors import InboxError
 from ciphermq.service import postgres, worker
 from support.databases import url_of
-from support.postgres import database_link
+from support.postgres import PASSWORD, database_link
 from support.services import (
     Order,
     bill,
@@ -135,17 +137,42 @@ async def test_it_waits_for_its_database_at_no_cost_in_attempts(
     assert database.rows("SELECT id FROM invoices") == [(1,)]
 
 
+async def test_postgresql_notices_a_failed_machine_within_minutes(database):
+    service, show = Service("billing", database=database.url), "SHOW tcp_keepalives_idle"
+    with service.transaction() as db:
+        assert db.execute(show).fetchone() == ("30",)
+    async with service.transaction() as db:
+        assert await db.fetchval(show) == "30"
+
+
+def test_a_role_that_may_create_no_table_needs_three_migrations(database, broker):
+    role = f"role_{secrets.token_hex(6)}"
+    for each in (PostgresInbox, PostgresOutbox, Service):
+        database.execute(each.schema_sql())
+    database.execute(
+        f"CREATE ROLE {role} LOGIN PASSWORD '{PASSWORD}';"
+        f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {role};"
+        f"REVOKE DELETE ON ciphermq_service_attempts FROM {role}"
+    )
+    url = url_of(database.name, database.server.port, user=role)
+    with pytest.raises(InboxError, match="ciphermq_service_attempts"):
+        broker.run(Service("billing", database=url), database=url)
+    database.execute(f"GRANT DELETE ON ciphermq_service_attempts TO {role}")
+    broker.run(Service("billing", database=url), database=url)
+
+
 async def hang(order: Order, db):
     await asyncio.Event().wait()
 
 
 def test_a_message_that_always_times_out_is_one_dead_letter(database, broker, shop, monkeypatch):
     monkeypatch.setattr(worker, "_ONE_HUNG", 1000)  # a busy machine is slow to cancel
+    broker.connect_sync("billing").update_queue("billing", max_tries=1)
     service = billing_service()
-    service.handler(senders="shop", timeout=0.2)(hang)
+    service.handler(senders="shop", timeout=1)(hang)
     broker.run(service, database=database.url)
     (message_id,) = place(shop, 1)
-    broker.wait_until_idle(allow_errors=True)
+    broker.wait_until_idle(allow_errors=True, timeout=120)
     assert shop.state(message_id).status == "rejected"
     assert dead_letters(broker) == [("timeout", "")]
 
@@ -153,6 +180,7 @@ def test_a_message_that_always_times_out_is_one_dead_letter(database, broker, sh
 def test_members_of_a_group_share_an_inbox_and_no_outbox(database, broker, shop):
     with PostgresInbox(database.url) as inbox:
         inbox.create_tables()
+    database.execute(Service.schema_sql())
     database.execute("CREATE TABLE invoices (id integer); CREATE SCHEMA a; CREATE SCHEMA b")
     members = [Service(name, database=database.url) for name in "ab"]
     try:
@@ -168,6 +196,7 @@ def test_members_of_a_group_share_an_inbox_and_no_outbox(database, broker, shop)
         assert invoices(members[0]) == [1, 2]
         find = "SELECT schemaname FROM pg_tables WHERE tablename = %s ORDER BY 1"
         assert database.rows(find, "ciphermq_inbox_schema") == [("public",)]
+        assert database.rows(find, "ciphermq_service_schema") == [("public",)]
         assert database.rows(find, "ciphermq_outbox_schema") == [("a",), ("b",)]
     finally:
         for member in members:

@@ -21,7 +21,7 @@ from ciphermq.testing import TemporaryBroker
 from support.services import Order, dead_letters, place, until
 
 MODULE = """
-import threading
+import os, threading
 import ciphermq
 
 service = ciphermq.Service("billing", database="billing.db")
@@ -30,6 +30,8 @@ service = ciphermq.Service("billing", database="billing.db")
 def handle(order: dict, db):
     if order["id"] == 13:
         threading.Event().wait()
+    if order["id"] == 9:
+        os.kill(os.getpid(), 9)
 """
 
 
@@ -79,13 +81,22 @@ def test_it_waits_for_the_broker_serves_probes_and_ends_on_sigterm(
         assert process.wait() == 0
 
 
-def test_a_hung_handler_ends_the_process_and_its_message_is_rejected(tmp_path, broker, shop):
-    broker.connect_sync("billing").update_queue("billing", max_tries=1)
-    (message_id,) = place(shop, 13)
+def test_a_hung_handler_ends_the_process(tmp_path, broker, shop):
+    place(shop, 13)
     with running(broker, tmp_path, "app.py", timeout=0.2) as process:
         assert "`handle` is hung" in process.stderr.read()
         assert process.wait() == 1
-    until(lambda: shop.state(message_id).status == "rejected")
+
+
+def test_a_message_that_kills_the_process_is_one_dead_letter(tmp_path, broker, shop):
+    (client := broker.connect_sync("billing")).update_queue("billing", max_tries=1)
+    (message_id,) = place(shop, 9)
+    for _ in range(2):  # a first delivery is not recorded
+        with running(broker, tmp_path, "app.py") as process:
+            assert process.wait() == -signal.SIGKILL
+    with running(broker, tmp_path, "app.py"):
+        until(lambda: shop.state(message_id).status == "rejected")
+        until(lambda: client.queue_info("billing")["messages_unacked"] == 0)
     assert dead_letters(broker) == [("timeout", "")]
 
 

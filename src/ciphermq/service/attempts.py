@@ -1,41 +1,34 @@
-"""Calls a handler inside the Inbox's transaction, and rejects a message after its last attempt.
+"""Calls a handler inside the Inbox's transaction, and settles a message that is not committed.
 
-A dead letter that the broker makes has no receipt, so its sender would send it again forever. The
-service must therefore reject first. But the broker tells only the number of deliveries, which also
-rises with every outage. So a failed message is released, and its failures are counted here.
-
-A timeout is the exception: a hung handler ends the process, and this count with it. The receiver
-nacks such a message, unless the number of deliveries says that this may be the last attempt.
+Steps that use the database block, so an async call makes them in a thread. They return a
+`Settlement`, which the receiver's own thread applies.
 """
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Hashable, Iterator
-from contextlib import contextmanager
-from typing import Any, Final
+from contextlib import contextmanager, suppress
+from typing import Any
 
-from ciphermq._common import clock, limits
+from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.receiving import handling
 from ciphermq.client.receiving.handling import HandlerFailure
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.remote import RemoteInbox
-from ciphermq.errors import CertificateError, OutboxFull, Requeue
-from ciphermq.service.copies import FailingCopies, batch_of
+from ciphermq.errors import BatchTooLarge, CertificateError, InboxError, OutboxFull, Requeue
 from ciphermq.service.database import ServiceDatabase, is_unavailable
 from ciphermq.service.handlers import HandlerDefinition
+from ciphermq.service.history import MessageHistory
 from ciphermq.service.metrics import ServiceMetrics
-
-SERVICE_FAILING: Final = 100_000  # limit
-"""Messages of one queue whose failures a service counts. Beyond that, the oldest count is lost."""
+from ciphermq.service.settlements import Action, HandlerMessage, Settlement
 
 _log = get_logger("client")
 
 
-class _Settled(Exception):
-    """The message was rejected or requeued, so its transaction must not commit."""
+class _RollBack(Exception):
+    """The message has a `wish`, so its transaction must not commit."""
 
 
 class Attempts:
@@ -54,38 +47,40 @@ class Attempts:
         self._database = database
         self._metrics = metrics
         self._on_error = on_error
-        self._lock = threading.Lock()
-        self._failures: dict[tuple[str | None, str, bytes], int] = {}
-        between_attempts = limits.NACK_BACKOFF_MAX + handler.timeout
-        self._copies = FailingCopies(2 * between_attempts, SERVICE_FAILING)
 
-    def call(self, inbox: Any, message: Message) -> None:
+    def call(self, inbox: Any, delivered: Message) -> None:
         """Handle a message with a plain function."""
-        if self._copies.drop_if_later(message):
+        message, known = HandlerMessage(delivered), _may_have_history(delivered)
+        if known and (instead := self._begin(message)) is not None:
+            instead.apply(delivered)
             return
         try:
             with self._measured(message):
                 payload = self._decode(message)
                 with self._database.handling(inbox, message) as db:
-                    self._before_commit(message, self._invoke(payload, db, message))
-        except _Settled:
-            pass
-        except Exception as error:  # noqa: BLE001 - `_failed` raises what is not the message's
-            self._failed(message, error, _diagnose(inbox, error, message))
+                    _before_commit(message, self._invoke(payload, db, message))
+        except Exception as error:  # noqa: BLE001 - `_end` raises what is not the message's fault
+            self._end(inbox, message, error).apply(delivered)
+        else:
+            if known:
+                self._forget(message)
 
-    async def call_async(self, inbox: Any, message: Message) -> None:
+    async def call_async(self, inbox: Any, delivered: Message) -> None:
         """Handle a message with a coroutine function."""
-        if self._copies.drop_if_later(message):
+        message, known = HandlerMessage(delivered), _may_have_history(delivered)
+        if known and (instead := await in_thread(self._begin, message)) is not None:
+            instead.apply(delivered)
             return
         try:
             with self._measured(message):
                 payload = self._decode(message)
                 async with self._database.handling_async(inbox, message) as db:
-                    self._before_commit(message, await self._invoke(payload, db, message))
-        except _Settled:
-            pass
-        except Exception as error:  # noqa: BLE001 - `_failed` raises what is not the message's
-            self._failed(message, error, await in_thread(_diagnose, inbox, error, message))
+                    _before_commit(message, await self._invoke(payload, db, message))
+        except Exception as error:  # noqa: BLE001 - `_end` raises what is not the message's fault
+            (await in_thread(self._end, inbox, message, error)).apply(delivered)
+        else:
+            if known:
+                await in_thread(self._forget, message)
 
     def key_of(self, key: Callable[[Any], Hashable], message: Message) -> Hashable:
         """The message's key. Without one, its call fails in the same way, and is counted."""
@@ -96,21 +91,23 @@ class Attempts:
         return found
 
     def timed_out(self, message: Message) -> bool:
-        """A call has outlasted its timeout. Returns whether to reject its message."""
+        """Requeue the message of an overdue call. This runs in the event loop, which can't wait for
+        the database, so only the next delivery can reject the message: the result is False."""
         self._on_error(TimeoutError(f"handler `{self._handler.name}` has timed out"))
-        failures = self._count_failure(message)
-        if is_last := max(failures, message.redeliveries + 1) >= _max_tries(message):
-            self._note_rejection(message, "timeout")
-        return is_last
+        self._metrics.count("failed_attempts", self._handler.queue)
+        message.settling.take_away(message.bits, tried=False)
+        return False
 
-    def _decode(self, message: Message) -> Any:
+    def _decode(self, message: HandlerMessage) -> Any:
+        if len(message.payload) > self._handler.max_size:
+            message.reject(BatchTooLarge.code)
+            raise _RollBack
         try:
             return self._handler.decode(message)
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
             self._on_error(error)
-        self._note_rejection(message, "invalid-payload")
         message.reject("invalid-payload")
-        raise _Settled
+        raise _RollBack
 
     def _invoke(self, payload: object, db: object, message: Message) -> Any:
         handler = self._handler
@@ -119,12 +116,6 @@ class Attempts:
         if handler.takes_message:
             return handler.function(payload, db, message)
         return handler.function(payload, db)
-
-    @staticmethod
-    def _before_commit(message: Message, result: object) -> None:
-        handling.check_result(result)
-        if message.settling.nacked & message.bits:
-            raise _Settled
 
     @contextmanager
     def _measured(self, message: Message) -> Iterator[None]:
@@ -135,51 +126,80 @@ class Attempts:
             self._metrics.add_duration(clock.source.monotonic() - began)
             del self.running[message]
         self._metrics.count("handled_messages", self._handler.queue)
-        if self._failures:
-            self._forget(message)
 
-    def _failed(self, message: Message, error: Exception, failure: HandlerFailure) -> None:
-        if failure is HandlerFailure.OUTAGE:
-            raise Requeue(str(error).partition("\n")[0]) from error
-        if failure is not HandlerFailure.MESSAGE or message.settled:
+    # --- steps that block -----------------------------------------------------------------------
+
+    def _begin(self, message: Message) -> Settlement | None:
+        """Record the call, or return what to do instead of it."""
+        history, database = self._history(message), self._database
+        with _pausing_in_outages():
+            # A broker that has lost its data gets a whole backlog again, which needs no writes.
+            if not (message.redelivered or database.update_history(history.exists())):
+                return None
+            instead = database.update_history(history.begin(self._handler.timeout))
+        return None if instead is None else self._noted(message, instead)
+
+    def _end(self, inbox: object, message: HandlerMessage, error: Exception) -> Settlement:
+        """Record a call that has raised `error`, and return what to do."""
+        if message.settling.timed_out & message.bits:
             raise error
-        self._on_error(error)
-        attempt = self._count_failure(message)
-        _log.warning("a handler failed", **self._names(message), attempt=attempt, exc_info=error)
-        if attempt >= _max_tries(message):
-            self._note_rejection(message, "tries")
-            message.reject("tries")
-        else:
-            delay = limits.NACK_BACKOFF_INITIAL * 2 ** min(attempt - 1, 30)
-            message.release(min(delay, limits.NACK_BACKOFF_MAX))
-
-    def _count_failure(self, message: Message) -> int:
-        self._metrics.count("failed_attempts", self._handler.queue)
-        self._copies.failed(message)
-        key = message.sender, message.id, batch_of(message)
-        with self._lock:
-            count = self._failures[key] = self._failures.pop(key, 0) + 1
-            if len(self._failures) > SERVICE_FAILING:
-                del self._failures[next(iter(self._failures))]
-        return count
+        failure = HandlerFailure.MESSAGE if message.wish else _diagnose(inbox, error, message)
+        if failure is HandlerFailure.ALREADY_DONE:
+            self._forget(message)
+            raise error
+        history = self._history(message)
+        if failure is not HandlerFailure.MESSAGE:
+            if _may_have_history(message):
+                with suppress(InboxError):  # the next call that ends corrects the count
+                    self._database.update_history(history.end(Settlement(Action.RELEASE)))
+            if failure is HandlerFailure.OUTAGE:
+                raise Requeue(str(error).partition("\n")[0]) from error
+            raise error
+        if not isinstance(error, _RollBack):
+            self._on_error(error)
+            _log.warning("a handler failed", **self._names(message), exc_info=error)
+        if (wish := message.wish or Settlement(Action.NACK)).action is Action.NACK:
+            self._metrics.count("failed_attempts", self._handler.queue)
+        with _pausing_in_outages():
+            return self._noted(message, self._database.update_history(history.end(wish)))
 
     def _forget(self, message: Message) -> None:
-        with self._lock:
-            self._failures.pop((message.sender, message.id, batch_of(message)), None)
+        with suppress(InboxError):  # the row is pruned later
+            self._database.update_history(self._history(message).forget())
 
-    def _note_rejection(self, message: Message, reason: str) -> None:
-        self._forget(message)  # after a redrive it has all its attempts again
-        self._copies.failed(message, rejected=True)
-        self._metrics.count("rejected_messages", self._handler.queue, reason)
-        _log.error("a message is rejected", **self._names(message), reason=reason)
+    def _history(self, message: Message) -> MessageHistory:
+        return MessageHistory(self._handler.queue, message)
+
+    def _noted(self, message: Message, settlement: Settlement) -> Settlement:
+        if settlement.action is Action.REJECT:
+            reason = self._metrics.count_rejection(self._handler.queue, settlement.reason)
+            _log.error("a message is rejected", **self._names(message), reason=reason)
+        return settlement
 
     def _names(self, message: Message) -> dict[str, Any]:
         names = handling.names_of(message)
         return {"handler": self._handler.name, "sender": message.sender, **names}
 
 
-def _max_tries(message: Message) -> int:
-    return message.origin.max_tries or limits.MAX_TRIES
+def _may_have_history(message: Message) -> bool:
+    carrier = message.origin.carrier
+    return message.redelivered or (carrier is not None and carrier.again)
+
+
+def _before_commit(message: HandlerMessage, result: object) -> None:
+    handling.check_result(result)
+    if message.wish is not None:
+        raise _RollBack
+
+
+@contextmanager
+def _pausing_in_outages() -> Iterator[None]:
+    try:
+        yield
+    except InboxError as error:
+        if is_unavailable(error):
+            raise Requeue(str(error)) from error
+        raise
 
 
 def _diagnose(inbox: object, error: Exception, message: Message) -> HandlerFailure:

@@ -34,6 +34,12 @@ from ciphermq.errors import NotInstalled, UsageError
 SERVICE_SPARE_CONNECTIONS: Final = 10  # limit
 """Connections that a service keeps for `Service.transaction`, beside those of its handlers."""
 
+_KEEPALIVE: Final = (
+    "SET tcp_keepalives_idle = 30; SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 3"
+)
+"""If this machine fails inside a handler's transaction, that locks the message for the other
+replicas until PostgreSQL notices. By default that takes two hours."""
+
 
 def connections_of(database: Any) -> OwnPool | ApplicationPool:
     """Raises `UsageError` for something that gives no connections."""
@@ -232,13 +238,19 @@ class OwnPool:
             "target_session_attrs": "read-write",
             "password": self._password(),
         }
-        return psycopg.connect(autocommit=True, **defaults | given)
+        connection = psycopg.connect(autocommit=True, **defaults | given)
+        try:
+            connection.execute(_KEEPALIVE)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
 
     async def _connect_async(self, *_: object, **_of_pool: object) -> Any:
         address = self._parsed.completed()
         hosts, ports = zip(*address.hosts, strict=True)
         several = len(hosts) > 1
-        return await asyncpg.connect(
+        connection = await asyncpg.connect(
             address.login,
             host=list(hosts) if several else hosts[0],
             port=[port or 5432 for port in ports] if several and any(ports) else ports[0],
@@ -246,6 +258,12 @@ class OwnPool:
             timeout=DATABASE_CONNECT,
             target_session_attrs="read-write",
         )
+        try:
+            await connection.execute(_KEEPALIVE, timeout=DATABASE_CONNECT)
+        except BaseException:
+            connection.terminate()
+            raise
+        return connection
 
 
 async def _no_reset(_connection: object) -> None:

@@ -48,6 +48,10 @@ class ServiceDatabase(ABC):
         """Perform an operation on the Outbox's tables that changes nothing."""
 
     @abstractmethod
+    def update_history(self, operation: Operation[T]) -> T:
+        """Commit an operation of `history`. Raises `InboxError`."""
+
+    @abstractmethod
     def inbox(self) -> AbstractContextManager[Any]:
         """The Inbox for a receiver in this thread."""
 

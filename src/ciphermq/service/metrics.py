@@ -9,6 +9,7 @@ from typing import Final
 
 from ciphermq._common.http.metrics import Family, Values, render
 from ciphermq._common.telemetry import Histogram
+from ciphermq.errors import BatchTooLarge
 
 PREFIX: Final = "ciphermq_service_"
 FAMILIES: Final = (
@@ -20,7 +21,8 @@ FAMILIES: Final = (
     Family("handler_seconds", "histogram", "Duration of a call, with its transaction"),
 )
 
-_REASONS: Final = ("invalid-payload", "tries", "timeout")
+_BY_HANDLER: Final = "handler"
+_REASONS: Final = ("invalid-payload", BatchTooLarge.code, "tries", "timeout", _BY_HANDLER)
 _SECONDS: Final = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0)
 
 
@@ -49,6 +51,12 @@ class ServiceMetrics:
         """Raise a counter."""
         with self._lock:
             self._counts[name][labels] += amount
+
+    def count_rejection(self, queue: str, reason: str) -> str:
+        """Count it, and return its label. A handler's own reasons share one: they may be many."""
+        label = reason if reason in _REASONS else _BY_HANDLER
+        self.count("rejected_messages", queue, label)
+        return label
 
     def add_duration(self, seconds: float) -> None:
         """A call has ended."""

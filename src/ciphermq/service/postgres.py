@@ -15,8 +15,10 @@ from typing import Any, Final, TypeVar
 
 from ciphermq._common.threads import in_thread
 from ciphermq.client.database import failures
+from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.drivers import ApplicationSide
 from ciphermq.client.database.operations import Operation, query
+from ciphermq.client.database.schema import TableSet
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.inbox.postgres_inbox import PostgresInbox
 from ciphermq.client.outbox.base import OutboxBase
@@ -26,10 +28,13 @@ from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import InboxError, Requeue, UsageError
 from ciphermq.protocol.message import Payload
+from ciphermq.service import history
 from ciphermq.service.connections import connections_of
 from ciphermq.service.database import ServiceDatabase, claim_outbox
 
 T = TypeVar("T")
+
+HISTORY_TABLES: Final = TableSet("service", history.SCHEMA, failure=InboxError)
 
 _ONE_AT_A_TIME: Final = "SELECT 1 FROM pg_advisory_xact_lock(hashtext('ciphermq service'))"
 """``CREATE TABLE IF NOT EXISTS`` fails when two replicas race."""
@@ -45,6 +50,7 @@ class PostgresDatabase(ServiceDatabase):
         super().__init__(identity, receipts)
         self._pool = connections_of(where)
         self._inbox = PostgresInbox(self._pool.address)
+        self._history = OwnConnection(self._pool.address, HISTORY_TABLES)
         self._application = ApplicationSide(TABLES)
         self._outboxes: dict[bool, PostgresOutbox] = {}
         """Once the tables are there: an Outbox with receipts, and one without."""
@@ -66,6 +72,9 @@ class PostgresDatabase(ServiceDatabase):
     def open(self) -> OutboxBase:
         outbox = self._outbox()
         self._inbox.create_tables()
+        self._history.create_tables()
+        self.update_history(history.prune())  # a missing right shows now
+        self._history.close()  # until a message fails
         return outbox
 
     @asynccontextmanager
@@ -75,11 +84,15 @@ class PostgresDatabase(ServiceDatabase):
                 yield
         finally:
             self._inbox.close()
+            self._history.close()
             for outbox in self._outboxes.values():
                 outbox.close()
 
     def read(self, operation: Operation[T]) -> T:
         return self._outbox()._read(operation)  # noqa: SLF001
+
+    def update_history(self, operation: Operation[T]) -> T:
+        return self._history.run(operation)
 
     def inbox(self) -> AbstractContextManager[PostgresInbox]:
         return nullcontext(self._inbox)

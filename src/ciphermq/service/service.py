@@ -184,6 +184,25 @@ class Service:
         self._on_start.append(function)
         return function
 
+    @staticmethod
+    def schema_sql(since: int = 0) -> str:
+        """Return the statements for a service's own table in PostgreSQL, for a migration.
+
+        A service also needs the tables of `PostgresInbox` and `PostgresOutbox`.
+
+        Args:
+            since: The version of the table that the database has; 0: it has none.
+
+        Returns:
+            One statement, which every driver can run.
+
+        Raises:
+            UsageError: There is no such version.
+        """
+        from ciphermq.service.postgres import HISTORY_TABLES
+
+        return HISTORY_TABLES.sql(since)
+
     # --- sending --------------------------------------------------------------------------------
 
     def transaction(self) -> ServiceTransaction:

@@ -22,8 +22,9 @@ from ciphermq.client.outbox.sqlite_outbox import Outbox, adding_key
 from ciphermq.client.outbox.sqlite_tables import SCHEMA, perform_on
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.sqlite import SqliteStore, begin_as_a_write_would
-from ciphermq.errors import StoreError, UsageError
+from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.protocol.message import Payload
+from ciphermq.service import history
 from ciphermq.service.database import ServiceDatabase, claim_outbox
 
 T = TypeVar("T")
@@ -66,6 +67,7 @@ class SqliteDatabase(ServiceDatabase):
         name = self.identity().name
         with self._connect() as store, store.transaction():
             perform_on(store, claim_outbox(name, "a file of its own"))
+        self.update_history(history.prune())
         return self._outbox
 
     def pooling(self, size: int) -> AbstractAsyncContextManager[object]:
@@ -73,6 +75,11 @@ class SqliteDatabase(ServiceDatabase):
 
     def read(self, operation: Operation[T]) -> T:
         with self._connect() as store:
+            return perform_on(store, operation)
+
+    def update_history(self, operation: Operation[T]) -> T:
+        store = SqliteStore(self._path, name="service", schema=history.SCHEMA, failure=InboxError)
+        with closing(store), store.transaction():
             return perform_on(store, operation)
 
     def inbox(self) -> Inbox:

@@ -17,7 +17,7 @@ from ciphermq.errors import AccessRefused, PreconditionFailed, Refused, Unfinish
 from ciphermq.service.attempts import Attempts
 from ciphermq.service.borrowed_loop import BorrowedLoop
 from ciphermq.service.database import ServiceDatabase
-from ciphermq.service.handlers import HandlerDefinition, is_async
+from ciphermq.service.handlers import SERVICE_MAX_SIZE, HandlerDefinition, is_async
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.waiting import retrying
 
@@ -135,14 +135,16 @@ class QueueWorker:
     def _run_receiver(self, client: Client | sync.Client, inbox: Any, call: Any) -> Any:
         """Returns what the receiver's `run` does: for an async client, a coroutine."""
         handler, prefetch = self.handler, SERVICE_PREFETCH * self.concurrency
+        # The receiver refuses without a receipt, so it lets through all that an Outbox can send.
+        largest = max(handler.max_size, SERVICE_MAX_SIZE)
         receiver = self._receiver = client.receiver(
             handler.queue,
             inbox=inbox,
             prefetch=prefetch if handler.key is None else max(prefetch, SERVICE_KEYED_PREFETCH),
             senders=handler.senders,
             routes=handler.routes,
-            max_size=handler.max_size,
-            max_payload=handler.max_size,  # a file would have the plaintext
+            max_size=largest,
+            max_payload=largest,  # a file would have the plaintext
             exclusive=handler.key is not None,
             whole_stream=True,
             on_gap=self._count_gap,

@@ -45,8 +45,9 @@ def run(
 ) -> None:
     """Run a service's handlers and its relay until SIGTERM.
 
-    It waits for the database and for the broker, and logs to standard error. It ends with an
-    error that waiting can't fix, and when a handler is hung.
+    It waits for the database and for the broker, and logs to standard error. It exits if it meets
+    an error that waiting can't fix, or if a handler hangs. Without --identity, it uses the
+    service's own.
     """
     import traceback
 

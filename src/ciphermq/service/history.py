@@ -1,0 +1,136 @@
+"""A failing message's row in the service's database, which makes it end as one dead letter.
+
+The broker can't count its attempts: the sender sends copies of it while it is retried, and each
+copy would have a count and a dead letter of its own. A process can't either, since the message may
+end it, and replicas take turns. A message that succeeds at its first delivery gets no row.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.receiving.messages import Message
+from ciphermq.service.settlements import Action, Settlement
+
+SERVICE_HISTORY: Final = 30 * limits.DAY  # limit
+"""How long a service remembers a message's failures and its rejection. A later copy is handled
+anew."""
+
+SCHEMA: Final = (
+    """
+    CREATE TABLE ciphermq_service_attempts (
+        message text PRIMARY KEY,
+        failures integer NOT NULL,
+        unfinished integer NOT NULL,
+        rejected integer NOT NULL,
+        last_copy text NOT NULL,
+        at_ms bigint NOT NULL
+    );
+    CREATE INDEX ciphermq_service_attempts_age ON ciphermq_service_attempts (at_ms)
+    """,
+)
+"""The same in SQLite and in PostgreSQL."""
+
+
+class _Row(NamedTuple):
+    failures: int = 0
+    """Calls that have raised."""
+    unfinished: int = 0
+    """Consecutive calls that have timed out, have ended with their process, or are running."""
+    rejected: int = 0
+    last_copy: str = ""
+    """The batch that had the last call, or that is the dead letter."""
+    at_ms: int = 0
+
+
+class MessageHistory:
+    """The operations on the row of one delivered copy. Each needs a transaction of its own."""
+
+    def __init__(self, queue: str, message: Message) -> None:
+        origin = message.origin
+        self._key = f"{queue} {message.sender} {message.id} {origin.digest[:8].hex()}"
+        self._copy = (origin.carrier or origin).batch_id.hex()
+        self._max_tries = origin.max_tries or limits.MAX_TRIES
+
+    def exists(self) -> Operation[bool]:
+        """Whether the message has a row. This only reads."""
+        find = "SELECT 1 FROM ciphermq_service_attempts WHERE message = $1::text"
+        return bool((yield Sql(find, self._key)))
+
+    def begin(self, timeout: float) -> Operation[Settlement | None]:
+        """Record that a call begins, or return what to do instead."""
+        if (row := (yield from self._lock())) is None:
+            return Settlement(Action.DISCARD)
+        exhausted = row.unfinished >= self._max_tries
+        is_other = row.last_copy not in ("", self._copy)
+        if is_other or row.unfinished:  # this delivery has had no back-off
+            pause = _backoff(row.failures + row.unfinished)
+            # The other copy's last call may still succeed.
+            longest = pause + (timeout if exhausted and is_other else 0)
+            left = longest - (now_ms() - row.at_ms) / 1000
+            if 0 < left <= longest:  # more: a clock is wrong
+                return Settlement(Action.RELEASE, min(left, pause))
+        if exhausted:
+            return (yield from self._reject(Settlement(Action.REJECT, reason="timeout")))
+        yield from self._store(row._replace(unfinished=row.unfinished + 1))
+        return None
+
+    def end(self, wish: Settlement) -> Operation[Settlement]:
+        """Record a call that has ended without a commit, and return what to do."""
+        if (row := (yield from self._lock())) is None:
+            return Settlement(Action.DISCARD)
+        if wish.action is Action.REJECT:
+            return (yield from self._reject(wish))
+        failures = row.failures + (wish.action is Action.NACK)
+        if failures >= self._max_tries and wish.action is Action.NACK:
+            return (yield from self._reject(Settlement(Action.REJECT, reason="tries")))
+        yield from self._store(_Row(failures))
+        return Settlement(Action.RELEASE, _backoff(failures) if wish.delay is None else wish.delay)
+
+    def forget(self) -> Operation[None]:
+        """The message is done, so the Inbox filters its copies."""
+        yield Sql("DELETE FROM ciphermq_service_attempts WHERE message = $1::text", self._key)
+
+    def _lock(self) -> Operation[_Row | None]:
+        """The row; None if another copy is a dead letter."""
+        yield Sql(
+            "INSERT INTO ciphermq_service_attempts VALUES ($1::text, 0, 0, 0, '', 0)"
+            " ON CONFLICT (message) DO UPDATE SET at_ms = ciphermq_service_attempts.at_ms",
+            self._key,
+        )
+        (found,) = yield Sql(
+            "SELECT failures, unfinished, rejected, last_copy, at_ms"
+            " FROM ciphermq_service_attempts WHERE message = $1::text",
+            self._key,
+        )
+        if not (row := _Row(*found)).rejected:
+            return row
+        return _Row() if row.last_copy == self._copy else None  # a redrive gives all attempts again
+
+    def _reject(self, rejection: Settlement) -> Operation[Settlement]:
+        yield from self._store(_Row(rejected=1))
+        yield from prune()
+        return rejection
+
+    def _store(self, row: _Row) -> Operation[None]:
+        yield Sql(
+            "UPDATE ciphermq_service_attempts SET failures = $2::int, unfinished = $3::int,"
+            " rejected = $4::int, last_copy = $5::text, at_ms = $6::bigint"
+            " WHERE message = $1::text",
+            self._key,
+            *row._replace(last_copy=self._copy, at_ms=now_ms()),
+        )
+
+
+def prune() -> Operation[None]:
+    """Delete the rows that are too old."""
+    before_ms = now_ms() - SERVICE_HISTORY * 1000
+    yield Sql("DELETE FROM ciphermq_service_attempts WHERE at_ms < $1::bigint", before_ms)
+
+
+def _backoff(attempts: int) -> float:
+    delay: float = limits.NACK_BACKOFF_INITIAL * 2 ** min(attempts - 1, 30)
+    return min(delay, limits.NACK_BACKOFF_MAX)
