@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -21,7 +23,7 @@ def load(program: str) -> dict[str, Any]:
 
 async def test_an_order_gets_its_invoice(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
-    shop, billing = load(*programs("fastapi")), load(programs("getting-started")[0])
+    shop, billing = load(programs("fastapi")[0]), load(programs("getting-started")[0])
     app, service = shop["app"], shop["service"]
     async with TemporaryBroker() as broker:
         for name, value in broker.environment("shop").items():
@@ -37,3 +39,12 @@ async def test_an_order_gets_its_invoice(monkeypatch: pytest.MonkeyPatch, tmp_pa
             await asyncio.to_thread(broker.wait_until_idle, service)
             with service.transaction() as db:
                 assert db.execute("SELECT * FROM invoices").fetchall() == [("invoice 1 for tea",)]
+
+
+@pytest.mark.filterwarnings("ignore:Using `httpx` with")  # Starlette prefers its successor
+def test_the_guides_test_passes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    shop, test = programs("fastapi")
+    for name, program in {"shop": shop, "billing": programs("getting-started")[0]}.items():
+        monkeypatch.setitem(sys.modules, name, SimpleNamespace(**load(program)))
+    with TemporaryBroker() as broker:
+        load(test)["test_an_order_gets_its_invoice"](broker, tmp_path)
