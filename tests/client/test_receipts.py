@@ -17,6 +17,8 @@ from ciphermq import Client, Inbox, Outbox, Receipts, verify_receipt
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.outbox import capacity
+from ciphermq.client.receiving.acks import DeliveryInfo
+from ciphermq.client.receiving.receipts import ReceiptSender
 from ciphermq.crypto import receipts
 from ciphermq.errors import (
     AccessRefused,
@@ -98,6 +100,33 @@ async def test_a_message_stays_until_it_is_done_or_rejected(
     assert outbox.state(ids.message_id(ids.new_batch_id(1), 0)).status == "unknown"
     assert (outbox.promised, outbox.failed()) == (0, [])
     await broker.holds("alice", 0, 0)
+
+
+@client_only
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize(("pause", "covered"), [(0.022, [12, 3]), (0.2, [1] * 15)])
+async def test_a_receipt_waits_while_messages_keep_being_settled(
+    pause: float, covered: list[int]
+) -> None:
+    sender, sent = ReceiptSender(None, None, None), []
+
+    async def send(_address: object, ranges: list[SettledRange], _reached_ms: int) -> None:
+        sent.append(len(ranges))
+
+    sender._send = send
+    for _ in range(15):
+        origin = DeliveryInfo(
+            batch_id=ids.new_batch_id(1),
+            count=1,
+            queue="bob",
+            sender="alice",
+            digest=bytes(32),
+            receipts="token",
+        )
+        sender.note(origin, 1, False)
+        await asyncio.sleep(pause)
+    await asyncio.sleep(1)
+    assert sent == covered
 
 
 async def test_each_named_receiver_owes_one(

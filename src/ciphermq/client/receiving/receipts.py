@@ -29,7 +29,10 @@ from ciphermq.protocol.body import Body
 from ciphermq.protocol.receipt import MAX_RECEIPT_RANGES, SettledRange, ranges_of
 
 RECEIPT_LINGER: Final = 0.05  # limit
-"""How long a receiver collects settled messages for one receipt, which costs two signatures."""
+"""How long a receiver waits for more settled messages before it sends a receipt, which costs two
+signatures and a commit at the sender. Under steady traffic it waits five times as long."""
+
+_MOST_LINGERS: Final = 5
 
 _WARNING_INTERVAL: Final = 60.0
 
@@ -51,6 +54,8 @@ class _Owed:
     bits: dict[tuple[bytes, bool], Bitmap] = field(default_factory=dict)
     """The messages, by their base id and by whether they are done."""
     reached_ms: int = 0
+    notes: int = 0
+    """How often messages were added."""
 
 
 class ReceiptSender:
@@ -79,6 +84,7 @@ class ReceiptSender:
             owed = self._owed.setdefault(address, _Owed())
             owed.bits[which] = owed.bits.get(which, 0) | bits
             owed.reached_ms = max(owed.reached_ms, origin.created_ms)
+            owed.notes += 1
         if begins:
             with suppress(RuntimeError):  # the event loop has ended
                 self._loop.call_soon_threadsafe(self._start, address)
@@ -113,7 +119,7 @@ class ReceiptSender:
 
     async def _send_all(self, address: ReceiptAddress) -> None:
         while address in self._owed:
-            await asyncio.sleep(RECEIPT_LINGER)
+            await self._linger(self._owed[address])
             with self._lock:
                 owed = self._owed.pop(address)
             ranges = [
@@ -126,6 +132,13 @@ class ReceiptSender:
                     await self._send(address, ranges[at : at + MAX_RECEIPT_RANGES], owed.reached_ms)
             except CipherMQError as error:
                 self._warn(address, error)
+
+    async def _linger(self, owed: _Owed) -> None:
+        for _ in range(_MOST_LINGERS):
+            notes = owed.notes
+            await asyncio.sleep(RECEIPT_LINGER)
+            if owed.notes == notes:
+                return
 
     async def _send(
         self, address: ReceiptAddress, ranges: list[SettledRange], reached_ms: int
