@@ -159,6 +159,34 @@ def test_old_messages_are_forgotten_and_then_refused(
         PostgresInbox(database.url, remember=60)
 
 
+def test_a_receiver_commits_the_time_of_forgetting_before_it_deletes(
+    inbox: PostgresInbox, db: Any, database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old_ms, forget, visible = NOW - 3 * limits.DAY * 1000, postgres_tables.forget, []
+    with inbox.transaction(db, *deliver(inbox, ids.new_batch_id(old_ms)), *deliver(inbox)):
+        pass
+
+    def watched(*times: int) -> Any:
+        visible.extend(db.execute("SELECT before_ms FROM ciphermq_inbox_forgotten"))
+        return (yield from forget(*times))
+
+    monkeypatch.setattr(postgres_tables, "forget", watched)
+    with PostgresInbox(database.url, remember=limits.DAY) as forgetful:
+        deliver(forgetful)
+    assert visible == [(old_ms + 1,)]
+
+
+def test_entries_are_inserted_in_one_order_whatever_their_names(
+    inbox: PostgresInbox, db: Any
+) -> None:
+    queues = ["é", "NULL", "a,b", '{"a\\"}', " a ", "B"]
+    batches = [deliver(inbox, queue=queue, sender=queue)[0] for queue in queues]
+    with inbox.transaction(db, *(batch[index] for index in (2, 0) for batch in batches)):
+        pass
+    entries = db.execute("SELECT batch_id, queue, place FROM ciphermq_inbox_done ORDER BY ctid")
+    assert list(entries) == [(BATCH, queue, at) for queue in sorted(queues) for at in (0, 2)]
+
+
 def test_new_batches_are_taken_after_all_clocks_were_ahead(
     inbox: PostgresInbox, db: Any, database: Database
 ) -> None:

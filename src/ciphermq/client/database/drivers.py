@@ -219,6 +219,22 @@ def _named(statement: Sql) -> dict[str, Any]:
     return {f"p{number}": value for number, value in enumerate(statement.values, 1)}
 
 
+def _with_literals(statement: Sql) -> list[Any]:
+    """The values, with each list as an array's text. psycopg takes longer to adapt a few short
+    lists than to run their statement."""
+    return [
+        f"{{{','.join(map(_element, value))}}}" if isinstance(value, list) else value
+        for value in statement.values
+    ]
+
+
+def _element(value: object) -> str:
+    if value is None:
+        return "NULL"
+    text = f"\\x{value.hex()}" if isinstance(value, bytes) else str(value)
+    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
+
+
 def _plain(rows: Any) -> Rows:
     """The rows as tuples. psycopg2, under Django or SQLAlchemy, has views in place of bytes."""
     return [tuple(bytes(v) if isinstance(v, memoryview) else v for v in row) for row in rows]
@@ -238,11 +254,11 @@ class _BlockingDriver:
 
     def execute(self, statement: Sql) -> Rows:
         # Not `cursor()`: the application may have chosen other kinds of cursor and row.
-        psycopg = import_module("psycopg")
+        psycopg, values = import_module("psycopg"), _with_literals(statement)
         with psycopg.RawCursor(self._connection, row_factory=psycopg.rows.tuple_row) as cursor:
             with _synchronised(self._connection):
-                cursor.execute(statement.text, statement.values, prepare=self._prepare, binary=True)
-            return _plain(cursor.fetchall()) if cursor.rownumber is not None else []
+                cursor.execute(statement.text, values, prepare=self._prepare, binary=True)
+            return cursor.fetchall() if cursor.rownumber is not None else []
 
     def in_transaction(self) -> bool:
         return _psycopg_status(self._connection) in ("ACTIVE", "INTRANS", "INERROR")
@@ -383,14 +399,12 @@ class _AsyncDriver:
         self._prepare = None if prepare else False  # None: after a few runs
 
     async def execute(self, statement: Sql) -> Rows:
-        psycopg = import_module("psycopg")
+        psycopg, values = import_module("psycopg"), _with_literals(statement)
         tuples = psycopg.rows.tuple_row
         async with psycopg.AsyncRawCursor(self._connection, row_factory=tuples) as cursor:
             async with _synchronised(self._connection):
-                await cursor.execute(
-                    statement.text, statement.values, prepare=self._prepare, binary=True
-                )
-            return _plain(await cursor.fetchall()) if cursor.rownumber is not None else []
+                await cursor.execute(statement.text, values, prepare=self._prepare, binary=True)
+            return await cursor.fetchall() if cursor.rownumber is not None else []
 
     def in_transaction(self) -> bool:
         return _BlockingDriver(self._connection).in_transaction()
@@ -411,7 +425,7 @@ class _AsyncDriver:
 
 class _AsyncpgDriver(_AsyncDriver):
     async def execute(self, statement: Sql) -> Rows:
-        return _plain(await self._connection.fetch(statement.text, *statement.values))
+        return list(map(tuple, await self._connection.fetch(statement.text, *statement.values)))
 
     def in_transaction(self) -> bool:
         return bool(self._connection.is_in_transaction()) and not self._connection.is_closed()

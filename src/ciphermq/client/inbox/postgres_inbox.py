@@ -231,12 +231,14 @@ class PostgresInbox(RemoteInbox):
         recent = 0 <= self._clock() - (self._pruned_at or 0) < STORE_PRUNE
         return self._remember is not None and not recent
 
-    def _prune_step(self) -> Operation[None]:
-        """Delete a limited number of old messages: a receiver waits meanwhile."""
-        now = self._clock()
-        times = yield from self._forget_before()
+    def _prune_step(self, times: tuple[int, int]) -> Operation[None]:
+        """Delete a limited number of old messages: a receiver waits meanwhile.
+
+        `times` must be committed before. Otherwise a transaction that waits for a row to be deleted
+        would take its message for a new one.
+        """
         if (yield from tables.forget(*times)) < tables.PRUNED_TOGETHER:
-            self._pruned_at = now
+            self._pruned_at = self._clock()
 
     def _now_ms(self) -> int:
         return int(self._clock() * 1000)
@@ -259,13 +261,14 @@ class PostgresInbox(RemoteInbox):
 
     def _find(self, arrivals: Sequence[UnsealedBatch]) -> list[Known]:
         if self._is_prune_due():
-            self._run(self._prune_step)
+            self._run(partial(self._prune_step, self._run(self._forget_before)))
         work = [(each.origin, each.live) for each in arrivals]
         return self._run(partial(tables.find, work), reading=True)
 
     async def _find_async(self, arrivals: Sequence[UnsealedBatch]) -> list[Known]:
         if self._is_prune_due():
-            await self._run_async(self._prune_step)
+            times = await self._run_async(self._forget_before)
+            await self._run_async(partial(self._prune_step, times))
         work = [(each.origin, each.live) for each in arrivals]
         return await self._run_async(partial(tables.find, work), reading=True)
 

@@ -9,6 +9,7 @@ The rows of a transaction are inserted in one order, so two transactions can't d
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby
 from operator import itemgetter
@@ -75,24 +76,21 @@ _Key = tuple[bytes, str, str]
 
 _PLACE: Final = "the inbox"
 _MARK: Final = """
-    WITH marked AS (
-        INSERT INTO ciphermq_inbox_done
-        SELECT w.batch_id, w.sender, w.queue, place, w.digest,
-            CASE WHEN w.sender = '' THEN $7::bigint END
-        FROM unnest($1::bytea[], $2::text[], $3::text[], $4::bytea[], $5::int[], $6::int[])
-            AS w (batch_id, sender, queue, digest, low, high),
-            generate_series(w.low, w.high - 1) AS place
-        ORDER BY w.batch_id, w.sender COLLATE "C", w.queue COLLATE "C", place
-        ON CONFLICT DO NOTHING
-        RETURNING batch_id, sender, queue, place
-    ), sighted AS (
+    WITH sighted AS (
         INSERT INTO ciphermq_inbox_sighting (queue, sighting)
-        SELECT * FROM unnest($8::text[], $9::bytea[])
+        SELECT unnest($8::text[]), unnest($9::bytea[])
     )
-    SELECT batch_id, sender, queue, array_agg(place::int),
-        (SELECT max(before_ms) FROM ciphermq_inbox_forgotten)
-    FROM marked GROUP BY batch_id, sender, queue
+    INSERT INTO ciphermq_inbox_done
+    SELECT batch_id, sender, queue, generate_series(low, high - 1), digest,
+        CASE WHEN sender = '' THEN $7::bigint END
+    FROM (
+        SELECT unnest($1::bytea[]), unnest($2::text[]), unnest($3::text[]), unnest($4::int[]),
+            unnest($5::int[]), unnest($6::bytea[])
+    ) AS w (batch_id, sender, queue, low, high, digest)
+    ON CONFLICT DO NOTHING
+    RETURNING batch_id, sender, queue, place, (SELECT before_ms FROM ciphermq_inbox_forgotten)
 """
+"""Planning costs more than the inserts. So `mark` sorts and groups, and nothing here is a join."""
 _FIND: Final = """
     SELECT w.n, d.queue, d.digest, d.places, (SELECT max(before_ms) FROM ciphermq_inbox_forgotten)
     FROM unnest($1::bytea[], $2::text[]) WITH ORDINALITY AS w (batch_id, sender, n)
@@ -146,12 +144,12 @@ def mark(
 
     Returns the new entries and, if there are any, the time before which batches may be forgotten.
     """
-    parts = [
-        (*_key(origin, queue), origin.digest[:SHORT_DIGEST], *span)
+    parts = sorted(
+        (*_key(origin, queue), *span, origin.digest[:SHORT_DIGEST])
         for origin, bits in work
         for queue in filter(None, (queue_of(origin), retry_queue_of(origin)))
         for span in spans.of_bits(0, bits)
-    ]
+    )
     rows = yield Sql(
         _MARK,
         *([part[column] for part in parts] for column in range(6)),
@@ -159,7 +157,10 @@ def mark(
         [each.queue for each in sightings],
         [seen.encode(each) for each in sightings],
     )
-    return {row[:3]: bitmap.of(row[3]) for row in rows}, rows[0][4] or 0 if rows else 0
+    marked: defaultdict[_Key, Bitmap] = defaultdict(int)
+    for row in rows:
+        marked[row[:3]] |= 1 << row[3]
+    return marked, rows[0][4] or 0 if rows else 0
 
 
 def claim(work: Work, sightings: Sequence[Sighting], now_ms: int) -> Operation[list[Bitmap]]:
