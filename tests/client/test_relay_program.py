@@ -180,6 +180,10 @@ async def test_the_commands_inspect_retry_and_cancel(
     assert "Only an Outbox with an identity" in said
     status = command("status")[1]
     assert (status["waiting"], status["failed"], status["oldest_age"] > 0) == (2, 1, True)
+    (backlog,) = status["destinations"]
+    assert (backlog["receivers"], backlog["count"], backlog["oldest_id"]) == (["bob"], 2, sent[1])
+    assert run(["outbox", "status", str(stored.where)]) == 0
+    assert sent[1] in capsys.readouterr().out
     assert run(["outbox", "status", str(tmp_path / "mistyped.db")]) == 6
     assert not (tmp_path / "mistyped.db").exists()
 

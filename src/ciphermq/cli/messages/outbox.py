@@ -104,15 +104,26 @@ def relay(
 
 @group.command()
 def status(database: DatabaseArgument, as_json: JsonOption = False) -> None:
-    """Count the messages that wait, that lack a receipt, and that have failed."""
+    """Count the messages that wait, that lack a receipt, and that have failed.
+
+    It also lists each destination that has messages, with the oldest one's id.
+    """
     import msgspec
 
+    from ciphermq.client.outbox.status import read_backlogs
+
     with _open(database) as outbox:
-        found = outbox.status()
+        found, backlogs = outbox.status(), outbox._read(read_backlogs())  # noqa: SLF001
     said = f"{found.waiting:,} waiting, {found.owed:,} without a receipt, {found.failed:,} failed"
     if found.waiting or found.owed:
         said += f"; the oldest has waited for {found.oldest_age:,.0f} s"
-    report(said, msgspec.to_builtins(found), as_json=as_json)
+    data = msgspec.to_builtins(found) | {"destinations": msgspec.to_builtins(backlogs)}
+    report(said, data, as_json=as_json)
+    if backlogs and not as_json:
+        print_table(
+            ("to", "exchange", "queue or key", "messages", "oldest id"),
+            ((",".join(to), *rest) for to, *rest in map(msgspec.structs.astuple, backlogs)),
+        )
 
 
 @group.command()

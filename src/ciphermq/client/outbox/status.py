@@ -8,7 +8,7 @@ import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.errors import BatchError
-from ciphermq.protocol import body
+from ciphermq.protocol import bitmap, body, ids
 
 
 class OutboxStatus(msgspec.Struct, frozen=True):
@@ -57,3 +57,31 @@ def read_status(now_ms: int) -> Operation[OutboxStatus]:
     failed = {row[0]: row[1] for row in codes}
     waiting, age = (unsealed or 0) + (sealed or 0), (now_ms - min(times)) / 1000
     return OutboxStatus(waiting, owed or 0, sum(failed.values()), failed, age)
+
+
+class Backlog(msgspec.Struct, frozen=True):
+    """The messages of one route that are not sealed yet, or that lack a receipt."""
+
+    receivers: tuple[str, ...]
+    exchange: str
+    routing_key: str
+    count: int
+    oldest_id: str
+    """Empty in an Outbox without an identity."""
+
+
+def read_backlogs() -> Operation[list[Backlog]]:
+    """The backlog of each route, the one with the oldest message first."""
+    rows = yield Sql(
+        "SELECT DISTINCT w.seq, receivers, exchange, routing_key, total, w.id, unsettled"
+        " FROM (SELECT min(seq) AS oldest, sum(count - settled)::bigint AS total"
+        "  FROM ciphermq_outbox_waiting WHERE again_ms >= 0 GROUP BY route) t"
+        " JOIN ciphermq_outbox_waiting w ON w.seq = oldest"
+        " JOIN ciphermq_outbox_route r ON r.id = w.route ORDER BY w.seq"
+    )
+    found = []
+    for _, to, exchange, key, count, base, unsettled in rows:
+        left = bitmap.indices(int.from_bytes(unsettled, "little")) if base else ()
+        oldest = next((ids.message_id(base, index) for index in left), "")
+        found.append(Backlog(tuple(to.split(",")), exchange, key, count, oldest))
+    return found
