@@ -125,5 +125,5 @@ def explained(error: BaseException, tables: TableSet, place: str) -> CipherMQErr
         message += ": the transaction is read-only, or the server is a standby"
     elif place == APPLICATION and is_lost(error):
         # Otherwise a worker with one connection waits forever for a database that is long back.
-        message += ": CipherMQ doesn't reconnect your connection, so use a new one"
+        message += ": if you have made this connection yourself, use a new one"
     return tables.error(message, temporary=is_temporary(error))
