@@ -398,10 +398,11 @@ class QueueSubscription:
         # The application may get its first message before `_consume_on` goes on.
         self.ack_timeout = consumer.ack_timeout
         if self.exclusive:
-            # The broker admits this consumer only once the former ones have nothing unacked. It
-            # doesn't tell a cancelled consumer of an ack timeout.
+            # The broker admits this consumer only once the former ones have no stored message
+            # unacked. So those have timed out, which it doesn't tell a cancelled consumer.
             for former in self._consumers:
-                self._revoke(former)
+                if not all(each.transient for each in former.held.values()):
+                    self._revoke(former)
         if self.standby:
             self.standby = False
             _log.info("the standby has taken over", queue=self.queue)
