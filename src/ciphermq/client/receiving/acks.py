@@ -226,9 +226,8 @@ class BatchAcks:
                 self._requeue(bits, send, delay, tried=tried)
                 self._flusher.note(self)
 
-    def take_away(self, bits: Bitmap, *, tried: bool, reason: str = "") -> None:
+    def take_away(self, bits: Bitmap, *, tried: bool) -> None:
         """Requeue these messages in place of the application, or ack them if they are committed.
-        With a `reason`, they are rejected instead of requeued.
 
         The caller has the lock. This never waits for the Inbox, which a handler may be using.
         """
@@ -237,11 +236,7 @@ class BatchAcks:
         self.open &= ~bits
         self.acked = self.acked & ~early | bits & self.committed
         bits &= ~self.committed
-        if bits and reason:
-            send = partial(self.delivery.nack, bits, requeue=False, reason=reason, detail="")
-            self._fail(bits, send, block=False)
-            self._flusher.receipt(self.origin, bits, rejected=True)
-        elif bits:
+        if bits:
             send = partial(self.delivery.requeue_later, bits, delay=None, tried=tried)
             self._requeue(bits, send, None, tried=tried, block=False)
         self._flusher.taken_away(self)

@@ -112,7 +112,7 @@ class Receiver:
         self._flush_at = math.inf
         """When `_timer` is due, until it has run."""
         self._closed = False
-        self._on_timeout: Callable[[Message], bool] | None = None
+        self._on_timeout: Callable[[Message], object] | None = None
         """See `HandlerScheduler.on_timeout`."""
 
     # --- one by one -------------------------------------------------------------------------

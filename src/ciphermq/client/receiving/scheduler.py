@@ -93,8 +93,8 @@ class HandlerScheduler:
         self._grace_until = 0.0
         self._timer: asyncio.Handle | None = None
         """None before `start` and after `close`."""
-        self.on_timeout: Callable[[Message], bool] | None = None
-        """Is told of each timed-out message, in the client's event loop. True: reject it."""
+        self.on_timeout: Callable[[Message], object] | None = None
+        """Is told of each timed-out message, in the client's event loop, and may requeue it."""
         self._on_finished: Callable[[HandlerCall], None] | None = None
         """Tells a subclass that a call has ended and its message is settled."""
 
@@ -317,12 +317,13 @@ class HandlerScheduler:
         call.timed_out = True
         _log.warning("a handler has timed out", **names, handler_timeout=self._timeout)
         inbox = self._buffer.inbox
-        reason = "timeout" if self.on_timeout and self.on_timeout(call.message) else ""
+        if self.on_timeout is not None:
+            self.on_timeout(call.message)
         for message in (call.message, *call.redeliveries):
             message.settling.timed_out |= message.bits
             # Such an Inbox counts attempts in its database, which the handler may be using.
             if inbox is None or not inbox.store_payloads or message is not call.message:
-                message.settling.take_away(message.bits, tried=True, reason=reason)
+                message.settling.take_away(message.bits, tried=True)
         if call.on_timeout is not None:
             call.on_timeout()
 

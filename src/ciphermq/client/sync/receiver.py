@@ -93,7 +93,7 @@ class Receiver:
         self._stopped = False
         """Set at once by `stop`, before the client's thread has stopped the source."""
         self._closed = False
-        self._on_timeout: Callable[[Message], bool] | None = None
+        self._on_timeout: Callable[[Message], object] | None = None
         """See `HandlerScheduler.on_timeout`."""
         self._asking = threading.Lock()
         """Held by the one thread that waits for messages."""
