@@ -90,13 +90,12 @@ class Attempts:
             return object()
         return found
 
-    def timed_out(self, message: Message) -> bool:
+    def timed_out(self, message: Message) -> None:
         """Requeue the message of an overdue call. This runs in the event loop, which can't wait for
-        the database, so only the next delivery can reject the message: the result is False."""
+        the database, so only the next delivery can reject the message."""
         self._on_error(TimeoutError(f"handler `{self._handler.name}` has timed out"))
         self._metrics.count("failed_attempts", self._handler.queue)
         message.settling.take_away(message.bits, tried=False)
-        return False
 
     def _decode(self, message: HandlerMessage) -> Any:
         if len(message.payload) > self._handler.max_size:
