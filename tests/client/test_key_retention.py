@@ -563,15 +563,15 @@ async def test_a_slow_broker_does_not_move_the_hard_limit_of_a_brief_program(
     assert levels(caplog, "closed") == {logging.WARNING, logging.ERROR}
 
 
-async def test_an_answer_of_the_wrong_type_does_not_move_the_hard_limit(
+async def test_an_error_in_finding_what_waits_does_not_move_the_hard_limit(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = await scene.recorded()
 
-    async def get(*_: object) -> int:
-        return 7
+    def fail(*_: object) -> None:
+        raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(scene.broker.server.context.keys, "get", get)
+    monkeypatch.setattr("ciphermq.client.rotation.retention.outbox_holds", fail)
     for day, expected in ((89, True), (90, False)):
         scene.calendar.go_to(day)
         await scene.calendar.run(scene.bob, receives=False)

@@ -144,7 +144,7 @@ class KeyRetention:
         except asyncio.CancelledError:
             self._interrupted_ms = checked_ms
             raise
-        except Exception as error:  # noqa: BLE001  (no answer, however odd, may move the hard limit)
+        except Exception as error:  # noqa: BLE001  (no failure may move the hard limit)
             holds = [_KeyHold(0, f"it is unknown what waits: {error!r:.200}")]
         await self._delete(checked_ms, holds)
 
