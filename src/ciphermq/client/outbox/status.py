@@ -59,7 +59,7 @@ def read_status(now_ms: int) -> Operation[OutboxStatus]:
     return OutboxStatus(waiting, owed or 0, sum(failed.values()), failed, age)
 
 
-class Backlog(msgspec.Struct, frozen=True):
+class RouteBacklog(msgspec.Struct, frozen=True):
     """The messages of one route that are not sealed yet, or that lack a receipt."""
 
     receivers: tuple[str, ...]
@@ -70,7 +70,7 @@ class Backlog(msgspec.Struct, frozen=True):
     """Empty in an Outbox without an identity."""
 
 
-def read_backlogs() -> Operation[list[Backlog]]:
+def read_backlogs() -> Operation[list[RouteBacklog]]:
     """The backlog of each route, the one with the oldest message first."""
     rows = yield Sql(
         "SELECT DISTINCT w.seq, receivers, exchange, routing_key, total, w.id, unsettled"
@@ -83,5 +83,5 @@ def read_backlogs() -> Operation[list[Backlog]]:
     for _, to, exchange, key, count, base, unsettled in rows:
         left = bitmap.indices(int.from_bytes(unsettled, "little")) if base else ()
         oldest = next((ids.message_id(base, index) for index in left), "")
-        found.append(Backlog(tuple(to.split(",")), exchange, key, count, oldest))
+        found.append(RouteBacklog(tuple(to.split(",")), exchange, key, count, oldest))
     return found
