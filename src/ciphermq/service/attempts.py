@@ -22,7 +22,7 @@ from ciphermq.service.database import ServiceDatabase, is_unavailable
 from ciphermq.service.handlers import HandlerDefinition
 from ciphermq.service.history import MessageHistory
 from ciphermq.service.metrics import ServiceMetrics
-from ciphermq.service.settlements import Action, HandlerMessage, Settlement
+from ciphermq.service.settlements import Disposition, HandlerMessage, Settlement
 
 _log = get_logger("client")
 
@@ -150,14 +150,14 @@ class Attempts:
         if failure is not HandlerFailure.MESSAGE:
             if _may_have_history(message):
                 with suppress(InboxError):  # the next call that ends corrects the count
-                    self._database.update_history(history.end(Settlement(Action.RELEASE)))
+                    self._database.update_history(history.end(Settlement(Disposition.RELEASE)))
             if failure is HandlerFailure.OUTAGE:
                 raise Requeue(str(error).partition("\n")[0]) from error
             raise error
         if not isinstance(error, _RollBack):
             self._on_error(error)
             _log.warning("a handler failed", **self._names(message), exc_info=error)
-        if (wish := message.wish or Settlement(Action.NACK)).action is Action.NACK:
+        if (wish := message.wish or Settlement(Disposition.NACK)).action is Disposition.NACK:
             self._metrics.count("failed_attempts", self._handler.queue)
         with _pausing_in_outages():
             return self._noted(message, self._database.update_history(history.end(wish)))
@@ -170,7 +170,7 @@ class Attempts:
         return MessageHistory(self._handler.queue, message)
 
     def _noted(self, message: Message, settlement: Settlement) -> Settlement:
-        if settlement.action is Action.REJECT:
+        if settlement.action is Disposition.REJECT:
             reason = self._metrics.count_rejection(self._handler.queue, settlement.reason)
             _log.error("a message is rejected", **self._names(message), reason=reason)
         return settlement

@@ -13,7 +13,7 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.receiving.messages import Message
-from ciphermq.service.settlements import Action, Settlement
+from ciphermq.service.settlements import Disposition, Settlement
 
 SERVICE_HISTORY: Final = 30 * limits.DAY  # limit
 """How long a service remembers a message's failures and its rejection. A later copy is handled
@@ -63,7 +63,7 @@ class MessageHistory:
     def begin(self, timeout: float) -> Operation[Settlement | None]:
         """Record that a call begins, or return what to do instead."""
         if (row := (yield from self._lock())) is None:
-            return Settlement(Action.DISCARD)
+            return Settlement(Disposition.DISCARD)
         exhausted = row.unfinished >= self._max_tries
         is_other = row.last_copy not in ("", self._copy)
         if is_other or row.unfinished:  # this delivery has had no back-off
@@ -72,23 +72,25 @@ class MessageHistory:
             longest = pause + (timeout if exhausted and is_other else 0)
             left = longest - (now_ms() - row.at_ms) / 1000
             if 0 < left <= longest:  # more: a clock is wrong
-                return Settlement(Action.RELEASE, min(left, pause))
+                return Settlement(Disposition.RELEASE, min(left, pause))
         if exhausted:
-            return (yield from self._reject(Settlement(Action.REJECT, reason="timeout")))
+            return (yield from self._reject(Settlement(Disposition.REJECT, reason="timeout")))
         yield from self._store(row._replace(unfinished=row.unfinished + 1))
         return None
 
     def end(self, wish: Settlement) -> Operation[Settlement]:
         """Record a call that has ended without a commit, and return what to do."""
         if (row := (yield from self._lock())) is None:
-            return Settlement(Action.DISCARD)
-        if wish.action is Action.REJECT:
+            return Settlement(Disposition.DISCARD)
+        if wish.action is Disposition.REJECT:
             return (yield from self._reject(wish))
-        failures = row.failures + (wish.action is Action.NACK)
-        if failures >= self._max_tries and wish.action is Action.NACK:
-            return (yield from self._reject(Settlement(Action.REJECT, reason="tries")))
+        failures = row.failures + (wish.action is Disposition.NACK)
+        if failures >= self._max_tries and wish.action is Disposition.NACK:
+            return (yield from self._reject(Settlement(Disposition.REJECT, reason="tries")))
         yield from self._store(_Row(failures))
-        return Settlement(Action.RELEASE, _backoff(failures) if wish.delay is None else wish.delay)
+        return Settlement(
+            Disposition.RELEASE, _backoff(failures) if wish.delay is None else wish.delay
+        )
 
     def forget(self) -> Operation[None]:
         """The message is done, so the Inbox filters its copies."""

@@ -14,7 +14,7 @@ from ciphermq._common.quantities import Seconds
 from ciphermq.client.receiving.messages import Message
 
 
-class Action(enum.Enum):
+class Disposition(enum.Enum):
     """How a delivery ends."""
 
     NACK = enum.auto()
@@ -28,16 +28,16 @@ class Action(enum.Enum):
 class Settlement(NamedTuple):
     """An action, with the arguments of its method of `Message`."""
 
-    action: Action
+    action: Disposition
     delay: float | None = None
     reason: str = ""
     detail: str = ""
 
     def apply(self, message: Message) -> None:
         """Tell the broker, in the receiver's thread."""
-        if self.action is Action.REJECT:
+        if self.action is Disposition.REJECT:
             message.reject(self.reason, self.detail)
-        elif self.action is Action.DISCARD:
+        elif self.action is Disposition.DISCARD:
             _discard(message)
         else:
             message.release(self.delay or 0)
@@ -58,14 +58,14 @@ class HandlerMessage(Message):
         return self.wish is not None or super().settled
 
     def nack(self, delay: Seconds | None = None) -> None:
-        self._note(Settlement(Action.NACK, None if delay is None else _checked(delay)))
+        self._note(Settlement(Disposition.NACK, None if delay is None else _checked(delay)))
 
     def release(self, delay: Seconds = 0) -> None:
-        self._note(Settlement(Action.RELEASE, _checked(delay)))
+        self._note(Settlement(Disposition.RELEASE, _checked(delay)))
 
     def reject(self, reason: str = "rejected", detail: str = "") -> None:
         reason, detail = arguments.text("reason", reason), arguments.text("detail", detail)
-        self._note(Settlement(Action.REJECT, None, reason, detail))
+        self._note(Settlement(Disposition.REJECT, None, reason, detail))
 
     def _note(self, wish: Settlement) -> None:
         if not self.settled:
