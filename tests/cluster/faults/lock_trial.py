@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import aiormq
 
@@ -59,7 +59,7 @@ class Trial:
         async with aiormq.Connection(self._nodes[name].url()) as connection:
             channel = await connection.channel()
             # As the servers declare queues. Without a limit, requeued messages go to the end.
-            arguments = {"x-queue-type": "quorum", "x-delivery-limit": 2**31 - 1}
+            arguments: dict[str, Any] = {"x-queue-type": "quorum", "x-delivery-limit": 2**31 - 1}
             await channel.queue_declare(QUEUE, durable=True, arguments=arguments)
             wanted = len(self._handled()) + _BACKLOG
             while self._published < wanted:
