@@ -76,6 +76,7 @@ class AccessReloader(Reloader):
         self._audit = audit or NoTrail()
         self._access = access
         self._settings = settings
+        self._settle_unasked = max(_SETTLE, min(_SETTLE_UNASKED, settings.tls.reload_seconds))
         self._path = path
         self._seen: Stamp | None = None
         """The stamp of the file last read; None at first, since it may differ from `settings`."""
@@ -91,10 +92,9 @@ class AccessReloader(Reloader):
         if same and self._refused is None:
             return False
         # Wait, because a half-written file may be valid and grant less, or more.
-        unasked = max(_SETTLE, min(_SETTLE_UNASKED, self._settings.tls.reload_seconds))
         content = await asyncio.to_thread(_content, path)
         with suppress(TimeoutError):  # SIGHUP doesn't wait for an automatic reload
-            async with asyncio.timeout(_SETTLE if requested else unasked):
+            async with asyncio.timeout(_SETTLE if requested else self._settle_unasked):
                 await self._woken.wait()
             return False
         try:
