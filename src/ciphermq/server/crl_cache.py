@@ -91,6 +91,7 @@ def use_postdated(verifier: ChainVerifier, cache: Path, copies: Sequence[Path]) 
 
 
 def postdated_path(cache: Path) -> Path:
+    """The file for the CRLs that are dated in the future."""
     # A file of its own, since earlier releases would use such a CRL in place of the valid one.
     return cache.with_name(cache.name + ".postdated")
 

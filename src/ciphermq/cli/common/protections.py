@@ -22,6 +22,8 @@ _SHORT_CRL_DAYS: Final = 14
 
 
 class Protection(NamedTuple):
+    """An optional protection, and whether it is on."""
+
     name: str
     on: bool
     description: str
@@ -30,6 +32,7 @@ class Protection(NamedTuple):
 
 
 def of_broker(settings: ServerSettings, tls: TlsState) -> list[Protection]:
+    """The protections that a broker's settings and certificate decide."""
     access = settings.access
     return [
         *_of_certificate(tls.certificate, tls.verifier.revocation_lists, "--server"),
@@ -99,10 +102,12 @@ def of_identity(path: Path, described: Mapping[str, Any]) -> list[Protection]:
 
 
 def as_json(protections: Sequence[Protection]) -> dict[str, Any]:
+    """The field that `--json` adds: whether each protection is on."""
     return {"protections": {each.name: each.on for each in protections}}
 
 
 def print_list(protections: Sequence[Protection]) -> None:
+    """Print a line for each protection, with the remedy for those that are off."""
     if protections:
         print("\nProtections:")
     for each in protections:

@@ -32,10 +32,12 @@ def switch_on(authority: Authority, hosts: Iterable[str], now_ms: int) -> None:
 
 
 def is_on(authority: CaDirectory) -> bool:
+    """Whether `init --production` has made this CA."""
     return (authority.path / _MARKER).exists()
 
 
 def enrol_hosts(authority: CaDirectory, hosts: Iterable[str]) -> None:
+    """Let the certificates of servers with these host names renew themselves."""
     spelt = {profiles.spell_host(host).lower() for host in hosts}
     authority.enrol(lambda old: structs.replace(old, hosts=tuple(sorted({*old.hosts, *spelt}))))
 
