@@ -257,7 +257,9 @@ def _signature(entry: Entry) -> str:
         starred |= each.kind in (each.KEYWORD_ONLY, each.VAR_POSITIONAL)
         text = f"{spelt(each)}: {_annotation(each.annotation)}"
         arguments.append(text if each.default is each.empty else f"{text} = {_value(each.default)}")
-    is_async = inspect.iscoroutinefunction(entry.value) or inspect.isasyncgenfunction(entry.value)
+    is_async = inspect.iscoroutinefunction(
+        inspect.unwrap(entry.value)
+    ) or inspect.isasyncgenfunction(entry.value)
     head = f"{'async ' if is_async else ''}{entry.short_name}("
     returns = entry.value.__annotations__["return"] if inspect.isfunction(entry.value) else ""
     tail = f") -> {returns}" if returns else ")"

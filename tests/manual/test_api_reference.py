@@ -63,7 +63,9 @@ def faults_of_call(entry: Entry) -> Iterator[str]:
         expected = set() if function.__annotations__["return"] == "None" else {"Returns"}
     if texts.keys() & {"Returns", "Yields"} != expected:
         yield "Returns or Yields doesn't fit the signature"
-    is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+    is_async = inspect.iscoroutinefunction(inspect.unwrap(function)) or inspect.isasyncgenfunction(
+        function
+    )
     if is_async and "Cancellation" not in texts:
         yield "no Cancellation"
 

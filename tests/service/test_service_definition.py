@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 import pydantic
@@ -12,7 +12,8 @@ import pytest
 
 from ciphermq import Service
 from ciphermq.errors import UsageError
-from ciphermq.service.payloads import decoder_for, encode
+from ciphermq.service.decoding import decoder_for
+from ciphermq.service.encoding import encode
 from support.services import Order, bill
 
 
@@ -50,6 +51,19 @@ class Positive:
     id: pydantic.PositiveInt
 
 
+@pydantic.dataclasses.dataclass
+class Urgent:
+    is_urgent: bool = pydantic.Field(default=False, alias="isUrgent")
+
+
+class Revealed(pydantic.BaseModel):
+    pin: pydantic.SecretStr
+
+    @pydantic.field_serializer("pin", when_used="json")
+    def reveal(self, pin):
+        return pin.get_secret_value()
+
+
 @pytest.mark.parametrize(
     ("annotation", "value", "misfit"),
     [
@@ -66,6 +80,9 @@ class Positive:
             b'{"parcelCount": 1}',
         ),
         (Positive, Positive(1), b'{"id": 0}'),
+        (Urgent, Urgent(isUrgent=True), b"[]"),
+        (Revealed, Revealed(pin="1234"), b"{}"),
+        (list[Packed | None], [Packed(parcelCount=1), None], b"{}"),
     ],
     ids=lambda each: type(each).__name__,
 )
@@ -76,6 +93,40 @@ def test_a_value_arrives_as_it_was_sent(annotation, value, misfit):
         decode(SimpleNamespace(payload=misfit))
 
 
+class Varied(pydantic.BaseModel):
+    pin: pydantic.SecretStr | None = None
+    dose: float | None = None
+    urgent: bool = pydantic.Field(default=False, serialization_alias="isUrgent")
+    tags: set[int] = set()
+    extra: Any = None
+    local: str = pydantic.Field(default="", exclude=True)
+
+
+@pytest.mark.parametrize(
+    ("value", "cause"),
+    [
+        (Varied(pin="s3cret"), "asterisks"),
+        (Varied(dose=float("inf")), "infinity"),
+        (Order(float("nan")), "NaN"),
+        ({"doses": [Paid(float("-inf"))]}, "infinity"),
+        (Varied(urgent=True, extra="s3cret"), "aliases"),
+        ([Varied(urgent=True)], "aliases"),
+        ([Urgent(isUrgent=True)], "aliases"),
+    ],
+    ids=lambda each: type(each).__name__,
+)
+def test_a_value_that_would_arrive_changed_is_not_sent(value, cause):
+    with pytest.raises(UsageError, match=cause) as caught:
+        encode(value)
+    assert "s3cret" not in str(caught.value)
+
+
+def test_what_a_model_leaves_to_json_is_sent():
+    data, _ = encode(Varied(tags={8, 0, 16}, extra=(1, 2), local="stays here"))
+    assert Varied.model_validate_json(data) == Varied(tags={0, 8, 16}, extra=[1, 2])
+
+
+def swapped(order: Order, message, db): ...
 def no_annotation(order, db): ...
 def no_db(order: Order): ...
 def unknown_name(order: Missing, db): ...  # noqa: F821
@@ -89,7 +140,7 @@ async def coroutine(order: Order, db): ...
 
 
 @pytest.mark.parametrize(
-    "function", [no_annotation, no_db, unknown_name, not_json, untagged, generator]
+    "function", [swapped, no_annotation, no_db, unknown_name, not_json, untagged, generator]
 )
 def test_a_wrong_function_is_named(function, file):
     with pytest.raises(UsageError, match=function.__name__):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import sqlite3
+import sys
 import threading
 from contextlib import closing
 
@@ -51,6 +52,28 @@ def test_effect_and_answer_commit_together_or_not_at_all(where, broker, shop):
     assert count_of(service, 'handled_messages_total{queue="billing"}') == 1
     assert count_of(service, 'failed_attempts_total{queue="billing"}') == 3
     assert count_of(service, 'rejected_messages_total{queue="billing",reason="tries"}') == 1
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("mistake", ["send_async", "sys.exit"])
+def test_a_handlers_mistake_fails_only_its_message(mistake, file, broker, shop):
+    service = billing_service()
+
+    @service.handler(senders="shop")
+    def handle(order: Order, db):
+        bill(order, db)
+        if order.id == 1 and mistake == "sys.exit":
+            sys.exit(0)
+        if order.id == 1:
+            service.send_async(db, order, to="shop")
+
+    broker.run(service, database=file)
+    ids = place(shop, 1, 2)
+    with pytest.raises(UsageError, match=mistake):
+        broker.wait_until_idle()
+    broker.wait_until_idle(allow_errors=True)
+    assert invoices(service) == [2]
+    assert [shop.state(each).status for each in ids] == ["rejected", "done"]
 
 
 def test_requeues_use_up_no_attempts(file, broker, shop):

@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 from ciphermq import PostgresInbox, PostgresOutbox, Service
-from ciphermq.errors import InboxError
+from ciphermq.errors import InboxError, UsageError
 from ciphermq.service import postgres, worker
 from support.databases import url_of
 from support.postgres import PASSWORD, database_link
@@ -86,6 +86,23 @@ async def test_handlers_run_concurrently_on_each_kind_of_pool(kind, database, br
         assert sorted(database.rows("SELECT id FROM own.invoices")) == [(1,), (2,)]
         assert [service.state(each).status for each in ids] == ["done", "done"]
         assert database.rows("SELECT 1 FROM pg_tables WHERE schemaname = 'public'") == []
+
+
+async def test_a_send_that_is_not_awaited_rolls_its_transaction_back(database, broker):
+    service = Service("billing", database=database.url, identity=broker.identity("billing"))
+
+    async def forgetful():
+        async with service.transaction() as db:
+            await db.execute("CREATE TABLE orders (id integer)")
+            sends.append(service.send_async(db, Order(1), to="billing"))
+            await service.send_async(db, Order(2), to="billing")
+
+    sends = []
+    async with service.lifespan():
+        with pytest.raises(UsageError, match="not awaited"):
+            await forgetful()
+    sends[0].close()
+    assert database.rows("SELECT to_regclass('orders')") == [(None,)]
 
 
 def test_replicas_share_the_work_and_the_relay(database, broker):

@@ -17,12 +17,20 @@ from ciphermq.client.receiving import handling
 from ciphermq.client.receiving.handling import HandlerFailure
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.remote import RemoteInbox
-from ciphermq.errors import BatchTooLarge, CertificateError, InboxError, OutboxFull, Requeue
+from ciphermq.errors import (
+    BatchTooLarge,
+    CertificateError,
+    InboxError,
+    OutboxFull,
+    Requeue,
+    UsageError,
+)
 from ciphermq.service.database import ServiceDatabase, is_unavailable
 from ciphermq.service.handlers import HandlerDefinition
 from ciphermq.service.history import MessageHistory
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.settlements import Disposition, HandlerMessage, Settlement
+from ciphermq.service.unawaited import requiring_await
 
 _log = get_logger("client")
 
@@ -57,7 +65,7 @@ class Attempts:
         try:
             with self._measured(message):
                 payload = self._decode(message)
-                with self._database.handling(inbox, message) as db:
+                with self._database.handling(inbox, message) as db, requiring_await(db), _no_exit():
                     _before_commit(message, self._invoke(payload, db, message))
         except Exception as error:  # noqa: BLE001 - `_end` raises what is not the message's fault
             self._end(inbox, message, error).apply(delivered)
@@ -75,7 +83,8 @@ class Attempts:
             with self._measured(message):
                 payload = self._decode(message)
                 async with self._database.handling_async(inbox, message) as db:
-                    _before_commit(message, await self._invoke(payload, db, message))
+                    with requiring_await(db):
+                        _before_commit(message, await self._invoke(payload, db, message))
         except Exception as error:  # noqa: BLE001 - `_end` raises what is not the message's fault
             (await in_thread(self._end, inbox, message, error)).apply(delivered)
         else:
@@ -189,6 +198,15 @@ def _before_commit(message: HandlerMessage, result: object) -> None:
     handling.check_result(result)
     if message.wish is not None:
         raise _RollBack
+
+
+@contextmanager
+def _no_exit() -> Iterator[None]:
+    """A library that exits on bad input would let one message end the service, with status 0."""
+    try:
+        yield
+    except SystemExit as error:
+        raise UsageError("the handler called `sys.exit`: to end a service, call `stop`") from error
 
 
 @contextmanager

@@ -15,7 +15,7 @@ from ciphermq._common import arguments, limits
 from ciphermq.client.receiving.acceptance import Acceptance
 from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
-from ciphermq.service.payloads import Decoder, decoder_for
+from ciphermq.service.decoding import Decoder, decoder_for
 
 SERVICE_TIMEOUT: Final = 60.0  # limit
 """How long a call of a service's handler may take, by default."""
@@ -73,9 +73,9 @@ def define(
 ) -> HandlerDefinition:
     """Check the arguments of `Service.handler`. Raises `UsageError`."""
     takes_message = accepts(function, 3) and (
-        not accepts(function, 2) or list(inspect.signature(function).parameters)[2:3] == ["message"]
+        not accepts(function, 2) or _name_of_parameter(function, 2) == "message"
     )
-    if not (takes_message or accepts(function, 2)):
+    if not (takes_message or accepts(function, 2)) or _name_of_parameter(function, 1) == "message":
         raise UsageError("its parameters must be (payload, db) or (payload, db, message)")
     arguments.callback("key", key)
     if key is not None and (is_async(key) or not accepts(key, 1)):
@@ -100,6 +100,11 @@ def define(
     )
     Acceptance.of(definition.routes, definition.senders, definition.max_size)
     return definition
+
+
+def _name_of_parameter(function: Callable[..., Any], index: int) -> str | None:
+    names = list(inspect.signature(function).parameters)
+    return names[index] if index < len(names) else None
 
 
 def _queue(inbox: str, queue: object, group: object) -> str:

@@ -21,6 +21,7 @@ from ciphermq.service.attempts import Attempts
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handlers import HandlerDefinition, is_async
 from ciphermq.service.metrics import ServiceMetrics
+from ciphermq.service.unawaited import requiring_await
 from ciphermq.service.waiting import is_temporary, retrying
 from ciphermq.service.worker import QueueWorker
 
@@ -153,12 +154,13 @@ class ServiceRunner:
 
     async def _call_at_start(self, function: Callable[[Any], Any]) -> None:
         def call() -> None:
-            with self.database.transaction(alone=True) as db:
+            with self.database.transaction(alone=True) as db, requiring_await(db):
                 check_result(function(db))
 
         if is_async(function):
             async with self.database.transaction_async(alone=True) as db:
-                await function(db)
+                with requiring_await(db):
+                    await function(db)
         else:
             await in_daemon_thread(call)
 

@@ -34,12 +34,14 @@ from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.receiving.acceptance import Senders
 from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
-from ciphermq.service import handlers, payloads
+from ciphermq.service import handlers
 from ciphermq.service.database import ServiceDatabase
+from ciphermq.service.encoding import encode
 from ciphermq.service.handlers import SERVICE_MAX_SIZE, SERVICE_TIMEOUT, HandlerDefinition
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.runner import ServiceRunner
 from ciphermq.service.sqlite import SqliteDatabase
+from ciphermq.service.unawaited import requiring_await, watched
 
 SERVICE_CLOSE: Final = 10.0  # limit
 """How long a stopping service waits for the broker's last confirmations. What is left stays in the
@@ -254,14 +256,14 @@ class Service:
             The `Message.id` that its receivers will see.
 
         Raises:
-            UsageError: An argument is invalid, or `db` is in autocommit mode and has no open
-                transaction.
+            UsageError: An argument is invalid, JSON would change the payload, or `db` is in
+                autocommit mode and has no open transaction.
             BatchTooLarge: The message has more than 1 MiB with its headers.
             OutboxFull: Too many messages for this destination lack a receipt.
             StoreError: The database can't be used.
             IdentityError: The identity can't be opened, or its certificate is not valid.
         """
-        data, media_type = payloads.encode(payload)
+        data, media_type = encode(payload)
         return self._database.add(
             db,
             data,
@@ -277,6 +279,7 @@ class Service:
             receipts=_asks_for_receipt(receipts, exchange),
         )
 
+    @watched
     async def send_async(
         self,
         db: object,
@@ -315,8 +318,8 @@ class Service:
             The `Message.id` that its receivers will see.
 
         Raises:
-            UsageError: An argument is invalid, or `db` is in autocommit mode and has no open
-                transaction.
+            UsageError: An argument is invalid, JSON would change the payload, or `db` is in
+                autocommit mode and has no open transaction.
             BatchTooLarge: The message has more than 1 MiB with its headers.
             OutboxFull: Too many messages for this destination lack a receipt.
             StoreError: The database can't be used.
@@ -325,7 +328,7 @@ class Service:
         Cancellation:
             The message may have been stored: roll the transaction back.
         """
-        data, media_type = payloads.encode(payload)
+        data, media_type = encode(payload)
         return await self._database.add_async(
             db,
             data,
@@ -508,18 +511,29 @@ class ServiceTransaction:
         self._block: Any = None
 
     def __enter__(self) -> Any:
-        self._block = self._database.transaction()
+        self._block = self._blocking()
         return self._block.__enter__()
 
     def __exit__(self, *error: object) -> None:
         self._block.__exit__(*error)
 
     async def __aenter__(self) -> Any:
-        self._block = self._database.transaction_async()
+        self._block = self._asynchronous()
         return await self._block.__aenter__()
 
     async def __aexit__(self, *error: object) -> None:
         await self._block.__aexit__(*error)
+
+    @contextmanager
+    def _blocking(self) -> Iterator[Any]:
+        with self._database.transaction() as db, requiring_await(db):
+            yield db
+
+    @asynccontextmanager
+    async def _asynchronous(self) -> AsyncIterator[Any]:
+        async with self._database.transaction_async() as db:
+            with requiring_await(db):
+                yield db
 
 
 def _sqlite_file(where: object) -> Path | None:

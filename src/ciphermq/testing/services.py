@@ -118,7 +118,10 @@ def _work_left(runners: dict[str, ServiceRunner], admin: sync.Client) -> Iterato
             if unsent:
                 yield f"{name} has not sent all to {to}: has the test named that identity?"
             elif (queue or to) in queues:
-                yield f"{name} lacks a receipt of {to}: is it among that handler's senders?"
+                yield (
+                    f"{name} lacks a receipt of {to}: that handler is failing, or doesn't have "
+                    f"{name} among its senders"
+                )
     for queue in queues:
         info = admin.queue_info(queue)
         if count := info["messages_ready"] + info["messages_unacked"]:

@@ -1,4 +1,4 @@
-"""Converts between payloads and the values that an application sends and handles."""
+"""Makes a handler's argument from a payload, as the handler's annotation asks."""
 
 from __future__ import annotations
 
@@ -7,36 +7,14 @@ import typing
 from collections.abc import Callable, Iterator
 from operator import attrgetter
 from types import UnionType
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import UsageError
-from ciphermq.protocol.message import Payload
 
 Decoder = Callable[[Message], Any]
-
-_JSON: Final = "application/json"
-
-
-def encode(value: object) -> tuple[Payload, str | None]:
-    """The payload for `value`, and its media type."""
-    if isinstance(value, str | bytes | bytearray | memoryview):
-        return value, None
-    try:
-        return msgspec.json.encode(value, enc_hook=_encode_model), _JSON
-    except (TypeError, ValueError, RecursionError, msgspec.EncodeError) as error:
-        raise UsageError(
-            f"this {type(value).__name__} can't be sent as JSON: send bytes, text, or a dataclass, "
-            "msgspec or pydantic object whose fields JSON can hold"
-        ) from error
-
-
-def _encode_model(value: Any) -> object:
-    if not hasattr(value, "model_dump_json"):
-        raise TypeError(f"JSON has no {type(value).__name__}")
-    return msgspec.Raw(value.model_dump_json(by_alias=True, round_trip=True))
 
 
 def decoder_for(annotation: Any) -> Decoder:

@@ -1,0 +1,114 @@
+"""Makes the payload for a value that a service sends, and refuses one that would arrive changed."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from ciphermq.errors import UsageError
+from ciphermq.protocol.message import Payload
+
+_JSON: Final = "application/json"
+_MASK: Final = b'"**********"'
+"""What pydantic writes for a secret."""
+
+
+class _NotPreserved(Exception):
+    """The receiver would get another value. The text says why, and doesn't quote the value."""
+
+
+def encode(value: object) -> tuple[Payload, str | None]:
+    """The payload for `value`, and its media type."""
+    if isinstance(value, str | bytes | bytearray | memoryview):
+        return value, None
+    name = type(value).__name__
+    try:
+        data = _dump(value)
+        _check(value, data, is_outermost=True)
+    except _NotPreserved as error:
+        raise UsageError(f"this {name} would not arrive as it is: {error}") from None
+    except (TypeError, ValueError, RecursionError, msgspec.EncodeError) as error:
+        raise UsageError(
+            f"this {name} can't be sent as JSON: send bytes, text, or a dataclass, "
+            "msgspec or pydantic object whose fields JSON can hold"
+        ) from error
+    return data, _JSON
+
+
+def _dump(value: Any) -> bytes:
+    if _is_pydantic(value):
+        return bytes(value.__pydantic_serializer__.to_json(value, by_alias=True, round_trip=True))
+    return _dump_part(value)
+
+
+def _dump_part(value: object) -> bytes:
+    """The JSON of a value inside another. msgspec writes each dataclass itself, without aliases."""
+    return msgspec.json.encode(value, enc_hook=_dump_model)
+
+
+def _dump_model(value: object) -> msgspec.Raw:
+    if not _is_pydantic(value):
+        raise TypeError(f"JSON has no {type(value).__name__}")
+    return msgspec.Raw(_dump(value))
+
+
+def _is_pydantic(value: object) -> bool:
+    return hasattr(type(value), "__pydantic_validator__") and (
+        hasattr(value, "model_dump") or dataclasses.is_dataclass(value)
+    )
+
+
+def _check(value: Any, data: bytes, *, is_outermost: bool = False) -> None:
+    """Raise `_NotPreserved` for a part of `value` that its JSON, in `data`, has changed."""
+    if isinstance(value, float):
+        if not math.isfinite(value) and b"null" in data:
+            raise _NotPreserved("JSON has no NaN and no infinity")
+    elif _is_pydantic(value):
+        own = data if is_outermost else _dump_part(value)
+        _check(fields := _fields(value), own)
+        _check_read_back(value, fields, own)
+    elif hasattr(value, "get_secret_value"):
+        if _MASK in data:
+            raise _NotPreserved(
+                f"pydantic writes a {type(value).__name__} as asterisks. Give the field a "
+                "`field_serializer` that returns `get_secret_value()`"
+            )
+    else:
+        for part in _parts(value):
+            if not isinstance(part, str | int):
+                _check(part, data)
+
+
+def _parts(value: Any) -> Iterable[object]:
+    if isinstance(value, list | tuple | set | frozenset):
+        return value
+    if isinstance(value, Mapping):
+        return value.values()
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.astuple(value)
+    if dataclasses.is_dataclass(value):
+        return [getattr(value, each.name, None) for each in dataclasses.fields(value)]
+    return ()
+
+
+def _fields(model: Any) -> object:
+    return model.__pydantic_serializer__.to_python(model, round_trip=True, warnings=False)
+
+
+def _check_read_back(model: Any, fields: object, data: bytes) -> None:
+    """Aliases, serialisers and validators can make a model read another value than it wrote."""
+    try:
+        again = model.__pydantic_validator__.validate_json(data)
+        # JSON doesn't keep the order of a set, and Python's values not the type of an `Any`.
+        is_same = _fields(again) == fields or _dump(again) == _dump(model)
+    except Exception:  # noqa: BLE001 - a validator may raise anything, and may quote the value
+        is_same = False
+    if not is_same:
+        raise _NotPreserved(
+            f"{type(model).__name__} reads other values from its own JSON. Check its aliases, "
+            'serialisers and validators, or send `model_dump(mode="json")`'
+        )
