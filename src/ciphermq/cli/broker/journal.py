@@ -202,7 +202,7 @@ def start_empty(
     a directory that has data. Run it as the broker's user.
 
     Clients then register their keys and declare their queues again by themselves. Until they have,
-    no other client can take these names, and senders wait.
+    no other client can take these names, and senders wait. Queues that were paused deliver again.
     """
     from ciphermq.server.storage import acceptance
 

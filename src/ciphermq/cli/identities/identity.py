@@ -49,7 +49,7 @@ def add(
     pin_source: tokens.PinSourceOption = "prompt",
     as_json: JsonOption = False,
 ) -> None:
-    """Make an identity where the CA is: certificate, keys, and all else that a client
+    """Make an identity on the CA's machine: a certificate, keys, and all else that a client
     needs."""
     from ciphermq.client.identity import enrol
     from ciphermq.crypto.pki import production

@@ -78,7 +78,7 @@ def enrol(
     passphrase_file: passphrases.CaPassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Choose whose certificates renew themselves. Without arguments, show that.
+    """Choose whose certificates renew themselves. Without arguments, show who is enrolled.
 
     An enrolled client or server asks well before its certificate expires, and `ca
     renew` answers. Whoever steals its key can do the same, until you revoke it.
@@ -202,8 +202,8 @@ def renew(
     passphrase_file: passphrases.CaPassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Collect the requests at the broker, renew those of enrolled holders, and publish their
-    certificates and a fresh CRL.
+    """Collect the requests at the broker, renew the certificates of enrolled clients and servers,
+    and publish them with a fresh CRL.
 
     `ciphermq service install renewal` runs this every hour. It writes what it did to
     ca/renewal.log. The exit status is 1 if a server failed, or an enrolled holder was refused.

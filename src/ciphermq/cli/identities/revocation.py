@@ -155,7 +155,8 @@ def crl(
         ),
     ] = None,
 ) -> None:
-    """Issue the next certificate revocation list (CRL), and copy it where it is needed here.
+    """Issue the next certificate revocation list (CRL), and install it for the broker and the
+    identities on this machine.
 
     The CRL is valid for as long as the issued certificates. With fewer --days a malicious
     broker can hide a revocation for that long at most, and a timer must run this command more

@@ -163,7 +163,7 @@ def retry(
     everything: Annotated[bool, typer.Option("--all", help="All that can be retried.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Have failed messages sent again, under their ids."""
+    """Send failed messages again, under the same ids."""
     if everything == bool(message_ids):
         raise UsageError("give the ids of messages, or --all")
     with _open(database) as outbox:
@@ -193,7 +193,7 @@ def cancel(
     message_ids: Annotated[list[str], typer.Argument(metavar="ID...", help="The messages' ids.")],
     as_json: JsonOption = False,
 ) -> None:
-    """Give up waiting or failed messages. An earlier attempt may still be delivered."""
+    """Discard waiting or failed messages. An earlier attempt may still be delivered."""
     with _open(database) as outbox:
         count = outbox.cancel(*message_ids)
     report(f"{counted(count, 'message')} cancelled", {"messages": count}, as_json=as_json)
