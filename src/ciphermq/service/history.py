@@ -99,22 +99,24 @@ class MessageHistory:
     def _lock(self) -> Operation[_Row | None]:
         """The row; None if another copy is a dead letter."""
         yield Sql(
-            "INSERT INTO ciphermq_service_attempts VALUES ($1::text, 0, 0, 0, '', 0)"
+            "INSERT INTO ciphermq_service_attempts VALUES ($1::text, 0, 0, 0, '', $2::bigint)"
             " ON CONFLICT (message) DO UPDATE SET at_ms = ciphermq_service_attempts.at_ms",
             self._key,
+            now_ms(),
         )
         (found,) = yield Sql(
             "SELECT failures, unfinished, rejected, last_copy, at_ms"
             " FROM ciphermq_service_attempts WHERE message = $1::text",
             self._key,
         )
-        if not (row := _Row(*found)).rejected:
+        if not (row := _Row(*found)).last_copy:  # the table grows only here
+            yield from prune()
+        if not row.rejected:
             return row
         return _Row() if row.last_copy == self._copy else None  # a redrive gives all attempts again
 
     def _reject(self, rejection: Settlement) -> Operation[Settlement]:
         yield from self._store(_Row(rejected=1))
-        yield from prune()
         return rejection
 
     def _store(self, row: _Row) -> Operation[None]:

@@ -350,10 +350,12 @@ class AckFlusher:
 
         They are requeued, since the broker may have taken the first delivery back. A receiver
         that retries in place is exclusive, and still has the first. It acks the copies, which
-        would otherwise use up their attempts during its retries, and become dead letters.
+        would otherwise use up their attempts during its retries, and become dead letters. But a
+        copy that is older than the one here may be a redrive, and a service discards the others.
         """
         held = self._by_batch.get(_batch_of(origin), ())
-        if any(each.on_requeue is not None for each in held):
+        is_older = any(origin.created_ms < each.origin.created_ms for each in held)
+        if not is_older and any(each.on_requeue is not None for each in held):
             delivery.ack(bits)
         elif origin.receipts:
             # A slow handler has made the sender send it again. That is no failed attempt.

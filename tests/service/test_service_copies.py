@@ -1,0 +1,67 @@
+"""What a service remembers of failed messages loses no redrive, and doesn't grow without bound."""
+
+from __future__ import annotations
+
+import threading
+
+from ciphermq import Message, Receipts, Service
+from ciphermq.client.receiving.receipts import ReceiptSender
+from support.services import Order, bill, billing_service, invoices, place, until
+
+
+def test_a_redrive_survives_a_copy_that_waits_for_its_key(file, broker, monkeypatch):
+    service, repaired = billing_service(), threading.Event()
+    admin = broker.connect_sync("admin")
+    shop = Service("shop", database=file, receipts=Receipts(resend_after=0.1, max_attempts=None))
+    calls: list[int] = []
+
+    @service.handler(senders="shop", key=lambda order: "one key")
+    def handle(order: Order, db, message: Message):
+        calls.append(order.id)
+        if repaired.is_set():
+            bill(order, db)
+        elif order.id == 1:
+            message.reject()
+        else:
+            message.release(0.05)
+
+    def queued(name: str) -> tuple[int, int]:
+        info = admin.queue_info(name)
+        return info["messages_ready"], info["messages_unacked"]
+
+    # The queue gets message 1, message 2, and then copies of message 1.
+    monkeypatch.setattr(ReceiptSender, "note", lambda *_: None)
+    broker.run(shop, database=file.with_name("shop.db"))
+    place(shop, 1, 2)
+    until(lambda: queued("billing")[0] >= 3)
+    shop.stop()
+    until(lambda: shop._runner is None)
+    broker.run(service, database=file)
+    until(lambda: 2 in calls and queued("billing") == (0, 2))
+
+    assert admin.redrive("dead.billing") == 1
+    before = len(calls)
+    until(lambda: len(calls) > before + 2)
+    repaired.set()
+    until(lambda: invoices(service) == [1, 2])
+
+
+def test_old_rows_are_deleted_without_a_restart_or_a_rejection(where, broker, shop):
+    """A failing message that expires, or is purged, leaves its row behind."""
+    service, calls = billing_service(), []
+
+    @service.handler(senders="shop")
+    def handle(order: Order, db, message: Message):
+        calls.append(order.id)
+        if calls == [1, 2]:
+            message.nack()
+
+    broker.run(service, database=where)
+    place(shop, 1)
+    broker.wait_until_idle()
+    with service.transaction() as db:
+        db.execute("INSERT INTO ciphermq_service_attempts VALUES ('gone', 1, 0, 0, '', 1)")
+    place(shop, 2)
+    broker.wait_until_idle()
+    with service.transaction() as db:
+        assert ("gone",) not in list(db.execute("SELECT message FROM ciphermq_service_attempts"))
