@@ -188,6 +188,38 @@ async def test_the_commands_inspect_retry_and_cancel(
     assert not (tmp_path / "mistyped.db").exists()
 
 
+async def assert_status_lists_a_refused_batch(
+    alice: Client, outbox: Any, where: object, oldest_id: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with alice.relay(outbox) as relay:
+        await until(lambda: relay._active is not None and relay._active.paused.errors)
+    capsys.readouterr()
+    assert run(["outbox", "status", str(where), "--json"]) == 0
+    (listed,) = json.loads(capsys.readouterr().out)["destinations"]
+    assert (listed["routing_key"], listed["count"], listed["oldest_id"]) == ("typo", 1, oldest_id)
+
+
+@pytest.mark.parametrize("receipts", [False, True])
+async def test_status_lists_a_mistyped_queue(
+    alice: Client,
+    bob: Client,
+    make_outbox: MakeOutbox,
+    capsys: pytest.CaptureFixture[str],
+    receipts: bool,
+) -> None:
+    stored = make_outbox(receipts=receipts)
+    sent = stored.add(b"1", queue="typo")
+    await assert_status_lists_a_refused_batch(alice, stored.outbox, stored.where, sent, capsys)
+
+
+async def test_status_lists_a_mistyped_queue_of_a_plaintext_outbox(
+    alice: Client, bob: Client, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    with Outbox(where := tmp_path / "outbox.db") as outbox:
+        outbox.add(b"1", to="bob", queue="typo")
+        await assert_status_lists_a_refused_batch(alice, outbox, where, "", capsys)
+
+
 async def test_send_encrypts_its_outbox(
     broker: Broker, deployment: Deployment, bob: Client, tmp_path: Path
 ) -> None:

@@ -60,7 +60,7 @@ def read_status(now_ms: int) -> Operation[OutboxStatus]:
 
 
 class RouteBacklog(msgspec.Struct, frozen=True):
-    """The messages of one route that are not sealed yet, or that lack a receipt."""
+    """The messages of one route that are not confirmed yet, or that lack a receipt."""
 
     receivers: tuple[str, ...]
     exchange: str
@@ -73,11 +73,14 @@ class RouteBacklog(msgspec.Struct, frozen=True):
 def read_backlogs() -> Operation[list[RouteBacklog]]:
     """The backlog of each route, the one with the oldest message first."""
     rows = yield Sql(
-        "SELECT DISTINCT w.seq, receivers, exchange, routing_key, total, w.id, unsettled"
-        " FROM (SELECT min(seq) AS oldest, sum(count - settled)::bigint AS total"
-        "  FROM ciphermq_outbox_waiting WHERE again_ms >= 0 GROUP BY route) t"
-        " JOIN ciphermq_outbox_waiting w ON w.seq = oldest"
-        " JOIN ciphermq_outbox_route r ON r.id = w.route ORDER BY w.seq"
+        "SELECT DISTINCT oldest, receivers, exchange, routing_key, total, w.id, unsettled"
+        " FROM (SELECT route, coalesce(min(seq), 0) AS oldest, sum(count)::bigint AS total"
+        "  FROM (SELECT route, seq, count - settled AS count FROM ciphermq_outbox_waiting"
+        # Rows of plaintext are deleted when they are sealed.
+        "   UNION ALL SELECT route, NULL, count FROM ciphermq_outbox_sealed WHERE kept = '') u"
+        "  GROUP BY route) t"
+        " JOIN ciphermq_outbox_route r ON r.id = t.route"
+        " LEFT JOIN ciphermq_outbox_waiting w ON w.seq = oldest ORDER BY oldest"
     )
     found = []
     for _, to, exchange, key, count, base, unsettled in rows:
