@@ -16,7 +16,7 @@ import ciphermq
 from ciphermq import Client, Inbox, Outbox, Receipts, verify_receipt
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq.client.outbox import capacity
+from ciphermq.client.outbox import capacity, relay_receipts
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.receipts import ReceiptSender
 from ciphermq.crypto import receipts
@@ -304,6 +304,37 @@ async def test_after_the_brokers_data_is_lost_all_goes_again_at_once(
         async with Worker(bob, inbox) as worker:
             await relay.drained(TIMEOUT)
     assert [message_id for message_id, _ in worker.handled] == sent
+
+
+@pytest.mark.embedded_only("it deletes the broker's directory")
+async def test_what_is_added_while_the_broker_is_down_follows_what_it_has_lost(
+    broker: Broker,
+    alice: Client,
+    bob: Client,
+    inbox: Inbox,
+    make_outbox: MakeOutbox,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(relay_receipts, "_REVIEWED_TOGETHER", 1)  # fewer than there are routes
+    monkeypatch.setattr("ciphermq.client.outbox.relay.OUTBOX_HOLD", 0.05)  # bob may be late
+    stored = make_outbox(receipts=NEVER_AGAIN)
+    routes: list[dict[str, Any]] = [{}, {"queue": "bob"}]
+    lost = [stored.add(b"lost", **route) for route in routes]
+    async with alice.relay(stored.outbox) as relay:
+        await until(lambda: relay.confirmed == 2)
+        await broker.stop()
+        await until(lambda: alice._context.connection.current is None)
+        later = [stored.add(b"later", **route) for route in routes]
+        rounds = relay._round
+        await until(lambda: relay._round > rounds + 5)
+        shutil.rmtree(broker.settings.storage.directory)
+        await broker.start()
+        await bob.register_key()
+        async with Worker(bob, inbox) as worker:
+            await relay.drained(TIMEOUT)
+    handled = [message_id for message_id, _ in worker.handled]
+    for pair in zip(lost, later, strict=True):
+        assert tuple(each for each in handled if each in pair) == pair
 
 
 async def test_a_long_queue_gets_only_probes_and_in_the_end_all_is_reported(

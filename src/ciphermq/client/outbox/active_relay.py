@@ -181,11 +181,18 @@ class ActiveRelay:
         if looks and not self.closing:
             if await self.tracker.notice_loss():
                 self.paused.until.clear()
+                await self._review()
+                while self.tracker.is_reviewing:  # no route's new messages may go first
+                    await self._review()
             await self._expire_held()
             await self._admit_retries()
         worked = await self._send_sealed()
         if looks and not self.closing:
-            worked = await self._seal_waiting() or worked
+            if self.tracker.may_have_missed_loss:
+                # The publisher would send a new batch as it connects, ahead of the lost ones.
+                await self._in_thread(self._rows.database.renew)
+            else:
+                worked = await self._seal_waiting() or worked
         if self.polls.is_busy(self._loop.time()) and not (awaited or self.closing or self._failed):
             return worked
         return worked or await self.save_results()
@@ -198,11 +205,14 @@ class ActiveRelay:
             return
         self._rounds_behind = 0
         if self.tracker.is_review_due:
-            if self.tracker.has_arrivals:  # their messages must not count as overdue
-                await self.save_results()
-            for route, count, error in await self.tracker.review(self._is_held):
-                self._fail(route, error, pause=False, messages=count)
+            await self._review()
         self.paused.resume(self._loop.time())
+
+    async def _review(self) -> None:
+        if self.tracker.has_arrivals:  # their messages must not count as overdue
+            await self.save_results()
+        for route, count, error in await self.tracker.review(self._is_held):
+            self._fail(route, error, pause=False, messages=count)
 
     async def keep_up(self) -> bool:
         """Make sure that no message depends on a key that may be deleted, or on a time from a wrong

@@ -30,6 +30,7 @@ from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.receipt import MAX_RECEIPT
 
 if TYPE_CHECKING:
+    from ciphermq.client.connection.broker_connection import BrokerConnection
     from ciphermq.client.receiving.messages import Message
     from ciphermq.client.receiving.receiver import Receiver
 
@@ -84,6 +85,8 @@ class ReceiptTracker:
         self._in_thread = in_thread
         self._policy = policy
         self._store = state.store
+        self._compared: BrokerConnection | None = None
+        """The last connection whose store was compared with `_store`."""
         self._wake = wake
         self._queue = ids.receipt_queue(client.context.name, state.token)
         self._loop = asyncio.get_running_loop()
@@ -126,7 +129,7 @@ class ReceiptTracker:
     async def notice_loss(self) -> bool:
         """If the broker has another store, have all that awaits a receipt sent again, and return
         True."""
-        connection = self._context.connection.current
+        connection = self._compared = self._context.connection.current
         store = connection.hello.store_id.encode().hex() if connection is not None else ""
         if not self.started or store in ("", self._store):
             return False
@@ -137,8 +140,21 @@ class ReceiptTracker:
         self._store, self._review_at = store, 0.0
         if lost:
             self._declared = False
+            self._overdue.clear()  # the next review must find all routes
             _log.warning("the broker has another store: messages without a receipt are sent again")
         return lost
+
+    @property
+    def may_have_missed_loss(self) -> bool:
+        """Whether a batch that is sealed now may reach a store that `notice_loss` has not seen."""
+        if not self.started or self._context.connection.closed:  # then sending ends the relay
+            return False
+        return self._compared is None or self._compared is not self._context.connection.current
+
+    @property
+    def is_reviewing(self) -> bool:
+        """Whether the last `review` has left routes for the next."""
+        return bool(self._overdue)
 
     @property
     def has_arrivals(self) -> bool:
@@ -148,7 +164,7 @@ class ReceiptTracker:
     @property
     def is_review_due(self) -> bool:
         """Whether `review` would look at the tables now."""
-        return self.started and (bool(self._overdue) or self._loop.time() >= self._review_at)
+        return self.started and (self.is_reviewing or self._loop.time() >= self._review_at)
 
     @contextmanager
     def saving(self) -> Iterator[Operation[None]]:
