@@ -6,6 +6,7 @@ Steps that use the database block, so an async call makes them in a thread. They
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -27,7 +28,7 @@ from ciphermq.errors import (
 )
 from ciphermq.service.database import ServiceDatabase, is_unavailable
 from ciphermq.service.handlers import HandlerDefinition
-from ciphermq.service.history import MessageHistory
+from ciphermq.service.history import CrashIsolation, MessageHistory
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.settlements import Disposition, HandlerMessage, Settlement
 from ciphermq.service.unawaited import requiring_await
@@ -47,6 +48,7 @@ class Attempts:
         handler: HandlerDefinition,
         database: ServiceDatabase,
         metrics: ServiceMetrics,
+        isolation: CrashIsolation,
         on_error: Callable[[Exception], object],
     ) -> None:
         self.running: dict[Message, float] = {}
@@ -54,6 +56,7 @@ class Attempts:
         self._handler = handler
         self._database = database
         self._metrics = metrics
+        self._isolation = isolation
         self._on_error = on_error
 
     def call(self, inbox: Any, delivered: Message) -> None:
@@ -83,7 +86,7 @@ class Attempts:
             with self._measured(message):
                 payload = self._decode(message)
                 async with self._database.handling_async(inbox, message) as db:
-                    with requiring_await(db):
+                    with requiring_await(db), _failing_if_cancelled():
                         _before_commit(message, await self._invoke(payload, db, message))
         except Exception as error:  # noqa: BLE001 - `_end` raises what is not the message's fault
             (await in_thread(self._end, inbox, message, error)).apply(delivered)
@@ -144,7 +147,7 @@ class Attempts:
             # A broker that has lost its data gets a whole backlog again, which needs no writes.
             if not (message.redelivered or database.update_history(history.exists())):
                 return None
-            instead = database.update_history(history.begin(self._handler.timeout))
+            instead = database.update_history(history.begin(self._handler.timeout, self._isolation))
         return None if instead is None else self._noted(message, instead)
 
     def _end(self, inbox: object, message: HandlerMessage, error: Exception) -> Settlement:
@@ -207,6 +210,17 @@ def _no_exit() -> Iterator[None]:
         yield
     except SystemExit as error:
         raise UsageError("the handler called `sys.exit`: to end a service, call `stop`") from error
+
+
+@contextmanager
+def _failing_if_cancelled() -> Iterator[None]:
+    """Count it as a failure if only something that the handler awaits is cancelled."""
+    try:
+        yield
+    except asyncio.CancelledError as error:
+        if (task := asyncio.current_task()) is None or task.cancelling():
+            raise
+        raise RuntimeError("the handler awaited something that was cancelled") from error
 
 
 @contextmanager

@@ -7,9 +7,10 @@ end it, and replicas take turns. A message that succeeds at its first delivery g
 
 from __future__ import annotations
 
+import threading
 from typing import Final, NamedTuple
 
-from ciphermq._common import limits
+from ciphermq._common import clock, limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.receiving.messages import Message
@@ -46,11 +47,34 @@ class _Row(NamedTuple):
     at_ms: int = 0
 
 
+class CrashIsolation:
+    """Lets a process run only one of the messages that have often been in a crash.
+
+    Otherwise a slow message would be retried beside the poison message each time, and be rejected
+    with it. The broker isolates them only within one queue. Threads may share this.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._running: Message | None = None
+        self._until = 0.0
+
+    def admits(self, message: Message, timeout: float) -> bool:
+        """Whether this message may run now. If so, no other may until it is settled, or until its
+        timeout: a receiver that fails leaves its messages unsettled."""
+        with self._lock:
+            now = clock.source.monotonic()
+            if self._running is None or self._running.settled or now > self._until:
+                self._running, self._until = message, now + timeout
+            return self._running is message
+
+
 class MessageHistory:
     """The operations on the row of one delivered copy. Each needs a transaction of its own."""
 
     def __init__(self, queue: str, message: Message) -> None:
         origin = message.origin
+        self._message = message
         self._key = f"{queue} {message.sender} {message.id} {origin.digest[:8].hex()}"
         self._copy = (origin.carrier or origin).batch_id.hex()
         self._max_tries = origin.max_tries or limits.MAX_TRIES
@@ -60,14 +84,14 @@ class MessageHistory:
         find = "SELECT 1 FROM ciphermq_service_attempts WHERE message = $1::text"
         return bool((yield Sql(find, self._key)))
 
-    def begin(self, timeout: float) -> Operation[Settlement | None]:
+    def begin(self, timeout: float, isolation: CrashIsolation) -> Operation[Settlement | None]:
         """Record that a call begins, or return what to do instead."""
         if (row := (yield from self._lock())) is None:
             return Settlement(Disposition.DISCARD)
         exhausted = row.unfinished >= self._max_tries
         is_other = row.last_copy not in ("", self._copy)
+        pause = _backoff(row.failures + row.unfinished)
         if is_other or row.unfinished:  # this delivery has had no back-off
-            pause = _backoff(row.failures + row.unfinished)
             # The other copy's last call may still succeed.
             longest = pause + (timeout if exhausted and is_other else 0)
             left = longest - (now_ms() - row.at_ms) / 1000
@@ -75,6 +99,9 @@ class MessageHistory:
                 return Settlement(Disposition.RELEASE, min(left, pause))
         if exhausted:
             return (yield from self._reject(Settlement(Disposition.REJECT, reason="timeout")))
+        is_suspect = row.unfinished >= max(self._max_tries // 2, 1)
+        if is_suspect and not isolation.admits(self._message, timeout):
+            return Settlement(Disposition.RELEASE, pause)
         yield from self._store(row._replace(unfinished=row.unfinished + 1))
         return None
 

@@ -20,6 +20,7 @@ from ciphermq.service.advice import keep_advising
 from ciphermq.service.attempts import Attempts
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handlers import HandlerDefinition, is_async
+from ciphermq.service.history import CrashIsolation
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.unawaited import requiring_await
 from ciphermq.service.waiting import is_temporary, retrying
@@ -51,9 +52,13 @@ class ServiceRunner:
         self._loop = asyncio.get_running_loop()
         self.opened: asyncio.Future[None] = self._loop.create_future()
         """Done once the application can use the database."""
+        isolation = CrashIsolation()
         self._workers = [
             QueueWorker(
-                each, Attempts(each, database, self.metrics, self._failed), database, self.metrics
+                each,
+                Attempts(each, database, self.metrics, isolation, self._failed),
+                database,
+                self.metrics,
             )
             for each in handlers
         ]
