@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import uuid
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Annotated, Any, Literal
@@ -124,6 +126,18 @@ def test_a_value_that_would_arrive_changed_is_not_sent(value, cause):
 def test_what_a_model_leaves_to_json_is_sent():
     data, _ = encode(Varied(tags={8, 0, 16}, extra=(1, 2), local="stays here"))
     assert Varied.model_validate_json(data) == Varied(tags={0, 8, 16}, extra=[1, 2])
+
+
+def test_the_order_of_a_set_refuses_no_value():
+    for tags in itertools.permutations((0, 7, 8, 15, 16)):
+        data, _ = encode(Varied(tags=set(tags), extra=uuid.UUID(int=1)))
+        assert Varied.model_validate_json(data).tags == set(tags)
+
+
+def test_no_warning_quotes_a_value(recwarn):
+    with pytest.raises(UsageError):
+        encode(Varied.model_construct(dose="s3cret"))
+    assert not [each for each in recwarn if "s3cret" in str(each.message)]
 
 
 def swapped(order: Order, message, db): ...

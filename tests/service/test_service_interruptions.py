@@ -8,6 +8,8 @@ import signal
 import subprocess
 import sys
 
+import pytest
+
 from support.services import Order, billing_service, dead_letters, place, until
 
 MODULE = """
@@ -61,12 +63,17 @@ def test_a_crash_rejects_no_message_of_another_queue(tmp_path, database, broker,
     assert statuses() == ["rejected", "done"]
 
 
-def test_a_handler_that_awaits_a_cancelled_task_has_failed(database, broker, shop):
+@pytest.mark.parametrize("exits", [False, True])
+def test_an_async_handler_that_exits_or_awaits_a_cancelled_task_has_failed(
+    exits, database, broker, shop
+):
     service, calls = billing_service(), []
 
     @service.handler(senders="shop")
     async def handle(order: Order, db):
         calls.append(order.id)
+        if exits:
+            sys.exit(0)
         (cancelled := asyncio.get_running_loop().create_future()).cancel()
         await cancelled
 

@@ -86,7 +86,7 @@ class Attempts:
             with self._measured(message):
                 payload = self._decode(message)
                 async with self._database.handling_async(inbox, message) as db:
-                    with requiring_await(db), _failing_if_cancelled():
+                    with requiring_await(db), _no_exit(), _failing_if_cancelled():
                         _before_commit(message, await self._invoke(payload, db, message))
         except Exception as error:  # noqa: BLE001 - `_end` raises what is not the message's fault
             (await in_thread(self._end, inbox, message, error)).apply(delivered)

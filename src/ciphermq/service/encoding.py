@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
@@ -41,7 +42,9 @@ def encode(value: object) -> tuple[Payload, str | None]:
 
 def _dump(value: Any) -> bytes:
     if _is_pydantic(value):
-        return bytes(value.__pydantic_serializer__.to_json(value, by_alias=True, round_trip=True))
+        write = value.__pydantic_serializer__.to_json
+        # pydantic's warnings quote values.
+        return bytes(write(value, by_alias=True, round_trip=True, warnings=False))
     return _dump_part(value)
 
 
@@ -103,8 +106,8 @@ def _check_read_back(model: Any, fields: object, data: bytes) -> None:
     """Aliases, serialisers and validators can make a model read another value than it wrote."""
     try:
         again = model.__pydantic_validator__.validate_json(data)
-        # JSON doesn't keep the order of a set, and Python's values not the type of an `Any`.
-        is_same = _fields(again) == fields or _dump(again) == _dump(model)
+        # A field of type `Any` comes back as JSON has it: a UUID as text, say.
+        is_same = _fields(again) == fields or _content(again) == _content(model)
     except Exception:  # noqa: BLE001 - a validator may raise anything, and may quote the value
         is_same = False
     if not is_same:
@@ -112,3 +115,16 @@ def _check_read_back(model: Any, fields: object, data: bytes) -> None:
             f"{type(model).__name__} reads other values from its own JSON. Check its aliases, "
             'serialisers and validators, or send `model_dump(mode="json")`'
         )
+
+
+def _content(model: object) -> object:
+    return _unordered(msgspec.json.decode(_dump(model)))
+
+
+def _unordered(value: object) -> object:
+    """Decoded JSON without the order of its arrays, in which equal sets can differ."""
+    if isinstance(value, dict):
+        return frozenset((key, _unordered(each)) for key, each in value.items())
+    if isinstance(value, list):
+        return frozenset(Counter(map(_unordered, value)).items())
+    return value
