@@ -254,7 +254,7 @@ async def test_messages_behind_a_hung_handler_use_no_attempts(bob: Client, max_t
 
 
 async def hang_then_fail(message: Message, seen: list[str]) -> None:
-    """Outlast an ack timeout of 0.3 s in both slots. One returns early, and the other fails late."""
+    """Outlast an ack timeout of 0.3 s in both slots. One returns early, the other fails late."""
     seen.append(message.text)
     if seen.count(message.text) == 1:
         await asyncio.sleep(3 if message.text == "a1" else 1.5)
