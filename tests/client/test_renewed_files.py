@@ -213,3 +213,14 @@ async def test_a_disk_that_fails_once_does_not_end_the_hourly_check(
         lock.rmdir()
         while alice.identity.verifier.crl_number != 2:
             await asyncio.sleep(0.01)
+
+
+def test_the_brokers_crl_displaces_no_newer_one_that_was_copied_by_hand(
+    deployment: Deployment, alice: Identity
+) -> None:
+    former = alice.verifier.revocation_lists[0].der
+    deployment.authority.issue_crl(now_ms=now_ms())
+    (alice.path / files.CRL).write_bytes((deployment.ca_dir / REVOCATION_LIST).read_bytes())
+    alice.install_crl(former)
+    alice.refresh()
+    assert alice.verifier.crl_number == 2
