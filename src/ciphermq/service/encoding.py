@@ -29,7 +29,7 @@ def encode(value: object) -> tuple[Payload, str | None]:
     name = type(value).__name__
     try:
         data = _dump(value)
-        _check(value, data, is_outermost=True)
+        _check(value, _marks(data), data)
     except _NotPreserved as error:
         raise UsageError(f"this {name} would not arrive as it is: {error}") from None
     except (TypeError, ValueError, RecursionError, msgspec.EncodeError) as error:
@@ -65,17 +65,25 @@ def _is_pydantic(value: object) -> bool:
     )
 
 
-def _check(value: Any, data: bytes, *, is_outermost: bool = False) -> None:
-    """Raise `_NotPreserved` for a part of `value` that its JSON, in `data`, has changed."""
+def _marks(data: bytes) -> set[bytes]:
+    """Which replacements for a value this JSON has."""
+    return {each for each in (b"null", _MASK) if each in data}
+
+
+def _check(value: Any, marks: set[bytes], data: bytes | None = None) -> None:
+    """Raise `_NotPreserved` for a part of `value` that JSON has changed.
+
+    `marks`: those of the JSON around it. `data`: its own JSON, if it is the outermost value.
+    """
     if isinstance(value, float):
-        if not math.isfinite(value) and b"null" in data:
+        if not math.isfinite(value) and b"null" in marks:
             raise _NotPreserved("JSON has no NaN and no infinity")
     elif _is_pydantic(value):
-        own = data if is_outermost else _dump_part(value)
-        _check(fields := _fields(value), own)
+        own = data or _dump_part(value)
+        _check(fields := _fields(value), _marks(own))
         _check_read_back(value, fields, own)
     elif hasattr(value, "get_secret_value"):
-        if _MASK in data:
+        if _MASK in marks:
             raise _NotPreserved(
                 f"pydantic writes a {type(value).__name__} as asterisks. Give the field a "
                 "`field_serializer` that returns `get_secret_value()`"
@@ -83,7 +91,7 @@ def _check(value: Any, data: bytes, *, is_outermost: bool = False) -> None:
     else:
         for part in _parts(value):
             if not isinstance(part, str | int):
-                _check(part, data)
+                _check(part, marks)
 
 
 def _parts(value: Any) -> Iterable[object]:
