@@ -1,6 +1,7 @@
 """From an order's transaction to its invoice's, beside Procrastinate. Part of `bench.transactions`.
 
-Each system has a database of its own, and runs alone. Times are PostgreSQL's, from the order's
+Each system has a database of its own, and runs alone. The systems take turns in each round, so that
+a change in the machine's speed affects all of them. Times are PostgreSQL's, from the order's
 ``BEGIN`` to the invoice's ``INSERT``. Statements are counted by pg_stat_statements, which omits
 those inside Procrastinate's functions and triggers.
 """
@@ -9,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import itertools
 import os
 import statistics
 import time
@@ -27,6 +29,8 @@ from ciphermq.testing.processes import TemporaryDeployment, descendants
 PACE: Final = 50
 PRODUCERS: Final = 8
 _STALLED: Final = 120.0
+_FIRST_IDS: Final = itertools.count(step=1 << 32)
+"""The systems share a queue, so a worker may get another's last message again."""
 
 Role = Callable[[ends.Shop], Any]
 
@@ -103,34 +107,64 @@ _STATEMENTS: Final = """
 class _Run:
     """The measurements of one system."""
 
-    def __init__(self, db: Any, producers: Sequence[queue.Process]) -> None:
+    def __init__(
+        self, db: Any, system: System, shop: ends.Shop, processes: Sequence[queue.Process]
+    ) -> None:
         self._db = db
-        self._producers = producers
+        self._system = system
+        self._shop = shop
+        self._worker, self._relay, *self._producers = self._processes = processes
         self._orders = range(0)
         """The ids of the latest orders."""
 
     def delivered(self, count: int) -> dict[str, float]:
         """Measure while relay and worker run."""
-        paced = max(2, count // 8)
-        statements, cpu = self._number(_STATEMENTS), _cpu()
-        self.end_to_end(paced, rate=PACE)
-        found = {
-            "paced_cpu_us": _cpu_us_since(cpu) / paced,
-            "statements": (self._number(_STATEMENTS) - statements) / paced,
-        }
-        times = self._db.execute(f"SELECT extract(epoch FROM i.at - o.at) {self._invoiced}")
-        found |= machine.percentiles([float(row[0]) for row in times])
+        system = self._system
+        self._enter(system.worker, self._worker)
+        if system.relay is not None:
+            self._enter(system.relay, self._relay)
+        self._enter(system.running_producer or system.producer, self._producers[0])
+        self.end_to_end(PRODUCERS)  # the first messages open keys and check tables
+        found = {"idle": self.idle(min(2.0, count / 500))} | self.paced(max(2, count // 8))
         cpu = _cpu()
-        return found | {"one": self.end_to_end(count), "cpu_us": _cpu_us_since(cpu) / count}
+        found |= {"one": self.end_to_end(count), "cpu_us": _cpu_us_since(cpu) / count}
+        self._enter(system.running_producer or system.producer, *self._producers[1:])
+        self.end_to_end(PRODUCERS, PRODUCERS)
+        found["eight"] = self.end_to_end(count, PRODUCERS)
+        self._leave()
+        return found
 
     def alone(self, count: int) -> dict[str, float]:
         """Measure while nothing takes the messages."""
+        self._enter(self._system.producer, *self._producers)
+        self.produce(PRODUCERS, PRODUCERS)
         cpu = _cpu()
-        return {
+        found = {
             "one_alone": self.produce(count),
             "alone_cpu_us": _cpu_us_since(cpu) / count,
             "eight_alone": self.produce(count, PRODUCERS),
         }
+        self._leave()
+        return found
+
+    def _enter(self, role: Role, *processes: queue.Process) -> None:
+        for each in processes:
+            each.ask("enter", role, self._shop)
+
+    def _leave(self) -> None:
+        for each in self._processes:
+            each.ask("leave")
+
+    def paced(self, count: int) -> dict[str, float]:
+        """Measure messages that travel alone."""
+        statements, cpu = self._number(_STATEMENTS), _cpu()
+        self.end_to_end(count, rate=PACE)
+        found = {
+            "paced_cpu_us": _cpu_us_since(cpu) / count,
+            "statements": (self._number(_STATEMENTS) - statements) / count,
+        }
+        times = self._db.execute(f"SELECT extract(epoch FROM i.at - o.at) {self._invoiced}")
+        return found | machine.percentiles([float(row[0]) for row in times])
 
     def idle(self, seconds: float) -> float:
         """Statements a second, once the last receipts are through."""
@@ -141,7 +175,8 @@ class _Run:
 
     def produce(self, count: int, producers: int = 1, rate: int = 0) -> float:
         """Commit orders, and return how many a second."""
-        orders = self._orders = range(self._orders.stop, self._orders.stop + count)
+        first = next(_FIRST_IDS)
+        orders = self._orders = range(first, first + count)
 
         def share(number: int) -> None:
             self._producers[number].ask("produce", orders[number::producers], rate)
@@ -190,25 +225,37 @@ def measure(
 
     alice, bob = (stage.deployment.identity(name) for name in ("alice", "bob"))
     stage.register("bob")
-    found = {}
+    count = max(PRODUCERS, options.messages // 1000)
     with ExitStack() as stack:
         processes = [queue.Process(ends.serve) for _ in range(PRODUCERS + 2)]
         for each in processes:
             stack.callback(each.kill)
+        runs = {}
         for name in filter(SYSTEMS.__contains__, options.parts):
             system = SYSTEMS[name]
             asyncio.run(postgres.execute(f"CREATE DATABASE {name}"))
+            stack.callback(_drop, postgres, name)
             settings = {"prepare": True} if system.prepare else {}
             shop = ends.Shop(f"{server}/{name}", alice, bob, settings)
-            with psycopg.connect(shop.database, autocommit=True) as db:
-                _create_tables(db, shop, options.stored if system.filled else 0)
-                rounds = _rounds(db, system, shop, processes, options)
-            asyncio.run(postgres.execute(f"DROP DATABASE {name} WITH (FORCE)"))
-            found[name] = {
-                line: round(statistics.median(each[line] for each in rounds if line in each), 1)
-                for line in _LINES
-            }
-    return found
+            db = stack.enter_context(psycopg.connect(shop.database, autocommit=True))
+            _create_tables(db, shop, options.stored if system.filled else 0)
+            runs[name] = _Run(db, system, shop, processes)
+        rounds: dict[str, list[dict[str, float]]] = {name: [] for name in runs}
+        # `alone` comes last, since it leaves its messages waiting.
+        for step in (_Run.delivered, _Run.alone):
+            for _, name in itertools.product(range(options.rounds), runs):
+                rounds[name].append(step(runs[name], count))
+    return {
+        name: {
+            line: round(statistics.median(each[line] for each in found if line in each), 1)
+            for line in _LINES
+        }
+        for name, found in rounds.items()
+    }
+
+
+def _drop(postgres: Postgres, database: str) -> None:
+    asyncio.run(postgres.execute(f"DROP DATABASE {database} WITH (FORCE)"))
 
 
 def _create_tables(db: Any, shop: ends.Shop, stored: int) -> None:
@@ -220,37 +267,6 @@ def _create_tables(db: Any, shop: ends.Shop, stored: int) -> None:
         db.execute(_FILL.format(count=stored))
         db.execute("VACUUM ANALYZE")  # or autovacuum would, during the measurements
     db.execute("CHECKPOINT")
-
-
-def _rounds(
-    db: Any,
-    system: System,
-    shop: ends.Shop,
-    processes: Sequence[queue.Process],
-    options: argparse.Namespace,
-) -> list[dict[str, float]]:
-    worker, relay, *producers = processes
-    run, rounds = _Run(db, producers), range(options.rounds)
-    count = max(PRODUCERS, options.messages // 1000)
-    worker.ask("enter", system.worker, shop)
-    if system.relay is not None:
-        relay.ask("enter", system.relay, shop)
-    producers[0].ask("enter", system.running_producer or system.producer, shop)
-    run.end_to_end(PRODUCERS)  # the first messages open keys and check tables
-    found = [{"idle": run.idle(min(4.0, count / 500))}, *(run.delivered(count) for _ in rounds)]
-    for each in producers[1:]:
-        each.ask("enter", system.running_producer or system.producer, shop)
-    run.end_to_end(PRODUCERS, PRODUCERS)
-    found += [{"eight": run.end_to_end(count, PRODUCERS)} for _ in rounds]
-    for each in processes:
-        each.ask("leave")
-    for each in producers:
-        each.ask("enter", system.producer, shop)
-    run.produce(PRODUCERS, PRODUCERS)
-    found += [run.alone(count) for _ in rounds]
-    for each in producers:
-        each.ask("leave")
-    return found
 
 
 def lines(found: dict[str, dict[str, float]]) -> list[str]:

@@ -139,7 +139,8 @@ async def procrastinate_worker(shop: Shop) -> AsyncIterator[None]:
     app = _procrastinate(shop)
     app.task(name="bill")(bill)
     async with await shop.connect("billing") as db, app.open_async():
-        await app.schema_manager.apply_schema_async()
+        if not await app.check_connection_async():  # whether its tables are there
+            await app.schema_manager.apply_schema_async()
         async with _running(app.run_worker_async(install_signal_handlers=False)):
             yield
 
