@@ -36,6 +36,8 @@ DRIVERS: Final = ("psycopg", "asyncpg")
 MANY: Final = 100
 _RATES: Final = ("without", "with_outbox", "relay", "with_inbox")
 _PARTS: Final = (*orders.SYSTEMS, "drivers")
+_SETTINGS: Final = {"shared_preload_libraries": "pg_stat_statements", "max_connections": "100"}
+"""Each of eight services has several connections."""
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -56,7 +58,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _parts(text: str) -> tuple[str, ...]:
-    found = tuple(text.split(","))
+    found = tuple(dict.fromkeys(text.split(",")))
     if unknown := set(found) - set(_PARTS):
         choices = ", ".join(_PARTS)
         raise argparse.ArgumentTypeError(f"no part {min(unknown)!r}: choose from {choices}")
@@ -69,7 +71,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     counts = {1: max(1, options.messages // 250), MANY: max(1, options.messages // 25 // MANY)}
     rounds: dict[tuple[str, int], list[dict[str, float]]] = {}
     with (
-        v1.database(shared_preload_libraries="pg_stat_statements") as postgres,
+        v1.database(**_SETTINGS) as postgres,
         TemporaryDeployment(directory / "stage", ["alice", "bob"], port=free_port()) as stage,
     ):
         stage.broker()
