@@ -22,6 +22,7 @@ from ciphermq.protocol.cmq2.frames import Hello
 from ciphermq.testing.processes import CommandProcess, free_port
 from ciphermq.transport.dialler import dial
 from support.deployment import Deployment, make_deployment
+from support.parts import TESTS
 from support.soak import sized
 
 pytestmark = pytest.mark.crash
@@ -32,6 +33,7 @@ MESSAGES = sized(60, soak=300)
 ZMQ = pytest.param(True, marks=pytest.mark.needs("zmq"), id="zmq")
 ZMQ_AND_V1 = pytest.param(True, marks=pytest.mark.needs("zmq", "v1"), id="zmq and 1.x")
 V1_SETTINGS = {"CIPHERMQ_ONE_X__ENABLED": "true", "CIPHERMQ_ONE_X__TLS_1_2": "true"}
+HANGUPS = TESTS / "support" / "hangups"
 
 
 class Running:
@@ -140,7 +142,7 @@ def test_sighup_while_it_starts(deployment: Deployment, tmp_path: Path) -> None:
 
 
 def test_sighup_while_it_ends(start: Callable[..., Running]) -> None:
-    process = start().process
+    process = start(PYTHONPATH=str(HANGUPS)).process
     os.kill(process.pid, signal.SIGTERM)
     while process.running:
         os.kill(process.pid, signal.SIGHUP)

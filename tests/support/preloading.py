@@ -38,8 +38,12 @@ _PRELOADED: Final = {
     "ciphermq.proxy.main": ("ciphermq.proxy.main", "ciphermq.proxy.supervisor.supervisor"),
     "ciphermq.proxy.migration.main": ("ciphermq.proxy.migration.main", "httpcore"),
 }
-_REAL_STARTS: Final = ("demo", "signals", "quick_start", "other_systems", "proxy_processes")
-"""Words in the names of the files that test start-up, or that find processes by their arguments."""
+_REAL_STARTS: Final = (
+    *("demo", "quick_start", "other_systems", "proxy_processes"),
+    *("signals", "test_reloading", "proxy_system"),
+)
+"""Words in the names of the files that test start-up or signals, or that find processes by their
+arguments."""
 
 _READ_AT_START: Final = ("PYTHON", "LD_", "LC_", "LANG", "TZ", "OPENSSL", "CIPHERMQ_PURE")
 _UNSUPPORTED: Final = ("executable", "preexec_fn", "pass_fds", "shell", "uid", "gid", "gids")

@@ -1,7 +1,8 @@
-"""Lets SIGTERM and Ctrl-C end a long-running call in order."""
+"""Handles signals for the duration of a block."""
 
 from __future__ import annotations
 
+import asyncio
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -34,3 +35,27 @@ def stopping_on_signals(stop: Callable[[], object]) -> Iterator[None]:
         yield
     finally:
         restore()
+
+
+@contextmanager
+def handling_then_ignoring(number: int, callback: Callable[[], object]) -> Iterator[None]:
+    """Call `callback` on the running uvloop at each signal `number`, and ignore it after the block.
+
+    This is for a signal that must never end the process. The loop's own `add_signal_handler` won't
+    do: removing that handler, or closing the loop, restores the default action.
+    """
+    loop = asyncio.get_running_loop()
+
+    def handle(*_: object) -> None:
+        loop.call_soon_threadsafe(call)
+
+    def call() -> None:
+        if signal.getsignal(number) is handle:  # the block may have ended since
+            callback()
+
+    signal.signal(number, handle)
+    signal.siginterrupt(number, False)  # a system call of a C library continues
+    try:
+        yield
+    finally:
+        signal.signal(number, signal.SIG_IGN)

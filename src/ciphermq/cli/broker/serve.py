@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from ciphermq._common.signals import handling_then_ignoring
 from ciphermq._common.terminal import has_terminal
 from ciphermq.cli.common.loop import run
 from ciphermq.cli.common.output import print_json
@@ -89,11 +90,6 @@ async def _serve(
         else:
             broker.reread()
 
-    await check_before_start(settings, config)
-    # Set before the files are read, so that a SIGHUP during that time is not lost.
-    loop.add_signal_handler(signal.SIGHUP, hung_up)
-    broker = assemble(settings, logs, config)
-
     watching: list[asyncio.Task[None]] = []
     others: list[asyncio.Task[None]] = []
 
@@ -108,18 +104,18 @@ async def _serve(
         others.append(loop.create_task(broker.context.lost_names.keep_list(listed)))
         others.append(loop.create_task(warn_of_the_other_engine(settings)))
 
-    try:
-        await broker.run(ready=serves, stop=stop)
-        if broker.move is not None and settings.engine.kind == "rabbitmq":  # no journal is left
-            marker.record(settings, config, broker.context.catalog.identity)
-        return not asked and any(each.done() for each in watching)
-    finally:
-        for each in [*watching, *others]:
-            each.cancel()
-        # Closing the loop would restore the default action, and a SIGHUP would kill a process that
-        # is already shutting down.
-        loop.remove_signal_handler(signal.SIGHUP)
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    await check_before_start(settings, config)
+    # Begins before the files are read, so that a SIGHUP during that time is not lost.
+    with handling_then_ignoring(signal.SIGHUP, hung_up):
+        broker = assemble(settings, logs, config)
+        try:
+            await broker.run(ready=serves, stop=stop)
+            if broker.move is not None and settings.engine.kind == "rabbitmq":  # no journal is left
+                marker.record(settings, config, broker.context.catalog.identity)
+            return not asked and any(each.done() for each in watching)
+        finally:
+            for each in [*watching, *others]:
+                each.cancel()
 
 
 def _tune_gc() -> None:
