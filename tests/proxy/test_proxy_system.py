@@ -8,6 +8,7 @@ import resource
 import signal
 import socket
 import stat
+import time
 from pathlib import Path
 
 import pytest
@@ -126,6 +127,29 @@ async def test_hup_without_a_file_changes_nothing(tmp_path: Path) -> None:
         proxy.process.send_signal(signal.SIGHUP)
         await until(lambda: "none.toml" in proxy.output)
         assert [one["port"] for one in proxy.json("LISTEN", "PRINT")] == [port]
+
+
+async def test_hup_while_it_starts_reloads_afterwards(tmp_path: Path) -> None:
+    """Held in the reading of its configuration, which comes through a pipe."""
+    config = tmp_path / "proxy.toml"
+    os.mkfifo(config)
+    proxy = Proxy("--config", str(config))
+    with config.open("w"):  # which waits until somebody reads
+        config.unlink()
+        config.write_text("[limits.conn_rate]\ndefault = 77\n")
+        proxy.process.send_signal(signal.SIGHUP)
+    with proxy:
+        await until(lambda: "the configuration is reloaded" in proxy.output)
+        assert "77" in await said(proxy.socket, "LIMIT PRINT")
+
+
+def test_hup_while_it_ends() -> None:
+    with Proxy() as proxy:
+        proxy.process.terminate()
+        while proxy.process.poll() is None:
+            proxy.process.send_signal(signal.SIGHUP)
+            time.sleep(0.001)
+        assert proxy.process.returncode == 0
 
 
 def test_it_ends_in_order_when_its_terminal_is_closed(tmp_path: Path) -> None:

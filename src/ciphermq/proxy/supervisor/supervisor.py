@@ -11,11 +11,12 @@ import os
 import signal
 import sys
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from ciphermq._common.signals import handling_then_ignoring
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.terminal import has_terminal
 from ciphermq.errors import CipherMQError, ConfigError, ProxyError
@@ -107,6 +108,7 @@ class Supervisor(ControlledProxy):
         self._changing = asyncio.Lock()
         self._handing_over = False
         """Whether `_changing` is held for a new process that replaces this one."""
+        self._started = asyncio.Event()
         self._ending = asyncio.Event()
         self._end_requested = False
         """Whether a signal has requested a shutdown. A second signal ends the proxy at once."""
@@ -134,6 +136,16 @@ class Supervisor(ControlledProxy):
     async def run(self, ready: Callable[[Sequence[Listener]], None]) -> None:
         """Serve until stopped. Call `ready` with the listeners once clients are accepted. Raises
         `CipherMQError` when the proxy can't start."""
+        attended = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN and has_terminal()
+        with (
+            handling_then_ignoring(signal.SIGHUP, lambda: self._on_hangup(attended)),
+            handling_then_ignoring(
+                signal.SIGUSR2, lambda: self._on_request(self._start_new_process)
+            ),
+        ):
+            await self._run(ready)
+
+    async def _run(self, ready: Callable[[Sequence[Listener]], None]) -> None:
         self._lines.start()
         takeover: Takeover | None = None
         try:
@@ -144,11 +156,13 @@ class Supervisor(ControlledProxy):
             else:
                 configuration = await with_addresses(self._first_configuration())
             await self._start(configuration, takeover)
-            self._watch_signals()
+            for number in (signal.SIGTERM, signal.SIGINT):
+                self._loop.add_signal_handler(number, self._on_end_signal)
             self.audit.start()
             self.audit.note("started", version=__version__, took_over=takeover is not None)
             ready(configuration.listeners)
             notify(f"READY=1\nMAINPID={os.getpid()}\nSTATUS=Serving")
+            self._started.set()
             await self._ending.wait()
             await self._end()
         finally:
@@ -203,17 +217,20 @@ class Supervisor(ControlledProxy):
             on_steering=self._on_steering,
         )
 
-    def _watch_signals(self) -> None:
-        for number in (signal.SIGTERM, signal.SIGINT):
-            self._loop.add_signal_handler(number, self._on_end_signal)
-        attended = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN and has_terminal()
-        self._loop.add_signal_handler(signal.SIGHUP, self._on_hangup, attended)
-        self._loop.add_signal_handler(signal.SIGUSR2, self._in_background, self._start_new_process)
+    def _on_request(self, work: Callable[[], Awaitable[object]]) -> None:
+        """Do what a signal asks for once the proxy has started, unless the proxy is ending."""
+
+        async def when_started() -> None:
+            await self._started.wait()
+            if not self._ending.is_set():
+                await work()
+
+        self._in_background(when_started)
 
     def _on_hangup(self, attended: bool) -> None:
         """Reload the configuration; stop if the terminal that started the proxy is closed."""
         if not attended or has_terminal():
-            self._in_background(self._reload)
+            self._on_request(self._reload)
         elif not self._end_requested:
             self._on_end_signal()
 
