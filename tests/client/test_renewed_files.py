@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq.client import Client, connect
 from ciphermq.client.identity import enrol, files
+from ciphermq.client.identity.directory import import_crl
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.authority import CERTIFICATE, REVOCATION_LIST
 from ciphermq.errors import CertificateError, RevocationListStale
@@ -215,12 +216,20 @@ async def test_a_disk_that_fails_once_does_not_end_the_hourly_check(
             await asyncio.sleep(0.01)
 
 
-def test_the_brokers_crl_displaces_no_newer_one_that_was_copied_by_hand(
-    deployment: Deployment, alice: Identity
+@pytest.mark.parametrize(
+    "store",
+    [
+        pytest.param(lambda alice, crl: alice.install_crl(crl.der), id="the broker's"),
+        pytest.param(lambda alice, crl: import_crl(alice.path, crl, now_ms()), id="an answer's"),
+        pytest.param(lambda alice, crl: enrol.install_crl(alice.path, crl), id="the CA's"),
+    ],
+)
+def test_a_crl_displaces_no_newer_one_that_was_copied_by_hand(
+    deployment: Deployment, alice: Identity, store
 ) -> None:
-    former = alice.verifier.revocation_lists[0].der
+    former = alice.verifier.revocation_lists[0]
     deployment.authority.issue_crl(now_ms=now_ms())
     (alice.path / files.CRL).write_bytes((deployment.ca_dir / REVOCATION_LIST).read_bytes())
-    alice.install_crl(former)
+    store(alice, former)
     alice.refresh()
     assert alice.verifier.crl_number == 2

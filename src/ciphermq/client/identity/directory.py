@@ -419,18 +419,26 @@ class IdentityDirectory:
         )
 
 
-def store_crl(path: Path, crl: RevocationList, trust: TrustFile | None = None) -> None:
+def store_crl(path: Path, crl: RevocationList, trust: TrustFile | None = None) -> bool:
     """Put a verified CRL into the directory `path`, whose lock the caller holds.
 
-    Raises `RevocationListStale` if it is older than one that `trust` has seen, by default the trust
-    file in `path`.
+    Returns False, and stores nothing, if a newer CRL is there. Raises `RevocationListStale` if it
+    is older than one that `trust` has seen, by default the trust file in `path`.
     """
     trust = trust or TrustFile(path / files.TRUST)
     trust.check_crl(crl)
+    # The trust file doesn't know a CRL that was copied here by hand and not loaded yet. Replacing
+    # that CRL with a former one would undo its revocations.
+    if any(
+        each.number > crl.number and not each.is_postdated(clock.now_ms())
+        for each in crl_file.signed_by(files.read_crls(path), [crl.issuer])
+    ):
+        return False
     # In this order: with the number alone, every later start would refuse the CRL on disk as
     # rolled back. A start notes a missing number.
     files.write_crls(path, crl)
     trust.note_crl(crl)
+    return True
 
 
 def import_crl(path: Path, crl: RevocationList, now_ms: int) -> None:

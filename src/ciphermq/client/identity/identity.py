@@ -31,7 +31,7 @@ from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.crypto.keystore.interface import Opener, Signer
 from ciphermq.crypto.keystore.keyring import Keyring
 from ciphermq.crypto.keystore.signatures import FileSigner
-from ciphermq.crypto.pki import crl_file, dates, keyfile, names
+from ciphermq.crypto.pki import dates, keyfile, names
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.verify import ChainVerifier, key_sha256
 from ciphermq.errors import (
@@ -560,18 +560,9 @@ class Identity:
             self._outdated = self._whom_it_believes()
         with self.directory.locked():
             self.verifier.use_crl(der, lowest=crl.number)
-            # The trust file doesn't know a CRL that was copied here by hand. Without this check, a
-            # broker could replace that CRL with the former one before `refresh` has read it.
-            is_superseded = any(
-                each.number > crl.number and not each.is_postdated(now_ms)
-                for each in crl_file.signed_by(self.crl_ders, [crl.issuer])
-            )
-            if is_superseded:
-                self.trust.check_crl(crl)
-            else:
-                store_crl(self.state, crl, self.trust)
+            stored = store_crl(self.state, crl, self.trust)
         self._outdated = None
-        return newer or not is_superseded
+        return newer or stored
 
     @property
     def _key_sha256(self) -> bytes:
