@@ -20,7 +20,7 @@ from ciphermq.client import Batch, Inbox
 from ciphermq.client.inbox.sqlite_inbox import UnsealedBatch
 from ciphermq.client.receiving.acks import AckFlusher, DeliveryInfo
 from ciphermq.client.receiving.buffer import ReceiveBuffer
-from ciphermq.errors import AlreadyDone, InboxError, PartlyDone, UsageError
+from ciphermq.errors import AlreadyDone, BatchTooOld, InboxError, PartlyDone, UsageError
 from ciphermq.protocol import bitmap, body, ids
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.body import Body
@@ -519,6 +519,37 @@ def test_a_batch_older_than_the_memory_is_refused(path: Path, store_payloads: bo
         assert delivered(again).nacked == [(0b111, False, "batch-too-old")]
     rows = sqlite3.connect(path).execute("SELECT count(*) FROM ciphermq_inbox_done").fetchone()[0]
     assert rows < 35
+
+
+def test_a_message_that_is_forgotten_while_a_second_worker_has_it_has_one_effect(
+    path: Path,
+) -> None:
+    start = now = 1e9
+    with Inbox(path, remember=DAY, clock=lambda: now) as first, Inbox(path) as second:
+        (held,) = admit(second, arrival(1, made=start))
+        do(first, arrival(1, made=start))
+        now = start + 2 * DAY
+        do(first, arrival(2, made=now))
+        first.prune()
+        with pytest.raises(BatchTooOld):
+            second.apply(held, lambda _: pytest.fail("a second effect"))
+
+
+def test_a_late_ack_does_not_make_the_rest_of_a_forgotten_batch_new(path: Path) -> None:
+    start = now = 1e9
+    with Inbox(path, remember=DAY, clock=lambda: now) as inbox:
+        flusher = AckFlusher(inbox)
+        (batch,) = inbox.admit([first := arrival(1, made=start)], flusher)
+        with inbox.transaction(batch[0]):
+            pass
+        now = start + 2 * DAY
+        do(inbox, arrival(2, made=now))
+        inbox.prune()
+        batch[1].ack()
+        flusher.flush()
+        assert delivered(first).acked == 0b010
+        assert admit(inbox, replayed := arrival(1, made=start)) == []
+        assert delivered(replayed).nacked == [(0b111, False, "batch-too-old")]
 
 
 def test_a_clock_that_runs_ahead_makes_nothing_forgotten(path: Path) -> None:

@@ -169,13 +169,14 @@ class Inbox(InboxBase):
             PartlyDone: A `Message` was done before and other `work` was not, or two deliveries of
                 a `Message` are among `work`. The block doesn't run, since it would repeat that
                 message's effect. What was done is acked.
+            BatchTooOld: The Inbox may have forgotten a message, so the block doesn't run.
             InboxError: The Inbox can't be written.
             UsageError: A message came through another Inbox, a transaction is open already, or the
                 block has committed or rolled back.
         """
         todo = TransactionWork(self, work)
         with todo, self._store.transaction() as connection:
-            todo.leave_out([self._rows.done(origin) for origin, _ in todo.asked])
+            todo.leave_out([self._rows.admitted(origin) for origin, _ in todo.asked])
             yield connection
             for origin, bits in todo.fresh:
                 if bits:
@@ -194,6 +195,7 @@ class Inbox(InboxBase):
             True if the effect was committed, False if the work was done before.
 
         Raises:
+            BatchTooOld: The Inbox may have forgotten the work, so `effect` is not called.
             InboxError: The Inbox can't be written.
             UsageError: The work came through another Inbox, a transaction is open already, or
                 `effect` has committed or rolled back.

@@ -192,7 +192,7 @@ class InboxTables:
         )
 
     def admitted(self, origin: DeliveryInfo) -> Bitmap:
-        """Like `done`, for a batch that has just arrived.
+        """Like `done`, for a batch whose messages are to be delivered or to have their effect.
 
         Raises `BatchTooOld` if it may have been forgotten.
         """
@@ -227,7 +227,7 @@ class InboxTables:
     def mark(self, origin: DeliveryInfo, bits: Bitmap) -> int | None:
         """Note that these messages are done too.
 
-        Returns the number of the batch's row; None when all of it is done.
+        Returns the number of the batch's row; None when all of it is done, or may be forgotten.
         """
         if bits and (carrier := _carrier_of(origin)) is not None and origin.carrier is not None:
             # A sender that uses the carrier's id again must not keep a stored message from ending.
@@ -243,7 +243,9 @@ class InboxTables:
             if known is not _UNKNOWN:
                 return None
             if not whole:
-                return self._insert(origin, done)
+                # A new row for a forgotten batch would say that its other messages are not done.
+                forgotten = too_old(origin, self._forgotten_ms(), self._store.place)
+                return None if forgotten else self._insert(origin, done)
         elif bits:
             self._on_done(seq, origin.count, bits)
             self._store.run(
