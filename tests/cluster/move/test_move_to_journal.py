@@ -18,7 +18,7 @@ from ciphermq.cluster.move import to_journal
 from ciphermq.cluster.move.outgoing import ClusterQueues
 from ciphermq.cluster.move.queue_reading import QueueReading
 from ciphermq.cluster.move.to_journal import MoveToJournal
-from ciphermq.errors import NotInstalled, PreconditionFailed
+from ciphermq.errors import NoSpace, NotInstalled, PreconditionFailed
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
@@ -190,6 +190,25 @@ async def test_a_move_back_resumes(moves: Moves) -> None:
         await moves.done()
         consumer = await receive(engine, len(sent) + 1)
         assert consumer.ids() == [each.header.batch_id for each in [*sent, newest]]
+
+
+async def test_rabbitmq_keeps_what_the_journal_could_not_store(
+    moves: Moves, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, errors = MoveToJournal._store, [NoSpace("the disk is full")]
+
+    async def fail_once(self: MoveToJournal, name: str, found: list[Any]) -> None:
+        if errors:
+            raise errors.pop()
+        await store(self, name, found)
+
+    monkeypatch.setattr(MoveToJournal, "_store", fail_once)
+    async with moves.cluster() as engine:
+        await engine.declare_queue(QueueSpec("q"))
+        await publish(engine, batch(), batch(), batch())
+    async with moves.embedded() as engine:
+        await moves.done()
+        assert (errors, engine.queue("q").messages_ready) == ([], 3)
 
 
 @pytest.mark.long
