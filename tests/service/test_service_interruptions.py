@@ -42,16 +42,21 @@ def work_slowly(order: dict, db):
 def test_a_crash_rejects_no_message_of_another_queue(tmp_path, database, broker, shop):
     (client := broker.connect_sync("billing")).declare_queue("billing/reports", max_tries=2)
     client.update_queue("billing", max_tries=2)
-    ids = [*place(shop, 1), *place(shop, 2, queue="billing/reports")]
+    place(shop, 1)
+    place(shop, 2, queue="billing/reports")
     (tmp_path / "app.py").write_text(MODULE)
     environment = os.environ | broker.environment("billing") | {"DATABASE": database.url}
+    admin, queues = broker.connect_sync("admin"), {"billing", "billing/reports"}
 
-    def statuses() -> list[str]:
-        return [shop.state(each).status for each in ids]
+    # The sender can't tell: a kill may lose a receipt, which it asks for again a minute later.
+    def with_messages() -> set[str]:
+        rows = admin.rows("queues")
+        return {row["name"] for row in rows if row["messages_ready"] + row["messages_unacked"]}
 
     def are_settled() -> bool:
-        return set(statuses()) <= {"rejected", "done"}
+        return not with_messages() & queues
 
+    until(lambda: with_messages() >= queues)
     while not are_settled():
         command = [sys.executable, "-P", "-m", "ciphermq", "run", "app.py"]
         with subprocess.Popen(command, cwd=tmp_path, env=environment) as process:
@@ -60,7 +65,7 @@ def test_a_crash_rejects_no_message_of_another_queue(tmp_path, database, broker,
             finally:
                 process.kill()
         assert process.returncode == -signal.SIGKILL
-    assert statuses() == ["rejected", "done"]
+    assert {name for name in with_messages() if name.startswith("dead.")} == {"dead.billing"}
 
 
 @pytest.mark.parametrize("exits", [False, True])
