@@ -34,6 +34,7 @@ from ciphermq.errors import (
 from ciphermq.protocol.cmq2 import frames
 from support import odd_certificates as odd
 from support.broker import running_broker
+from support.clients import set_timeouts
 from support.deployment import Deployment, make_deployment, now_ms
 
 CLIENT, SERVER = ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH
@@ -302,6 +303,7 @@ async def test_a_client_leaves_a_broker_whose_certificate_has_expired(
         await client._context.maintenance.run(scheduler.Trigger.HOURLY)
         assert not connection.replacing
         broker.server.listener.stop()
+        set_timeouts(client, request=0.1)  # the jump of the clock makes it wait for a connection
         monkeypatch.setattr(jobs, "now_ms", lambda: now_ms() + 91 * odd.DAY_MS)
         await client._context.maintenance.run(scheduler.Trigger.HOURLY)
         await broker.until(lambda _: not connection.alive)
