@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from ciphermq.cli.main import run
+from ciphermq.client.identity import renewed_mounts
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import names, pem
 from ciphermq.crypto.pki.authority import Authority, CaDirectory, Policy
@@ -260,6 +261,24 @@ def test_a_failed_copy_of_the_crl_is_reported_and_the_others_are_made(
     (other / "trust.json").unlink()
     out, _ = said(capsys, 0, "ca", "revoke", "alice")
     assert str(other) in out
+
+
+def test_a_ca_from_a_backup_displaces_no_newer_crl(
+    deployment: Deployment, tmp_path: Path, capsys: Capture
+) -> None:
+    shutil.copytree(deployment.ca_dir, tmp_path / "backup")
+    said(capsys, 0, "ca", "revoke", "alice")
+    said(capsys, 0, "ca", "crl")
+    newest = (deployment.ca_dir / "crl.pem").read_bytes()
+    shutil.rmtree(deployment.ca_dir)
+    (tmp_path / "backup").rename(deployment.ca_dir)
+
+    _, err = said(capsys, 2, "ca", "crl")
+    assert f"{deployment.server_dir} (it has a newer CRL than 2" in err
+    for directory in (deployment.server_dir, deployment.identity("bob")):
+        assert renewed_mounts.update(directory, CaDirectory(deployment.ca_dir)) == []
+        assert (directory / "crl.pem").read_bytes() == newest
+    said(capsys, 0, "ca", "revoke", "alice")
 
 
 # --- how long a CRL is valid ----------------------------------------------------------------------

@@ -427,12 +427,8 @@ def store_crl(path: Path, crl: RevocationList, trust: TrustFile | None = None) -
     """
     trust = trust or TrustFile(path / files.TRUST)
     trust.check_crl(crl)
-    # The trust file doesn't know a CRL that was copied here by hand and not loaded yet. Replacing
-    # that CRL with a former one would undo its revocations.
-    if any(
-        each.number > crl.number and not each.is_postdated(clock.now_ms())
-        for each in crl_file.signed_by(files.read_crls(path), [crl.issuer])
-    ):
+    # The trust file doesn't know a CRL that was copied here by hand and not loaded yet.
+    if files.has_newer_crl(path, crl):
         return False
     # In this order: with the number alone, every later start would refuse the CRL on disk as
     # rolled back. A start notes a missing number.

@@ -31,11 +31,11 @@ from typing import Any, Final
 import msgspec
 from cryptography import x509
 
-from ciphermq._common import disk, limits, textfile
+from ciphermq._common import clock, disk, limits, textfile
 from ciphermq.client.identity import settings_text
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
 from ciphermq.crypto.keystore.pkcs11.pin import PROMPT, check_source
-from ciphermq.crypto.pki import names, pem
+from ciphermq.crypto.pki import crl_file, names, pem
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import (
     ConfigError,
@@ -414,6 +414,19 @@ def read_crls(directory: Path) -> tuple[bytes, ...]:
         return pem.blocks("X509 CRL", path.read_bytes()) if path.exists() else ()
     except OSError as error:
         raise IdentityError(f"{path} can't be read: {error.strerror}") from error
+
+
+def has_newer_crl(directory: Path, crl: RevocationList) -> bool:
+    """Whether ``crl.pem`` has a later CRL of that CA, whose revocations `crl` could undo.
+
+    A damaged file doesn't count, nor does a CRL that is dated in the future.
+    """
+    with suppress(IdentityError):
+        return any(
+            each.number > crl.number and not each.is_postdated(clock.now_ms())
+            for each in crl_file.signed_by(read_crls(directory), [crl.issuer])
+        )
+    return False
 
 
 def write_crls(directory: Path, new: RevocationList) -> None:

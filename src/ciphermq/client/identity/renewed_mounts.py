@@ -45,7 +45,8 @@ def update(directory: Path, authority: CaDirectory, *, doubts_clock: bool = Fals
                 written += certificate_file.set_former(path, newest)
         stored = files.read_crls(directory) if found else ()
         before = crl_file.signed_by(stored, [authority.certificate]) if doubts_clock else ()
-        if found and crl.der not in stored and all(crl.serials - each.serials for each in before):
+        is_new = found and crl.der not in stored and not files.has_newer_crl(directory, crl)
+        if is_new and all(crl.serials - each.serials for each in before):
             files.write_crls(directory, crl)
             written.append(directory / files.CRL)
     return written
