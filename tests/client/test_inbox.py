@@ -535,6 +535,16 @@ def test_a_message_that_is_forgotten_while_a_second_worker_has_it_has_one_effect
             second.apply(held, lambda _: pytest.fail("a second effect"))
 
 
+def test_a_stored_message_is_never_too_old_for_its_transaction(path: Path) -> None:
+    """2.0.0b2 has filed a retried message under its retry queue alone."""
+    with Inbox(path, store_payloads=True, remember=DAY, clock=lambda: 1e9) as inbox:
+        (batch,) = admit(inbox, arrival(1, queue="retry", made=1e9 - 3 * DAY))
+        batch.settling.origin = msgspec.structs.replace(batch.origin, routing_key="bob")
+        do(inbox, arrival(2, made=1e9))
+        inbox.prune()
+        assert inbox.apply(batch, lambda _: None)
+
+
 def test_a_late_ack_does_not_make_the_rest_of_a_forgotten_batch_new(path: Path) -> None:
     start = now = 1e9
     with Inbox(path, remember=DAY, clock=lambda: now) as inbox:

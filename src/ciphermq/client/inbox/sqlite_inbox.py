@@ -176,13 +176,18 @@ class Inbox(InboxBase):
         """
         todo = TransactionWork(self, work)
         with todo, self._store.transaction() as connection:
-            todo.leave_out([self._rows.admitted(origin) for origin, _ in todo.asked])
+            todo.leave_out([self._done(each.settling) for each in work])
             yield connection
             for origin, bits in todo.fresh:
                 if bits:
                     self._mark(origin, bits)
             sqlite_streams.add(self._store, sightings_of(todo.asked))
             todo.before_commit()
+
+    def _done(self, settling: BatchAcks) -> Bitmap:
+        if isinstance(settling.delivery, PendingDelivery):  # a stored batch is never forgotten
+            return self._rows.done(settling.origin)
+        return self._rows.admitted(settling.origin)
 
     def apply(self, work: Message | Batch, effect: Callable[[sqlite3.Connection], object]) -> bool:
         """Call `effect` inside a `transaction`, unless `work` is already done.
