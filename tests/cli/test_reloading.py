@@ -141,8 +141,11 @@ def test_sighup_while_it_starts(deployment: Deployment, tmp_path: Path) -> None:
         process.kill()
 
 
-def test_sighup_while_it_ends(start: Callable[..., Running]) -> None:
-    process = start(PYTHONPATH=str(HANGUPS)).process
+def test_sighup_while_it_ends(
+    start: Callable[..., Running], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(HANGUPS), prepend=os.pathsep)
+    process = start().process
     os.kill(process.pid, signal.SIGTERM)
     while process.running:
         os.kill(process.pid, signal.SIGHUP)

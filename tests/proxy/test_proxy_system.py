@@ -143,11 +143,12 @@ async def test_hup_while_it_starts_reloads_afterwards(tmp_path: Path) -> None:
         assert "77" in await said(proxy.socket, "LIMIT PRINT")
 
 
-def test_hup_while_it_ends() -> None:
+@pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGUSR2])
+def test_a_signal_to_reload_or_restart_while_it_ends(number: signal.Signals) -> None:
     with Proxy() as proxy:
-        proxy.process.terminate()
+        proxy("EXIT")
         while proxy.process.poll() is None:
-            proxy.process.send_signal(signal.SIGHUP)
+            proxy.process.send_signal(number)
             time.sleep(0.001)
         assert proxy.process.returncode == 0
 

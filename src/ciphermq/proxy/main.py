@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import signal
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -18,6 +19,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from ciphermq._common.installed import missing_extension, needing
 from ciphermq._common.quantities import parse_duration
+from ciphermq._common.terminal import has_terminal
 from ciphermq.crypto import fips
 from ciphermq.errors import CipherMQError, ConfigError, NotInstalled, UsageError
 from ciphermq.proxy import compiled, limits
@@ -329,6 +331,9 @@ def _run(
     as_amqpprox: bool = False,
 ) -> None:
     _check_simple(parser, namespace)
+    # These would kill a proxy that is still importing its modules.
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    signal.signal(signal.SIGUSR2, signal.SIG_IGN)
     try:
         with needing("the proxy"):  # --help doesn't need these modules
             import uvloop
@@ -353,6 +358,7 @@ def _run(
         period=namespace.cleanup_interval / 1000,
         handover_drain=namespace.handover_drain,
         graceful_reply=200 if as_amqpprox else 320,
+        attended=before is not signal.SIG_IGN and has_terminal(),  # nohup ignores SIGHUP
     )
 
     def ready(listeners: Sequence[Listener]) -> None:

@@ -77,6 +77,8 @@ class ProxyOptions:
     handover_drain: float = limits.PROXY_HANDOVER_DRAIN
     graceful_reply: int = 320
     """The reply code of ``SESSION id DISCONNECT_GRACEFUL`` without CODE."""
+    attended: bool = False
+    """Whether the proxy stops when its terminal is closed."""
 
 
 PROXY_HANDOVER_NUMBERS: Final = 100_000
@@ -136,9 +138,8 @@ class Supervisor(ControlledProxy):
     async def run(self, ready: Callable[[Sequence[Listener]], None]) -> None:
         """Serve until stopped. Call `ready` with the listeners once clients are accepted. Raises
         `CipherMQError` when the proxy can't start."""
-        attended = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN and has_terminal()
         with (
-            handling_then_ignoring(signal.SIGHUP, lambda: self._on_hangup(attended)),
+            handling_then_ignoring(signal.SIGHUP, self._on_hangup),
             handling_then_ignoring(
                 signal.SIGUSR2, lambda: self._on_request(self._start_new_process)
             ),
@@ -227,9 +228,9 @@ class Supervisor(ControlledProxy):
 
         self._in_background(when_started)
 
-    def _on_hangup(self, attended: bool) -> None:
+    def _on_hangup(self) -> None:
         """Reload the configuration; stop if the terminal that started the proxy is closed."""
-        if not attended or has_terminal():
+        if not self._options.attended or has_terminal():
             self._on_request(self._reload)
         elif not self._end_requested:
             self._on_end_signal()
