@@ -263,22 +263,33 @@ def test_a_failed_copy_of_the_crl_is_reported_and_the_others_are_made(
     assert str(other) in out
 
 
-def test_a_ca_from_a_backup_displaces_no_newer_crl(
-    deployment: Deployment, tmp_path: Path, capsys: Capture
+@pytest.mark.parametrize("command", [("crl",), ("revoke", "bob")])
+@pytest.mark.parametrize("later_crls", [0, 2])
+def test_a_ca_from_a_backup_undoes_no_revocation(
+    deployment: Deployment,
+    tmp_path: Path,
+    capsys: Capture,
+    command: tuple[str, ...],
+    later_crls: int,
 ) -> None:
     shutil.copytree(deployment.ca_dir, tmp_path / "backup")
     said(capsys, 0, "ca", "revoke", "alice")
-    said(capsys, 0, "ca", "crl")
-    newest = (deployment.ca_dir / "crl.pem").read_bytes()
+    for _ in range(later_crls):
+        said(capsys, 0, "ca", "crl")
+    forgotten = CaDirectory(deployment.ca_dir).revocation_list()
     shutil.rmtree(deployment.ca_dir)
     (tmp_path / "backup").rename(deployment.ca_dir)
+    restored = CaDirectory(deployment.ca_dir)
+    assert renewed_mounts.update(deployment.server_dir, restored) == []
 
-    _, err = said(capsys, 2, "ca", "crl")
-    assert f"{deployment.server_dir} (it has a newer CRL than 2" in err
-    for directory in (deployment.server_dir, deployment.identity("bob")):
-        assert renewed_mounts.update(directory, CaDirectory(deployment.ca_dir)) == []
-        assert (directory / "crl.pem").read_bytes() == newest
-    said(capsys, 0, "ca", "revoke", "alice")
+    _, err = said(capsys, 0, "ca", *command)
+    assert err.count("revocations added: 1") == 1
+    newest = restored.revocation_list()
+    assert newest.number > forgotten.number
+    assert newest.serials >= forgotten.serials
+    for directory in (deployment.server_dir, deployment.identity("admin")):
+        assert pem.blocks("X509 CRL", (directory / "crl.pem").read_bytes()) == (newest.der,)
+    assert "forgotten" not in said(capsys, 0, "ca", "crl")[1]
 
 
 # --- how long a CRL is valid ----------------------------------------------------------------------

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -12,7 +13,7 @@ import typer
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.common import passphrases
 from ciphermq.cli.common.options import HOME_VARIABLE, complete_identities
-from ciphermq.errors import UsageError
+from ciphermq.errors import IdentityError, UsageError
 
 if TYPE_CHECKING:
     from ciphermq.crypto.pki.authority import Authority
@@ -77,7 +78,32 @@ def suite_named(name: str | None) -> Suite | None:
 def open_authority(deployment: Deployment, passphrase_file: Path | None) -> Authority:
     """Open the deployment's CA, with its passphrase if it needs one."""
     needed = deployment.authority().encrypted
-    return passphrases.unlock(passphrase_file, "the CA", deployment.open_authority, needed=needed)
+    opened = passphrases.unlock(passphrase_file, "the CA", deployment.open_authority, needed=needed)
+    _catch_up(deployment, opened)
+    return opened
+
+
+def _catch_up(deployment: Deployment, authority: Authority) -> None:
+    """Take over the later CRLs on this machine, which a CA from a backup has forgotten. Its next
+    CRL would otherwise replace them, and undo their revocations."""
+    from ciphermq.client.identity import files
+    from ciphermq.crypto.pki import crl_file
+
+    installed: set[bytes] = set()
+    for path in (deployment.server, *deployment.identity_directories()):
+        with suppress(IdentityError):  # the next CRL's distribution repairs or reports it
+            installed.update(files.read_crls(path))
+    found = crl_file.signed_by(installed, [authority.certificate])
+    for crl in sorted(found, key=lambda each: each.number, reverse=True):
+        own = authority.revocation_list()
+        if (missing := crl.serials - own.serials) or crl.number > own.number:
+            authority.catch_up(crl, now_ms())
+            typer.echo(
+                f"warning: the CA had forgotten its CRL {crl.number}, as after a restore, and has "
+                f"taken it over (revocations added: {len(missing)}). Repeat any other revocation "
+                "that came after the backup",
+                err=True,
+            )
 
 
 def check_new(path: Path) -> Path:

@@ -18,7 +18,7 @@ def distribute_crl(deployment: Deployment, authority: CaDirectory) -> tuple[list
     """Copy the newest CRL to the broker's directory and to the identities on this machine. Returns
     where it was copied, and where that failed, with the reason."""
     from ciphermq._common import disk
-    from ciphermq.client.identity import enrol, files
+    from ciphermq.client.identity import enrol
     from ciphermq.crypto.pki.authority import REVOCATION_LIST
 
     # The lock keeps two simultaneous commands from leaving the older CRL with the broker.
@@ -28,11 +28,6 @@ def distribute_crl(deployment: Deployment, authority: CaDirectory) -> tuple[list
         broker = [deployment.server] if deployment.server.is_dir() else []
         for path in [*broker, *deployment.identity_directories()]:
             try:
-                if files.has_newer_crl(path, crl):
-                    raise IdentityError(
-                        f"it has a newer CRL than {crl.number}: if the CA is from a backup, repeat "
-                        "the later revocations, and run `ciphermq ca crl` until the copy succeeds"
-                    )
                 if path == deployment.server:
                     name = path / REVOCATION_LIST
                     disk.write_file(name, text, mode=disk.PUBLIC, replace=True)
