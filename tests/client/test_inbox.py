@@ -545,6 +545,18 @@ def test_a_stored_message_is_never_too_old_for_its_transaction(path: Path) -> No
         assert inbox.apply(batch, lambda _: None)
 
 
+def test_stored_messages_that_would_not_be_delivered_are_reported(
+    path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Inbox(path, store_payloads=True) as inbox:
+        do(inbox, arrival(1))
+        Inbox(path).close()
+        assert not caplog.text
+        admit(inbox, arrival(2))
+    Inbox(path).close()
+    assert "store_payloads=True" in caplog.text
+
+
 def test_a_late_ack_does_not_make_the_rest_of_a_forgotten_batch_new(path: Path) -> None:
     start = now = 1e9
     with Inbox(path, remember=DAY, clock=lambda: now) as inbox:

@@ -186,6 +186,10 @@ class PendingMessages:
                         self.finish(seq, count, stale)
             self._due[queue].append(_Due(0.0, seq, bitmap.decode(opened, count)))
 
+    def has_pending(self) -> bool:
+        """Whether any stored message is neither done nor rejected."""
+        return bool(self._store.ask("SELECT 1 FROM ciphermq_inbox_pending LIMIT 1"))
+
     # --- delivering -------------------------------------------------------------------------
 
     def next_due(self, queue: str) -> float | None:

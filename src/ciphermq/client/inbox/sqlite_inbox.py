@@ -39,6 +39,7 @@ from msgspec.structs import replace
 from ciphermq._common import arguments, disk, limits
 from ciphermq._common.clock import from_source
 from ciphermq._common.quantities import Seconds
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.inbox import sqlite_streams, sqlite_tables
 from ciphermq.client.inbox.pending import PendingDelivery, PendingMessages, Rejected
 from ciphermq.client.inbox.sqlite_tables import InboxTables
@@ -58,6 +59,8 @@ from ciphermq.errors import AlreadyDone, BatchError, BatchTooOld, DuplicateConfl
 from ciphermq.protocol.bitmap import Bitmap
 
 T = TypeVar("T")
+
+_log = get_logger("client")
 
 
 class Inbox(InboxBase):
@@ -81,7 +84,7 @@ class Inbox(InboxBase):
         duplicates: The number of duplicate messages that it has filtered out since it was opened.
 
     Raises:
-        InboxError: The database can't be used, or another process has it open with
+        InboxError: The database can't be used, or both this Inbox and another process's have
             `store_payloads`.
         UsageError: `remember` is less than a day.
     """
@@ -124,6 +127,11 @@ class Inbox(InboxBase):
             )
             if store_payloads:
                 self._kept.restore(self._rows.done)
+            elif self._kept.has_pending():
+                _log.warning(
+                    "the inbox has stored messages, which only `store_payloads=True` delivers",
+                    inbox=self._store.place,
+                )
             self.prune()
         except BaseException:
             self.close()
