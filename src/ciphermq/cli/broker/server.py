@@ -35,15 +35,15 @@ def server(
     Every value of the configuration can be overridden by CIPHERMQ_SECTION__KEY in the
     environment.
     """
+    # A SIGHUP to reload files would otherwise kill a server that is starting or stopping.
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    attended = before is not signal.SIG_IGN and has_terminal()  # nohup ignores SIGHUP
 
     from ciphermq._common.telemetry import get_logger
     from ciphermq.cli.broker.serve import serve
     from ciphermq.server.logs import start_logging
     from ciphermq.server.settings import check_files, load_server_settings
 
-    # A SIGHUP to reload files would otherwise kill a server that is starting or stopping.
-    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    attended = before is not signal.SIG_IGN and has_terminal()  # nohup ignores SIGHUP
     path = config if config is not None else home_directory(home) / "server" / "config.toml"
     settings = load_server_settings(path)
     check_files(settings, path)
