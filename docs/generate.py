@@ -293,7 +293,7 @@ _PROXY_SIGNALS = """
 | signal | |
 | --- | --- |
 | `SIGTERM`, `SIGINT` | stop: accept no connection, send clients Close 320, wait for them as \
-long as `timeouts.drain`; a second signal ends the proxy at once |
+long as `timeouts.drain`; a second signal, more than 0.1 s later, ends the proxy at once |
 | `SIGHUP` | `CONFIG RELOAD`; stop, if it comes because the proxy's terminal is closed |
 | `SIGUSR2` | start a new process with the same command line and `--take-over`, which \
 replaces this one |

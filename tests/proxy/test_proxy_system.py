@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from proxy_running import command, route, said, until
 
+from ciphermq._common.signals import SAME_REQUEST
 from ciphermq.errors import ListenFailed
 from ciphermq.proxy.main import default_control, default_workers
 from ciphermq.proxy.supervisor.process import claim_control, notify, process_now, raise_open_files
@@ -162,6 +163,13 @@ def test_it_ends_in_order_when_its_terminal_is_closed(tmp_path: Path) -> None:
     assert not (tmp_path / "control").exists()
 
 
+def test_two_signals_at_once_are_one_request() -> None:
+    with Proxy() as proxy:
+        for number in (signal.SIGSTOP, signal.SIGINT, signal.SIGTERM, signal.SIGCONT):
+            proxy.process.send_signal(number)
+        assert proxy.process.wait(60) == 0
+
+
 async def test_asked_twice_it_ends_at_once() -> None:
     async with Broker() as broker:
         with Proxy() as proxy:
@@ -170,6 +178,7 @@ async def test_asked_twice_it_ends_at_once() -> None:
             proxy.process.send_signal(signal.SIGTERM)
             await until(lambda: "drained" in proxy.output)
             assert "is ending" in await said(proxy.socket, "DATACENTER SET elsewhere")
+            await asyncio.sleep(2 * SAME_REQUEST)
             proxy.process.send_signal(signal.SIGTERM)
             assert await asyncio.to_thread(proxy.process.wait, 60) == 1
             assert "ended at once" in proxy.output

@@ -6,7 +6,11 @@ import asyncio
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, Final
+
+SAME_REQUEST: Final = 0.1
+"""Signals within this many seconds count as one request. ``timeout`` sends a process two of them,
+and uvloop reports a signal twice if it comes right after another."""
 
 
 @contextmanager

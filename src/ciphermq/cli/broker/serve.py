@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from ciphermq._common.signals import handling_then_ignoring
+from ciphermq._common.signals import SAME_REQUEST, handling_then_ignoring
 from ciphermq._common.terminal import has_terminal
 from ciphermq.cli.common.loop import run
 from ciphermq.cli.common.output import print_json
@@ -28,9 +28,6 @@ from ciphermq.server.storage.move_note import MoveFile
 from ciphermq.server.storage.presence import server_present
 from ciphermq.transport.address import ZMQ_SCHEME, HostPort, format_address
 
-_SAME_REQUEST: Final = 0.1
-"""Signals within this many seconds count as one request: ``timeout`` sends the process two of
-them."""
 _GC_THRESHOLD: Final = 10_000
 """Net allocations after which the garbage collector examines the youngest generation."""
 
@@ -136,7 +133,7 @@ def _asked_to_stop(stop: asyncio.Event, asked: list[float]) -> None:
     `asked` has the times of the requests.
     """
     now = time.monotonic()
-    if asked and now - asked[0] > _SAME_REQUEST:
+    if asked and now - asked[0] > SAME_REQUEST:
         # The user doesn't want to wait. Nothing is lost, since the journal survives a killed
         # process.
         print("ciphermq: ended at once", file=sys.stderr)

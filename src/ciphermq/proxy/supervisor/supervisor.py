@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from ciphermq._common.signals import handling_then_ignoring
+from ciphermq._common.signals import SAME_REQUEST, handling_then_ignoring
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.terminal import has_terminal
 from ciphermq.errors import CipherMQError, ConfigError, ProxyError
@@ -112,7 +112,7 @@ class Supervisor(ControlledProxy):
         """Whether `_changing` is held for a new process that replaces this one."""
         self._started = asyncio.Event()
         self._ending = asyncio.Event()
-        self._end_requested = False
+        self._end_requested_at: float | None = None
         """Whether a signal has requested a shutdown. A second signal ends the proxy at once."""
         self._replaced = False
         self._owns_control = False
@@ -232,14 +232,17 @@ class Supervisor(ControlledProxy):
         """Reload the configuration; stop if the terminal that started the proxy is closed."""
         if not self._options.attended or has_terminal():
             self._on_request(self._reload)
-        elif not self._end_requested:
+        elif self._end_requested_at is None:
             self._on_end_signal()
 
     def _on_end_signal(self) -> None:
-        if self._end_requested or (self._ending.is_set() and not self._replaced):
+        first, now = self._end_requested_at, self._loop.time()
+        if first is not None and now - first <= SAME_REQUEST:
+            return
+        if first is not None or (self._ending.is_set() and not self._replaced):
             os.write(2, b"ciphermq-proxy: ended at once\n")
             os._exit(1)
-        self._end_requested = True
+        self._end_requested_at = now
         if self._replaced:
             # A service manager signals all processes, so the replaced process stops its sessions
             # too.
