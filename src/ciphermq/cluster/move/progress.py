@@ -66,7 +66,9 @@ class MoveProgress:
     async def stop(self) -> None:
         """Write down how far the move is, for the last time unless it is `done`."""
         if self._task is not None:
-            self._task.cancel()
+            # A cancelled write may be dropped, or may end after the last one.
+            async with self._writing:
+                self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
             await self._write(MoveStep.MOVING)
 
