@@ -521,11 +521,15 @@ def test_a_batch_older_than_the_memory_is_refused(path: Path, store_payloads: bo
     assert rows < 35
 
 
+@pytest.mark.parametrize("store_payloads", [False, True])
 def test_a_message_that_is_forgotten_while_a_second_worker_has_it_has_one_effect(
-    path: Path,
+    path: Path, store_payloads: bool
 ) -> None:
     start = now = 1e9
-    with Inbox(path, remember=DAY, clock=lambda: now) as first, Inbox(path) as second:
+    with (
+        Inbox(path, remember=DAY, clock=lambda: now) as first,
+        Inbox(path, store_payloads=store_payloads) as second,
+    ):
         (held,) = admit(second, arrival(1, made=start))
         do(first, arrival(1, made=start))
         now = start + 2 * DAY

@@ -186,9 +186,11 @@ class PendingMessages:
                         self.finish(seq, count, stale)
             self._due[queue].append(_Due(0.0, seq, bitmap.decode(opened, count)))
 
-    def has_pending(self) -> bool:
-        """Whether any stored message is neither done nor rejected."""
-        return bool(self._store.ask("SELECT 1 FROM ciphermq_inbox_pending LIMIT 1"))
+    def has_pending(self, seq: int | None = None) -> bool:
+        """Whether a stored message, of the batch `seq` or of any, is neither done nor rejected."""
+        if seq is None:
+            return bool(self._store.ask("SELECT 1 FROM ciphermq_inbox_pending LIMIT 1"))
+        return bool(self._store.ask("SELECT 1 FROM ciphermq_inbox_pending WHERE seq = ?", (seq,)))
 
     # --- delivering -------------------------------------------------------------------------
 
@@ -341,6 +343,11 @@ class PendingDelivery:
         self._kept = kept
         self._seq = seq
         self._origin = origin
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the Inbox still has messages of this batch, so that no prune has forgotten it."""
+        return self._kept.has_pending(self._seq)
 
     def ack(self, bits: Bitmap) -> None:
         """Does nothing: the Inbox has already committed them as done."""

@@ -129,7 +129,8 @@ class Inbox(InboxBase):
                 self._kept.restore(self._rows.done)
             elif self._kept.has_pending():
                 _log.warning(
-                    "the inbox has stored messages, which only `store_payloads=True` delivers",
+                    "the inbox has stored messages, which only an Inbox with `store_payloads=True` "
+                    "delivers",
                     inbox=self._store.place,
                 )
             self.prune()
@@ -193,7 +194,7 @@ class Inbox(InboxBase):
             todo.before_commit()
 
     def _done(self, settling: BatchAcks) -> Bitmap:
-        if isinstance(settling.delivery, PendingDelivery):  # a stored batch is never forgotten
+        if isinstance(settling.delivery, PendingDelivery) and settling.delivery.is_stored:
             return self._rows.done(settling.origin)
         return self._rows.admitted(settling.origin)
 
