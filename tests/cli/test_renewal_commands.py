@@ -108,6 +108,24 @@ def test_a_run_reports_and_writes_the_files_of_mounts(tmp_path: Path, capsys: Ca
     assert len(logged(made)) == 4
 
 
+def test_a_restored_deployment_takes_revocations_over_from_its_mounts(
+    tmp_path: Path, capsys: Capture
+) -> None:
+    made = enrolled_deployment(tmp_path, ["alice", "bob"], days_ago=1)
+    mounts, down = tmp_path / "mounts", f"cmq://localhost:{free_port()}"
+    result(capsys, made, "identity", "mount", "bob", mounts / "bob")
+    shutil.copytree(made.home, tmp_path / "backup")
+    result(capsys, made, "ca", "revoke", "alice")
+    revoked = made.authority.revocation_list().serials
+    renew = ["ca", "renew", "--url", down, "--mounts", mounts]
+    result(capsys, made, *renew, status=1)
+    shutil.rmtree(made.home)
+    (tmp_path / "backup").rename(made.home)
+    result(capsys, made, *renew, status=1)
+    assert made.authority.revocation_list().serials == revoked
+    assert files.read_crls(mounts / "bob") == (made.authority.revocation_list().der,)
+
+
 def test_nothing_but_its_own_commands_stops_when_the_administrator_has_expired(
     tmp_path: Path, capsys: Capture
 ) -> None:

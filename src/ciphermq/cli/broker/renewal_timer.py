@@ -60,7 +60,7 @@ def service_unit(
 
     `installs`: whether to check a command for the passphrase, and the unit's access to its files.
     """
-    from ciphermq.cli.common.identities import open_authority
+    from ciphermq.cli.common.identities import unlock_authority
     from ciphermq.cli.identities.renewal import broker_of, check_mounts
     from ciphermq.deployment import Deployment
 
@@ -82,7 +82,7 @@ def service_unit(
         command += option
         # Otherwise a wrong passphrase shows only in the journal, at the next full hour.
         if passphrase_file is not None:
-            open_authority(deployment, passphrase_file)
+            unlock_authority(deployment, passphrase_file)
         elif installs:
             _check_command(deployment)
     user = user or _owner(deployment.ca)

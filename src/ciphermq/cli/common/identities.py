@@ -75,22 +75,31 @@ def suite_named(name: str | None) -> Suite | None:
         raise UsageError(f"--suite {name!r}: it must be one of {allowed}") from None
 
 
-def open_authority(deployment: Deployment, passphrase_file: Path | None) -> Authority:
-    """Open the deployment's CA, with its passphrase if it needs one."""
+def unlock_authority(deployment: Deployment, passphrase_file: Path | None) -> Authority:
+    """Open the deployment's CA, with its passphrase if it needs one. This writes nothing."""
     needed = deployment.authority().encrypted
-    opened = passphrases.unlock(passphrase_file, "the CA", deployment.open_authority, needed=needed)
-    _catch_up(deployment, opened)
-    return opened
+    return passphrases.unlock(passphrase_file, "the CA", deployment.open_authority, needed=needed)
 
 
-def _catch_up(deployment: Deployment, authority: Authority) -> None:
-    """Take over the later CRLs on this machine, which a CA from a backup has forgotten. Its next
+def open_authority(
+    deployment: Deployment, passphrase_file: Path | None, *, mounts: Path | None = None
+) -> Authority:
+    """Open the CA for a command that signs. `mounts`: a further directory that gets its CRLs."""
+    authority = unlock_authority(deployment, passphrase_file)
+    # `glob` passes over a directory that the timer's user may not read.
+    places = [deployment.server, deployment.admin, *deployment.identities.glob("*")]
+    _catch_up(authority, [*places, mounts, *mounts.glob("*")] if mounts else places)
+    return authority
+
+
+def _catch_up(authority: Authority, directories: list[Path]) -> None:
+    """Take over the later CRLs in `directories`, which a CA from a backup has forgotten. Its next
     CRL would otherwise replace them, and undo their revocations."""
     from ciphermq.client.identity import files
     from ciphermq.crypto.pki import crl_file
 
     installed: set[bytes] = set()
-    for path in (deployment.server, *deployment.identity_directories()):
+    for path in directories:
         with suppress(IdentityError):  # the next CRL's distribution repairs or reports it
             installed.update(files.read_crls(path))
     found = crl_file.signed_by(installed, [authority.certificate])

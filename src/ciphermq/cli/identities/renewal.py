@@ -215,7 +215,7 @@ def renew(
     deployment = Deployment(home_directory(home))
     url, name = broker_of(deployment, url)
     check_mounts(mounts)
-    authority = open_authority(deployment, passphrase_file)
+    authority = open_authority(deployment, passphrase_file, mounts=mounts)
     done = run(
         renewal_agent.run_once(
             authority, url, server_name=server_name or name or None, recover=recover
