@@ -561,6 +561,14 @@ def test_stored_messages_that_would_not_be_delivered_are_reported(
     assert "store_payloads=True" in caplog.text
 
 
+def test_a_stored_message_that_another_worker_has_done_is_not_rejected(path: Path) -> None:
+    with Inbox(path) as first, Inbox(path, store_payloads=True) as second:
+        (held,) = admit(second, arrival())
+        do(first, arrival())
+        held[0].reject()
+        assert list(second.rejected()) == []
+
+
 def test_a_late_ack_does_not_make_the_rest_of_a_forgotten_batch_new(path: Path) -> None:
     start = now = 1e9
     with Inbox(path, remember=DAY, clock=lambda: now) as inbox:

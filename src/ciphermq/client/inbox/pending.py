@@ -274,10 +274,12 @@ class PendingMessages:
         """Never deliver these messages again, but retain them for the operator."""
         now_ms = int(self._clock() * 1000)
         with self._store.transaction():
-            plaintext = self._store.ask(
+            rows = self._store.ask(
                 "SELECT plaintext FROM ciphermq_inbox_pending WHERE seq = ?", (seq,)
-            )[0][0]
-            messages = body.decode(plaintext)
+            )
+            if not rows:  # another delivery has completed the batch
+                return
+            messages = body.decode(rows[0][0])
             for index in bitmap.indices(bits):
                 self._store.run(
                     "INSERT OR REPLACE INTO ciphermq_inbox_rejected VALUES (?, ?, ?, ?, ?, ?, ?)",
