@@ -292,6 +292,21 @@ def test_a_ca_from_a_backup_undoes_no_revocation(
     assert "forgotten" not in said(capsys, 0, "ca", "crl")[1]
 
 
+@pytest.mark.parametrize("is_trusted", [True, False])
+def test_the_broker_keeps_the_crl_of_a_second_ca_that_it_trusts(
+    deployment: Deployment, tmp_path: Path, capsys: Capture, is_trusted: bool
+) -> None:
+    second = make_deployment(tmp_path / "next", [])
+    for name in ("crl.pem", "ca.crt") if is_trusted else ("crl.pem",):
+        with (deployment.server_dir / name).open("ab") as file:
+            file.write((second.ca_dir / name).read_bytes())
+    said(capsys, 0, "ca", "revoke", "alice")
+    kept = [second, deployment] if is_trusted else [deployment]
+    assert pem.blocks("X509 CRL", (deployment.server_dir / "crl.pem").read_bytes()) == tuple(
+        CaDirectory(each.ca_dir).revocation_list().der for each in kept
+    )
+
+
 # --- how long a CRL is valid ----------------------------------------------------------------------
 
 

@@ -4,33 +4,37 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from ciphermq.errors import CipherMQError, IdentityError
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from ciphermq.crypto.pki.authority import CaDirectory
+    from ciphermq.crypto.pki.crl import RevocationList
     from ciphermq.deployment import Deployment
 
 
 def distribute_crl(deployment: Deployment, authority: CaDirectory) -> tuple[list[str], list[str]]:
     """Copy the newest CRL to the broker's directory and to the identities on this machine. Returns
     where it was copied, and where that failed, with the reason."""
-    from ciphermq._common import disk
     from ciphermq.client.identity import enrol
-    from ciphermq.crypto.pki.authority import REVOCATION_LIST
 
+    places, missed = [], []
+    try:
+        identities = deployment.identity_directories()
+    except OSError as error:  # the broker needs the CRL most
+        identities = [deployment.admin]
+        missed.append(f"{deployment.identities} ({error.strerror})")
     # The lock keeps two simultaneous commands from leaving the older CRL with the broker.
     with authority.newest_crl() as crl:
-        text = (authority.path / REVOCATION_LIST).read_bytes()
-        places, missed = [], []
         broker = [deployment.server] if deployment.server.is_dir() else []
-        for path in [*broker, *deployment.identity_directories()]:
+        for path in [*broker, *identities]:
             try:
                 if path == deployment.server:
-                    name = path / REVOCATION_LIST
-                    disk.write_file(name, text, mode=disk.PUBLIC, replace=True)
+                    _give_to_broker(path, crl)
                 else:
                     enrol.install_crl(path, crl)
             except (CipherMQError, OSError) as error:
@@ -38,6 +42,19 @@ def distribute_crl(deployment: Deployment, authority: CaDirectory) -> tuple[list
             else:
                 places.append(str(path))
     return places, missed
+
+
+def _give_to_broker(directory: Path, crl: RevocationList) -> None:
+    """Write the broker's CRL file, and keep in it the CRLs of the other CAs that it trusts."""
+    from ciphermq.client.identity import files
+    from ciphermq.crypto.pki import crl_file, names
+
+    others = []
+    with suppress(CipherMQError, *names.UNREADABLE):  # a damaged file is replaced
+        trusted = [names.load(der) for der in files.read_ca_certificates(directory)]
+        present = crl_file.signed_by(files.read_crls(directory), trusted)
+        others = [each for each in present if each.issuer != crl.issuer]
+    crl_file.write(directory / files.CRL, [*others, crl])
 
 
 def check_distributed(missed: list[str], then: str = "repeat the command") -> None:
