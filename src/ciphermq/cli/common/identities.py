@@ -86,7 +86,9 @@ def open_authority(
 ) -> Authority:
     """Open the CA for a command that signs. `mounts`: a further directory that gets its CRLs."""
     authority = unlock_authority(deployment, passphrase_file)
-    # `glob` passes over a directory that the timer's user may not read.
+    # This must not stop the timer, whose user may have only the CA. `glob` finds nothing then.
+    if deployment.identities.is_dir() and not os.access(deployment.identities, os.R_OK | os.X_OK):
+        typer.echo(f"warning: the CRLs in {deployment.identities} can't be read", err=True)
     places = [deployment.server, deployment.admin, *deployment.identities.glob("*")]
     _catch_up(authority, [*places, mounts, *mounts.glob("*")] if mounts else places)
     return authority

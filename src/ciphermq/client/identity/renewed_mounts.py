@@ -21,7 +21,14 @@ _CERTIFICATES: Final = (files.TLS_CERTIFICATE, files.CERTIFICATE, "server.crt")
 def directories(top: Path) -> list[Path]:
     """`top` and its subdirectories, as far as they have a client's or a server's certificate."""
     places = [top, *sorted(each for each in top.iterdir() if not each.name.startswith("."))]
-    return [each for each in places if any((each / name).is_file() for name in _CERTIFICATES)]
+    return list(filter(_may_have_certificate, places))
+
+
+def _may_have_certificate(directory: Path) -> bool:
+    try:
+        return any((directory / name).is_file() for name in _CERTIFICATES)
+    except OSError:  # `update` reports it, and the other directories are still served
+        return directory.name != "lost+found"
 
 
 def update(directory: Path, authority: CaDirectory, *, doubts_clock: bool = False) -> list[Path]:
