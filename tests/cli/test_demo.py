@@ -13,6 +13,7 @@ from ciphermq.cli.demo.run import DemoResult, DemoRun, real_lines
 from ciphermq.cli.main import run
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.crypto.keystore.files import is_elsewhere
+from ciphermq.testing import processes
 from support import softhsm
 from support.demo import processes_in, start, until
 from support.soak import sized
@@ -103,6 +104,15 @@ def test_a_signal_in_the_middle_leaves_nothing(
     assert list(tmp_path.iterdir()) == []
     # One that was just being started is killed by the kernel, a moment later.
     until(lambda: not processes_in(tmp_path), "the end of its processes")
+
+
+def test_a_process_is_killed_after_ctrl_c_has_interrupted_a_poll(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(processes, "STOP_TIMEOUT", 0.1)
+    with subprocess.Popen(["sleep", "600"]) as process, process._waitpid_lock:
+        processes.kill_and_wait(process)
+    assert process.returncode == -signal.SIGKILL
 
 
 def test_a_killed_demo_leaves_no_process(tmp_path: Path) -> None:

@@ -76,6 +76,14 @@ def _without_settings(base: Mapping[str, str]) -> dict[str, str]:
     return {name: base[name] for name in base if not name.startswith("CIPHERMQ_")}
 
 
+def kill_and_wait(process: subprocess.Popen[bytes]) -> None:
+    """Kill a process with SIGKILL, and wait for its end."""
+    process.kill()
+    # Ctrl-C inside `Popen.poll` can leave its lock held, and `wait()` would then never return.
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(STOP_TIMEOUT)
+
+
 class CommandProcess:
     """A process that runs a `ciphermq` command."""
 
@@ -123,8 +131,7 @@ class CommandProcess:
 
     def kill(self) -> None:
         """Kill the process with SIGKILL, without any clean-up."""
-        self._popen.kill()
-        self._popen.wait()
+        kill_and_wait(self._popen)
 
     def stop(self) -> int:
         """Send SIGTERM and return the exit status. A process that doesn't end in time is killed,

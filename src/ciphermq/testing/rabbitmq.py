@@ -22,7 +22,7 @@ from typing import Any, Final, Self
 from urllib.parse import quote
 
 from ciphermq.errors import Unfinished, UsageError
-from ciphermq.testing.processes import HERE, LAUNCH, Place, descendants, free_port
+from ciphermq.testing.processes import HERE, LAUNCH, Place, descendants, free_port, kill_and_wait
 
 SERVER: Final = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
 USER: Final = "demo"
@@ -136,8 +136,7 @@ class RabbitNode:
         process = self._processes.pop()
         # Another process may have the pid of one that has ended.
         started = descendants(process.pid) if process.poll() is None else []
-        process.kill()
-        process.wait()
+        kill_and_wait(process)
         for pid in started:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
