@@ -66,6 +66,7 @@ def test_a_crash_rejects_no_message_of_another_queue(tmp_path, database, broker,
                 process.kill()
         assert process.returncode == -signal.SIGKILL
     assert {name for name in with_messages() if name.startswith("dead.")} == {"dead.billing"}
+    assert database.rows("SELECT queue FROM ciphermq_inbox_done") == [("billing/reports",)]
 
 
 @pytest.mark.parametrize("exits", [False, True])
