@@ -113,7 +113,7 @@ class Supervisor(ControlledProxy):
         self._started = asyncio.Event()
         self._ending = asyncio.Event()
         self._end_requested_at: float | None = None
-        """Whether a signal has requested a shutdown. A second signal ends the proxy at once."""
+        """When a signal requested a shutdown. A later signal ends the proxy at once."""
         self._replaced = False
         self._owns_control = False
         self._sockets = ListeningSockets(options.workers)
