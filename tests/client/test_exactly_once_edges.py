@@ -16,7 +16,7 @@ import ciphermq
 from ciphermq import Client, Inbox, Message, MessageGap, Outbox, PostgresInbox, Receipts
 from ciphermq._common.clock import now_ms
 from ciphermq.client.receiving import gaps
-from ciphermq.client.receiving.seen import SeenStreams
+from ciphermq.client.receiving.seen_numbers import SeenStreams
 from ciphermq.errors import ResourceLimit
 from ciphermq.protocol import ids
 from ciphermq.protocol.numbering import Numbering, Run, new_stream

@@ -20,7 +20,7 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.receiving import gaps as gap_watch
-from ciphermq.client.receiving import seen
+from ciphermq.client.receiving import seen_numbers
 from ciphermq.client.receiving.deliveries import ConsumerDeliveries
 from ciphermq.client.receiving.queue_evidence import QueueEvidence
 from ciphermq.errors import BadRequest, Unroutable, UsageError
@@ -299,7 +299,7 @@ def test_each_missing_number_has_its_own_deadline(monkeypatch: pytest.MonkeyPatc
     for now in range(0, 400, 10):
         if number := arrivals.get(now):
             confirmed = ((1, number + 1),)
-            one = seen.Sighting(
+            one = seen_numbers.Sighting(
                 "bob", "alice", b"s", confirmed, number, 1, 1, False, False, 1, 9, 9
             )
             watch._note([replace(one, settled=((number, number + 1),), whole=True)])
@@ -312,10 +312,12 @@ def test_the_lowest_number_need_not_arrive_first(order: tuple[int, ...]) -> None
     stored = None
     for number in order:
         confirmed = spans.without(((1, number + 1),), ((4, 5),))  # 4 was refused
-        old = seen.Sighting("bob", "alice", b"s", confirmed, number, 1, 1, False, False, 1, 9, 9)
+        old = seen_numbers.Sighting(
+            "bob", "alice", b"s", confirmed, number, 1, 1, False, False, 1, 9, 9
+        )
         sighting = replace(old, settled=((number, number + 1),), whole=True)
-        stored = seen.encode(seen.restored(stored, (), [sighting]))
-    assert seen.restored(stored, (), ()).missing() == {("alice", b"s"): ((3, 4), (6, 8))}
+        stored = seen_numbers.encode(seen_numbers.restored(stored, (), [sighting]))
+    assert seen_numbers.restored(stored, (), ()).missing() == {("alice", b"s"): ((3, 4), (6, 8))}
 
 
 @pytest.mark.parametrize("inbox", ["sqlite", "postgres"], indirect=True)

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ciphermq.client.receiving import seen
-from ciphermq.client.receiving.seen import SeenStreams, Sighting
+from ciphermq.client.receiving import seen_numbers
+from ciphermq.client.receiving.seen_numbers import SeenStreams, Sighting
 from ciphermq.client.sending import streams
 from ciphermq.client.sending.streams import SenderStreams, StreamNumbers
 from ciphermq.protocol import spans
@@ -29,10 +29,12 @@ def missing(found: SeenStreams) -> set[int]:
 def test_only_unsettled_numbers_are_ever_missing(rounds: list[list[int]], most: int) -> None:
     stored, settled = None, set[int]()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(seen, "WATCHED_RANGES", most)
+        patch.setattr(seen_numbers, "WATCHED_RANGES", most)
         for numbers in rounds:
-            found = seen.restored(stored, [seen.encode(sighting(each)) for each in numbers], ())
-            stored = seen.encode(found)
+            found = seen_numbers.restored(
+                stored, [seen_numbers.encode(sighting(each)) for each in numbers], ()
+            )
+            stored = seen_numbers.encode(found)
             settled.update(numbers)
             expected = set(range(1, max(settled, default=0))) - settled
             assert missing(found) <= expected if most == 4 else missing(found) == expected
@@ -42,7 +44,7 @@ def test_only_unsettled_numbers_are_ever_missing(rounds: list[list[int]], most: 
 
 
 def test_a_forgotten_stream_comes_back_without_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(seen, "WATCHED_STREAMS", 3)
+    monkeypatch.setattr(seen_numbers, "WATCHED_STREAMS", 3)
     found = SeenStreams()
     found.fold([sighting(2), *(sighting(1, stream) for stream in range(1, 9))])
     found.fold([sighting(2, stream=1)])

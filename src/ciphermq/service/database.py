@@ -49,7 +49,7 @@ class ServiceDatabase(ABC):
 
     @abstractmethod
     def update_history(self, operation: Operation[T]) -> T:
-        """Commit an operation of `history`. Raises `InboxError`."""
+        """Commit an operation of `attempt_counts`. Raises `InboxError`."""
 
     @abstractmethod
     def inbox(self) -> AbstractContextManager[Any]:

@@ -28,13 +28,13 @@ from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import InboxError, Requeue, UsageError
 from ciphermq.protocol.message import Payload
-from ciphermq.service import history
+from ciphermq.service import attempt_counts
 from ciphermq.service.connections import connections_of
 from ciphermq.service.database import ServiceDatabase, claim_outbox
 
 T = TypeVar("T")
 
-HISTORY_TABLES: Final = TableSet("service", history.SCHEMA, failure=InboxError)
+HISTORY_TABLES: Final = TableSet("service", attempt_counts.SCHEMA, failure=InboxError)
 
 _ONE_AT_A_TIME: Final = "SELECT 1 FROM pg_advisory_xact_lock(hashtext('ciphermq service'))"
 """``CREATE TABLE IF NOT EXISTS`` fails when two replicas race."""
@@ -73,7 +73,7 @@ class PostgresDatabase(ServiceDatabase):
         outbox = self._outbox()
         self._inbox.create_tables()
         self._history.create_tables()
-        self.update_history(history.prune())  # a missing right shows now
+        self.update_history(attempt_counts.prune())  # a missing right shows now
         self._history.close()  # until a message fails
         return outbox
 

@@ -16,14 +16,14 @@ from ciphermq.client.connecting import ConnectContext
 from ciphermq.client.outbox.monitoring import RelayMonitor
 from ciphermq.client.outbox.relay import Relay
 from ciphermq.client.receiving.handling import check_result
-from ciphermq.service.advice import keep_advising
-from ciphermq.service.attempts import Attempts
+from ciphermq.service.attempt_counts import CrashIsolation
 from ciphermq.service.database import ServiceDatabase
+from ciphermq.service.handler_calls import Attempts
 from ciphermq.service.handlers import HandlerDefinition, is_async
-from ciphermq.service.history import CrashIsolation
 from ciphermq.service.metrics import ServiceMetrics
+from ciphermq.service.outages import is_temporary, retrying
+from ciphermq.service.setup_warnings import keep_advising
 from ciphermq.service.unawaited import requiring_await
-from ciphermq.service.waiting import is_temporary, retrying
 from ciphermq.service.worker import QueueWorker
 
 _STARTING_POLL: Final = 0.05

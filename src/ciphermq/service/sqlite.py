@@ -24,7 +24,7 @@ from ciphermq.client.receiving.messages import Message
 from ciphermq.client.sqlite import SqliteStore, begin_as_a_write_would
 from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.protocol.message import Payload
-from ciphermq.service import history
+from ciphermq.service import attempt_counts
 from ciphermq.service.database import ServiceDatabase, claim_outbox
 
 T = TypeVar("T")
@@ -67,7 +67,7 @@ class SqliteDatabase(ServiceDatabase):
         name = self.identity().name
         with self._connect() as store, store.transaction():
             perform_on(store, claim_outbox(name, "a file of its own"))
-        self.update_history(history.prune())
+        self.update_history(attempt_counts.prune())
         return self._outbox
 
     def pooling(self, size: int) -> AbstractAsyncContextManager[object]:
@@ -78,7 +78,9 @@ class SqliteDatabase(ServiceDatabase):
             return perform_on(store, operation)
 
     def update_history(self, operation: Operation[T]) -> T:
-        store = SqliteStore(self._path, name="service", schema=history.SCHEMA, failure=InboxError)
+        store = SqliteStore(
+            self._path, name="service", schema=attempt_counts.SCHEMA, failure=InboxError
+        )
         with closing(store), store.transaction():
             return perform_on(store, operation)
 

@@ -14,12 +14,12 @@ from ciphermq.client.client import Client
 from ciphermq.client.receiving.gaps import MessageGap
 from ciphermq.client.receiving.receiver import Receiver
 from ciphermq.errors import AccessRefused, PreconditionFailed, Refused, Unfinished
-from ciphermq.service.attempts import Attempts
 from ciphermq.service.borrowed_loop import BorrowedLoop
 from ciphermq.service.database import ServiceDatabase
+from ciphermq.service.handler_calls import Attempts
 from ciphermq.service.handlers import SERVICE_MAX_SIZE, HandlerDefinition, is_async
 from ciphermq.service.metrics import ServiceMetrics
-from ciphermq.service.waiting import retrying
+from ciphermq.service.outages import retrying
 
 SERVICE_PREFETCH: Final = 16  # limit
 """A service's prefetch for each concurrent call. With more, replicas would share less evenly."""

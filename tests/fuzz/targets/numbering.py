@@ -40,7 +40,7 @@ COVERS = (
     "ciphermq.protocol.numbering",
     "ciphermq.protocol.spans",
     "ciphermq.client.receiving.runs",
-    "ciphermq.client.receiving.seen",
+    "ciphermq.client.receiving.seen_numbers",
     "ciphermq.client.receiving.gaps",
     "ciphermq.client.inbox.sqlite_inbox",
     "ciphermq.client.receiving.inbox_base",

@@ -49,7 +49,7 @@ COVERS = (
     "ciphermq.client.outbox.row_reader",
     "ciphermq.client.outbox.outcomes",
     "ciphermq.client.outbox.overdue",
-    "ciphermq.client.outbox.retained",
+    "ciphermq.client.outbox.failed_payloads",
     "ciphermq.client.outbox.status",
     "ciphermq.client.outbox.relay_operations",
     "ciphermq.client.outbox.active_relay",

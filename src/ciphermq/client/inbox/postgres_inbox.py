@@ -33,9 +33,9 @@ from ciphermq.client.receiving.inbox_base import (
     check_remember,
 )
 from ciphermq.client.receiving.messages import Batch, Message
-from ciphermq.client.receiving.remote import RemoteInbox
+from ciphermq.client.receiving.remote_inbox import RemoteInbox
 from ciphermq.client.receiving.runs import UnsealedBatch
-from ciphermq.client.receiving.seen import SeenStreams, Sighting
+from ciphermq.client.receiving.seen_numbers import SeenStreams, Sighting
 from ciphermq.errors import BatchError, InboxError, UsageError
 from ciphermq.protocol.bitmap import Bitmap
 

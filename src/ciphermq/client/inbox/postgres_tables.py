@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.database.schema import TableSet
-from ciphermq.client.receiving import seen
+from ciphermq.client.receiving import seen_numbers
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.inbox_base import (
     SHORT_DIGEST,
@@ -30,7 +30,7 @@ from ciphermq.client.receiving.inbox_base import (
     reused_id,
     too_old,
 )
-from ciphermq.client.receiving.seen import SeenStreams, Sighting
+from ciphermq.client.receiving.seen_numbers import SeenStreams, Sighting
 from ciphermq.errors import BatchError, InboxError
 from ciphermq.protocol import bitmap, spans
 from ciphermq.protocol.bitmap import Bitmap
@@ -155,7 +155,7 @@ def mark(
         *([part[column] for part in parts] for column in range(6)),
         now_ms,
         [each.queue for each in sightings],
-        [seen.encode(each) for each in sightings],
+        [seen_numbers.encode(each) for each in sightings],
     )
     marked: defaultdict[_Key, Bitmap] = defaultdict(int)
     for row in rows:
@@ -205,9 +205,9 @@ def review(
         " RETURNING seq, sighting) SELECT sighting FROM folded ORDER BY seq",
         queue,
     )
-    streams = seen.restored(stored, [row[0] for row in rows], sightings)
+    streams = seen_numbers.restored(stored, [row[0] for row in rows], sightings)
     result = change(streams)
-    if (encoded := seen.encode(streams)) != stored:
+    if (encoded := seen_numbers.encode(streams)) != stored:
         yield Sql(
             "UPDATE ciphermq_inbox_streams SET streams = $2::bytea WHERE queue = $1::text",
             queue,

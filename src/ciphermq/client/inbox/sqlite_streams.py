@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
-from ciphermq.client.receiving import seen
-from ciphermq.client.receiving.seen import SeenStreams, Sighting
+from ciphermq.client.receiving import seen_numbers
+from ciphermq.client.receiving.seen_numbers import SeenStreams, Sighting
 from ciphermq.client.sqlite import SqliteStore
 
 _TABLES: Final = (
@@ -39,7 +39,7 @@ def add(store: SqliteStore, sightings: Sequence[Sighting]) -> None:
     for each in sightings:
         store.run(
             "INSERT INTO ciphermq_inbox_sighting (queue, sighting) VALUES (?, ?)",
-            (each.queue, seen.encode(each)),
+            (each.queue, seen_numbers.encode(each)),
         )
 
 
@@ -60,10 +60,10 @@ def review(
         rows = store.ask(
             "SELECT sighting FROM ciphermq_inbox_sighting WHERE queue = ? ORDER BY seq", (queue,)
         )
-        streams = seen.restored(stored, [row[0] for row in rows], sightings)
+        streams = seen_numbers.restored(stored, [row[0] for row in rows], sightings)
         result = change(streams)
         store.run("DELETE FROM ciphermq_inbox_sighting WHERE queue = ?", (queue,))
-        if streams.since_ms and (encoded := seen.encode(streams)) != stored:
+        if streams.since_ms and (encoded := seen_numbers.encode(streams)) != stored:
             store.run(
                 "INSERT OR REPLACE INTO ciphermq_inbox_streams VALUES (?, ?)", (queue, encoded)
             )

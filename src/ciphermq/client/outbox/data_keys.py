@@ -14,7 +14,7 @@ from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity import outbox_holds
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.scheduled_keys import ScheduledKeys
-from ciphermq.client.outbox import retained
+from ciphermq.client.outbox import failed_payloads
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.crypto.sealing.rows import RowKey
@@ -107,11 +107,11 @@ def hold_sealing_keys(identity: Identity, place: Callable[[], str]) -> Operation
     if not isinstance(keys, ScheduledKeys):
         return
     needed = "SELECT DISTINCT data_key FROM ciphermq_outbox_waiting"
-    if (yield from retained.has_table()):
+    if (yield from failed_payloads.has_table()):
         # A row that doesn't verify is never encrypted anew, and must not prolong the retention.
         needed += (
             " UNION SELECT data_key FROM ciphermq_outbox_retained WHERE id IN (SELECT id"  # noqa: S608
-            f" FROM ciphermq_outbox_failed f WHERE {retained.MAY_BE_SENT})"
+            f" FROM ciphermq_outbox_failed f WHERE {failed_payloads.MAY_BE_SENT})"
         )
     rows = yield Sql(f"SELECT sealed FROM ciphermq_outbox_key WHERE id IN ({needed})")  # noqa: S608
     used = set()

@@ -14,7 +14,7 @@ from typing import Final, Literal
 import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, together
-from ciphermq.client.outbox import retained
+from ciphermq.client.outbox import failed_payloads
 from ciphermq.client.outbox.resending import (
     Destination,
     destinations,
@@ -157,7 +157,7 @@ class _Remainders:
             *other_writes,
         )
         if self._released:
-            yield from retained.release(list(self._released.values()))
+            yield from failed_payloads.release(list(self._released.values()))
 
 
 # --- failing ------------------------------------------------------------------------------------
@@ -180,14 +180,14 @@ def fail_where(condition: str, error: CipherMQError, now_ms: int) -> Operation[i
         now_ms,
     )
     # With any other error, nothing has confirmed this clock, so expiry is left to `sweep`.
-    yield from retained.retain(condition, now_ms if isinstance(error, BatchExpired) else 0)
+    yield from failed_payloads.retain(condition, now_ms if isinstance(error, BatchExpired) else 0)
     yield Sql(f"DELETE FROM ciphermq_outbox_waiting WHERE {condition}")
     return int(count)
 
 
 def failed(now_ms: int) -> Operation[list[FailedMessages]]:
     """See `Outbox.failed`."""
-    retryable = yield from retained.retryable(now_ms)
+    retryable = yield from failed_payloads.retryable(now_ms)
     rows = yield Sql(
         "SELECT DISTINCT f.seq, receivers, exchange, routing_key, count, code, detail, at_ms,"
         f" f.id, bits, {retryable} FROM ciphermq_outbox_failed f"
@@ -213,7 +213,7 @@ def forget_failed(until_ms: int) -> Operation[None]:
     """See `Outbox.forget_failed`."""
     yield Sql(_LOCK)
     yield Sql("DELETE FROM ciphermq_outbox_failed WHERE at_ms <= $1::bigint", until_ms)
-    yield from retained.release()
+    yield from failed_payloads.release()
 
 
 def by_row(message_ids: Iterable[str]) -> dict[bytes, Bitmap]:
@@ -227,7 +227,7 @@ def by_row(message_ids: Iterable[str]) -> dict[bytes, Bitmap]:
 def retry(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
     """See `Outbox.retry`."""
     yield Sql(_LOCK)
-    retryable, retried = (yield from retained.retryable(now_ms)), 0
+    retryable, retried = (yield from failed_payloads.retryable(now_ms)), 0
     for base, wanted in asked:
         rows = yield Sql(
             "SELECT seq, route, bits FROM ciphermq_outbox_failed f"
@@ -238,7 +238,7 @@ def retry(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
         for seq, route, failed_bits in rows:
             if bits := wanted & _bits(failed_bits):
                 found |= bits
-                yield from retained.restore(base, route, bits)
+                yield from failed_payloads.restore(base, route, bits)
                 left.of_failed(seq, base, _bits(failed_bits) & ~bits)
         yield from left.store()
         retried += found.bit_count()
@@ -249,7 +249,7 @@ def cancel(message_ids: Iterable[str], now_ms: int) -> Operation[int]:
     """See `Outbox.cancel`."""
     asked = by_row(message_ids)
     yield Sql(_LOCK)
-    retryable, cancelled = (yield from retained.retryable(now_ms)), 0
+    retryable, cancelled = (yield from failed_payloads.retryable(now_ms)), 0
     # Also the entries that can't be retried: their alert fires until they are cancelled.
     pending = f"(f.code NOT IN ('cancelled', 'batch-expired') OR {retryable})"
     for base, wanted in asked.items():

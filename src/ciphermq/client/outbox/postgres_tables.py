@@ -20,7 +20,7 @@ from ciphermq._common import chance, clock
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import Operation, Sql, query, together
 from ciphermq.client.database.schema import TableSet
-from ciphermq.client.outbox import retained
+from ciphermq.client.outbox import failed_payloads
 from ciphermq.errors import StoreError
 
 # ruff: noqa: S608 - only constants are put into statements
@@ -132,7 +132,7 @@ _FIRST: Final = """
     );
     INSERT INTO ciphermq_outbox_relay DEFAULT VALUES;
 """
-_RETAINED: Final = f"""DO $retained$ BEGIN IF NOT EXISTS ({retained.FIND_TABLE}) THEN
+_RETAINED: Final = f"""DO $retained$ BEGIN IF NOT EXISTS ({failed_payloads.FIND_TABLE}) THEN
 EXECUTE 'CREATE TABLE ' || (SELECT relnamespace::regnamespace::text FROM pg_catalog.pg_class
     WHERE oid = 'ciphermq_outbox_waiting'::regclass) || '.ciphermq_outbox_retained (
     seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
@@ -153,7 +153,7 @@ would use the first schema of the search path, where the other tables may not be
 
 
 class _OutboxTableSet(TableSet):
-    """Adds the table of `retained`, which has no version: 2.0.0b2 would refuse a higher one."""
+    """Adds the table of `failed_payloads`, without a version: 2.0.0b2 refuses a higher one."""
 
     def _statements(self, since: int) -> Iterator[str]:
         yield from super()._statements(since)

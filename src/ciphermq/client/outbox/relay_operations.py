@@ -9,7 +9,7 @@
                             receipt, and may be sent again from this time on
              sent_ms        when it last entered its queue, if it awaits a receipt
     sealed   batches that are not confirmed; `kept` lists their encrypted rows
-    retained the rows of failed messages: see `retained`
+    retained the rows of failed messages: see `failed_payloads`
     stream   a route's numbers. Those from `since` on are confirmed, up to the first in `sealed`
              dropped        the ranges among them whose batches were deleted without a confirm
 

@@ -14,7 +14,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Sql, query
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.outbox import retained
+from ciphermq.client.outbox import failed_payloads
 from ciphermq.client.outbox.base import RelayDatabase
 from ciphermq.client.outbox.data_keys import OpenedKeys
 from ciphermq.client.outbox.outcomes import numbers
@@ -363,13 +363,15 @@ def _grouped(rows: Iterable[StoredRow], batches: int) -> list[BatchGroup[StoredR
 
 def _used_keys(confirmed_ms: int) -> Operation[list[tuple[bytes, str]]]:
     now, tables = now_ms(), [_WAITING]
-    if (yield from retained.has_table()):
-        yield from retained.sweep(confirmed_ms)
+    if (yield from failed_payloads.has_table()):
+        yield from failed_payloads.sweep(confirmed_ms)
         tables.append(_RETAINED)
         unpinned = f" AND id NOT IN (SELECT DISTINCT data_key FROM {_RETAINED})"
     else:
-        _log.warning("the outbox's tables are not migrated", reason=retained.NOT_MIGRATED)
-        unpinned = f" AND made_ms <> {retained.PINNED_MS}"  # another role may have retained rows
+        _log.warning("the outbox's tables are not migrated", reason=failed_payloads.NOT_MIGRATED)
+        unpinned = (
+            f" AND made_ms <> {failed_payloads.PINNED_MS}"  # another role may have retained rows
+        )
     # These keys were pinned, or are from a clock that was ahead.
     yield Sql(f"UPDATE ciphermq_outbox_key SET made_ms = {now:d} WHERE made_ms > {now:d}{unpinned}")
     yield Sql(
@@ -396,7 +398,7 @@ def _replace_bodies(table: str, key: RowKey, bodies: dict[int, bytes]) -> Operat
     )
     if table == _RETAINED:
         pin = "UPDATE ciphermq_outbox_key SET made_ms = $1::bigint WHERE id = $2::bytea"
-        yield Sql(pin, retained.PINNED_MS, key.id)
+        yield Sql(pin, failed_payloads.PINNED_MS, key.id)
     for seq, data in bodies.items():
         yield Sql(
             f"UPDATE {table} SET data_key = $1::bytea, body = $2::bytea WHERE seq = $3::bigint",

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 from ciphermq._common import disk
 from ciphermq.client.database.operations import PARAMETER, JoinedSql, Operation, Rows, Sql, perform
-from ciphermq.client.outbox import retained
+from ciphermq.client.outbox import failed_payloads
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import StoreError, StoreNotWritten
 
@@ -145,7 +145,7 @@ _ROWS_TOGETHER: Final = 100
 @lru_cache(maxsize=64)
 def _for_sqlite(statement: str) -> tuple[str, list[int]]:
     """The statement, and which value each ``?`` takes. Some Pythons warn of ``?1``."""
-    if statement == retained.FIND_USABLE_TABLE:
+    if statement == failed_payloads.FIND_USABLE_TABLE:
         return "SELECT 1 FROM sqlite_master WHERE name = 'ciphermq_outbox_retained'", []
     order = [int(number) - 1 for number in PARAMETER.findall(statement)]
     return PARAMETER.sub("?", _CAST.sub("", statement)), order

@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from ciphermq._common import limits
-from ciphermq.client.receiving.seen import Sighting
+from ciphermq.client.receiving.seen_numbers import Sighting
 from ciphermq.errors import UsageError
 from ciphermq.protocol import spans
 from ciphermq.protocol.bitmap import Bitmap

@@ -16,7 +16,7 @@ from ciphermq.client.receiving.acks import AckFlusher, Answer, BatchAcks, Delive
 from ciphermq.client.receiving.gaps import GapWatch
 from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Batch, Message
-from ciphermq.client.receiving.remote import BackgroundCommits, RemoteInbox
+from ciphermq.client.receiving.remote_inbox import BackgroundCommits, RemoteInbox
 from ciphermq.client.receiving.runs import UnsealedBatch, split
 from ciphermq.errors import AlreadyDone, ReceiverFault, UsageError
 from ciphermq.protocol import bitmap

@@ -1,6 +1,6 @@
 """Reports messages that the broker has confirmed to their sender, and that have not arrived.
 
-`seen` knows which numbers are missing. Most of those are on their way: requeued, or with another
+`seen_numbers` knows what is missing. Most of that is on its way: requeued, or with another
 worker. So a missing number becomes a gap in three steps, in this order:
 
 1. It is missing.
@@ -30,9 +30,9 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.acks import DeliveryInfo, sightings_of
 from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.queue_evidence import QueueEvidence, QueueLook
-from ciphermq.client.receiving.remote import BackgroundCommits, RemoteInbox
+from ciphermq.client.receiving.remote_inbox import BackgroundCommits, RemoteInbox
 from ciphermq.client.receiving.runs import UnsealedBatch
-from ciphermq.client.receiving.seen import Missing, SeenStreams, Sighting, still_missing
+from ciphermq.client.receiving.seen_numbers import Missing, SeenStreams, Sighting, still_missing
 from ciphermq.errors import InboxError, UsageError
 from ciphermq.protocol import bitmap, ids, numbering, spans
 from ciphermq.protocol.bitmap import Bitmap

@@ -17,7 +17,7 @@ from typing import Any, Final, SupportsIndex
 
 from ciphermq._common import arguments
 from ciphermq.client.receiving.messages import Message
-from ciphermq.client.receiving.remote import RemoteInbox
+from ciphermq.client.receiving.remote_inbox import RemoteInbox
 from ciphermq.errors import AlreadyDone, InboxError, ReceiverFault, Requeue, UsageError
 from ciphermq.protocol import ids
 

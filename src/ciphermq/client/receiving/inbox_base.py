@@ -14,7 +14,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, BatchKey, DeliveryInfo
 from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.runs import UnsealedBatch
-from ciphermq.client.receiving.seen import SeenStreams, Sighting
+from ciphermq.client.receiving.seen_numbers import SeenStreams, Sighting
 from ciphermq.crypto.pki import dates
 from ciphermq.errors import (
     AlreadyDone,

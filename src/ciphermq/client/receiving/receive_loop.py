@@ -18,7 +18,7 @@ from ciphermq._common import clock
 from ciphermq.client.payloads.receiving import ArrivalQueue, is_chunked
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.buffer import ReceiveBuffer
-from ciphermq.client.receiving.remote import BackgroundCommits
+from ciphermq.client.receiving.remote_inbox import BackgroundCommits
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.subscription import Subscription
 

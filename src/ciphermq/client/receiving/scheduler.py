@@ -31,7 +31,7 @@ from ciphermq.client.receiving import handling
 from ciphermq.client.receiving.handling import HandlerFailure
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.receive_loop import RETRY_INTERVAL, ReceiveLoop
-from ciphermq.client.receiving.remote import RemoteInbox
+from ciphermq.client.receiving.remote_inbox import RemoteInbox
 
 _log = get_logger("client")
 

@@ -26,9 +26,9 @@ from ciphermq.client.context import ClientContext
 from ciphermq.client.receiving.acceptance import EVERYTHING, Acceptance
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.deliveries import BrokerDelivery
-from ciphermq.client.receiving.gate import SenderGate
 from ciphermq.client.receiving.group_keys import GROUP_RECORD_FRESH, GroupKeys, Postponed
 from ciphermq.client.receiving.runs import UnsealedBatch
+from ciphermq.client.receiving.sender_gate import SenderGate
 from ciphermq.crypto.sealing.open import OpenedBatch, SessionKeys, VerifiedBatch, verify_batch
 from ciphermq.errors import (
     BatchError,

@@ -15,13 +15,13 @@ from ciphermq.errors import CipherMQError, NotFound
 from ciphermq.protocol.cmq2.frames import Pause, Purge, Redrive, Request
 from ciphermq.protocol.ids import DEAD_PREFIX, message_id
 from ciphermq.protocol.topology import QueueInfo, QueueSpec
+from ciphermq.server.audit_entries import record_request
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import QueueState
 from ciphermq.server.engine.queue_state import DELAYED
 from ciphermq.server.page.exchanges import bindings_of
 from ciphermq.server.page.queue_history import QueueHistory
 from ciphermq.server.page.scanning import find_queues
-from ciphermq.server.recording import record_request
 from ciphermq.server.requests import messages, topology
 
 T = TypeVar("T")

@@ -11,7 +11,7 @@ from ciphermq.client.receiving.acks import AckFlusher, BatchAcks
 from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Batch
 from ciphermq.client.receiving.runs import UnsealedBatch
-from ciphermq.client.receiving.seen import SeenStreams, Sighting
+from ciphermq.client.receiving.seen_numbers import SeenStreams, Sighting
 from ciphermq.errors import CipherMQError
 from ciphermq.protocol.bitmap import Bitmap
 

@@ -17,7 +17,7 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.receiving import handling
 from ciphermq.client.receiving.handling import HandlerFailure
 from ciphermq.client.receiving.messages import Message
-from ciphermq.client.receiving.remote import RemoteInbox
+from ciphermq.client.receiving.remote_inbox import RemoteInbox
 from ciphermq.errors import (
     BatchTooLarge,
     CertificateError,
@@ -26,9 +26,9 @@ from ciphermq.errors import (
     Requeue,
     UsageError,
 )
+from ciphermq.service.attempt_counts import CrashIsolation, MessageHistory
 from ciphermq.service.database import ServiceDatabase, is_unavailable
 from ciphermq.service.handlers import HandlerDefinition
-from ciphermq.service.history import CrashIsolation, MessageHistory
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.settlements import Disposition, HandlerMessage, Settlement
 from ciphermq.service.unawaited import requiring_await
