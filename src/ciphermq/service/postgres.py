@@ -52,19 +52,18 @@ class PostgresDatabase(ServiceDatabase):
         self._inbox = PostgresInbox(self._pool.address)
         self._history = OwnConnection(self._pool.address, HISTORY_TABLES)
         self._application = ApplicationSide(TABLES)
-        self._outboxes: dict[bool, PostgresOutbox] = {}
-        """Once the tables are there: an Outbox with receipts, and one without."""
+        self._opened_outbox: PostgresOutbox | None = None
+        """The Outbox, once its tables are there."""
 
-    def _outbox(self, *, receipts: bool = True) -> PostgresOutbox:
-        if not self._outboxes:  # threads that race do this twice, which does no harm
+    def _outbox(self) -> PostgresOutbox:
+        if self._opened_outbox is None:  # threads that race do this twice, which does no harm
             identity, address = self.identity(), self._pool.address
             remedy = "a database or a schema of its own, as in ?options=-csearch_path%3DSCHEMA"
-            with PostgresOutbox(address, identity=identity) as plain:
-                plain.create_tables()
-                plain._write(claim_outbox(identity.name, remedy))  # noqa: SLF001
-            asking = PostgresOutbox(address, identity=identity, receipts=self.receipts)
-            self._outboxes = {True: asking, False: plain}
-        return self._outboxes[receipts]
+            with PostgresOutbox(address, identity=identity, receipts=self.receipts) as outbox:
+                outbox.create_tables()
+                outbox._write(claim_outbox(identity.name, remedy))  # noqa: SLF001
+            self._opened_outbox = outbox
+        return self._opened_outbox
 
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
         self._pool.check(is_async=is_async)
@@ -85,8 +84,8 @@ class PostgresDatabase(ServiceDatabase):
         finally:
             self._inbox.close()
             self._history.close()
-            for outbox in self._outboxes.values():
-                outbox.close()
+            if self._opened_outbox is not None:
+                self._opened_outbox.close()
 
     def read(self, operation: Operation[T]) -> T:
         return self._outbox()._read(operation)  # noqa: SLF001
@@ -132,14 +131,13 @@ class PostgresDatabase(ServiceDatabase):
             yield db
 
     def add(self, db: object, payload: Payload, *, receipts: bool, **options: Any) -> str:
-        return self._outbox(receipts=receipts).add(db, payload, **options)
+        return self._outbox()._add_message(db, payload, receipts=receipts, **options)  # noqa: SLF001
 
     async def add_async(
         self, db: object, payload: Payload, *, receipts: bool, **options: Any
     ) -> str:
-        if not self._outboxes:
-            await in_thread(self._outbox)
-        return await self._outbox(receipts=receipts).add_async(db, payload, **options)
+        outbox = self._opened_outbox or await in_thread(self._outbox)
+        return await outbox._add_message_async(db, payload, receipts=receipts, **options)  # noqa: SLF001
 
 
 @contextmanager

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import sqlite3
 import time
 from collections.abc import Callable, Iterator
@@ -10,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, closing, contextmanager, nul
 from contextvars import ContextVar
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar, cast
+from typing import Any, Final, NoReturn, TypeVar
 
 from ciphermq._common import clock
 from ciphermq.client.database.operations import Operation
@@ -23,6 +22,7 @@ from ciphermq.client.outbox.sqlite_tables import SCHEMA, perform_on
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.sqlite import SqliteStore, begin_as_a_write_would
 from ciphermq.errors import InboxError, StoreError, UsageError
+from ciphermq.protocol import ids
 from ciphermq.protocol.message import Payload
 from ciphermq.service import attempt_counts
 from ciphermq.service.database import ServiceDatabase, claim_outbox
@@ -184,7 +184,8 @@ class _SharedOutbox(Outbox):
     """An Outbox without a connection. One for each connection would sign a data key each time."""
 
     def __init__(self, path: Path, identity: Identity, receipts: Receipts) -> None:
-        OutboxBase.__init__(self, adding_key(identity), receipts, clock.from_source(time.time))
+        self._adding = adding_key(identity)
+        OutboxBase.__init__(self, self._adding, receipts, clock.from_source(time.time))
         self._file = path
 
     @property
@@ -195,24 +196,21 @@ class _SharedOutbox(Outbox):
         self, db: sqlite3.Connection, payload: Payload, *, receipts: bool, **options: Any
     ) -> str:
         """Store a message in the transaction of `db`."""
-        outbox = copy.copy(self)
-        outbox._attach(db, receipts=receipts)  # noqa: SLF001
-        message_id = outbox.add(payload, **options)
-        self._held_key = outbox._held_key  # noqa: SLF001
-        return cast("str", message_id)
-
-    def _attach(self, db: sqlite3.Connection, *, receipts: bool) -> None:
         if not begin_as_a_write_would(db):
             raise UsageError(
                 "`db` is in autocommit mode and has no open transaction, so the message and your "
                 "own changes would not be committed together: execute BEGIN first"
             )
-        self._store = SqliteStore(
+        store = SqliteStore(
             db, name="outbox", schema=SCHEMA, failure=StoreError, claim=self._check, joins=True
         )
-        self._check(self._store.path)
-        if not receipts:
-            self._receipts = None
+        self._check(store.path)
+        adding = self._add_one(payload, self._adding.get(), receipts=receipts, **options)
+        with store.joined():
+            return ids.message_id(perform_on(store, adding)[0][0], 0)
+
+    def _place(self) -> str:
+        return str(self._file)
 
     def _check(self, path: Path | None) -> None:
         if path is None or (path != self._file and path.resolve() != self._file):

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, MutableSequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableSequence
 from datetime import datetime
 from typing import Final, NamedTuple, Protocol, TypeVar
 
@@ -18,7 +18,7 @@ from ciphermq.client.outbox.data_keys import AddingKey, hold_sealing_keys
 from ciphermq.client.outbox.outcomes import FailedMessages, MessageState
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.status import OutboxStatus, read_status
-from ciphermq.client.sending.outgoing import due_ms, expiry_ms
+from ciphermq.client.sending.outgoing import due_ms, expiry_ms, outgoing_message
 from ciphermq.client.sending.sealing import Route
 from ciphermq.client.sending.splitting import bodies
 from ciphermq.crypto.sealing.rows import RowClaims, RowKey
@@ -86,6 +86,8 @@ class Addition(NamedTuple):
     routes: list[Route]
     expires_ms: int
     due_ms: int
+    receipts: Receipts | None
+    """None: the messages ask for no receipts, and the broker's confirmation settles them."""
 
 
 class OutboxBase(ABC):
@@ -122,7 +124,7 @@ class OutboxBase(ABC):
     def _write(self, operation: Operation[T]) -> T: ...
 
     @abstractmethod
-    def _route_number(self, route: Route, key: RowKey) -> int:
+    def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
         """The route's number. This or `_insert` stores the route and the key unless they are
         there. Nothing of that may be cached: the transaction may be rolled back."""
 
@@ -159,9 +161,13 @@ class OutboxBase(ABC):
         ttl: Seconds | None,
         delay: Seconds | None,
         at: datetime | None,
+        *,
+        receipts: bool = True,
     ) -> Addition:
+        """Check the arguments. Without `receipts`, even an Outbox with receipts asks for none."""
+        asked = self._receipts if receipts else None
         route = Route.of(to, queue=queue, exchange=exchange, routing_key=routing_key)
-        if self._receipts and route.exchange:
+        if asked and route.exchange:
             raise UsageError(
                 "a sender can't know who owes a receipt for a message through an exchange: send "
                 "it to inboxes or a queue, or through an Outbox without receipts"
@@ -169,9 +175,32 @@ class OutboxBase(ABC):
         now = int(self._clock() * 1000)
         expires_ms = expiry_ms(now, ttl)
         # Each inbox gets a row of its own, so that one receiver's absence concerns no other.
-        apart = self._receipts and not route.routing_key
+        apart = asked and not route.routing_key
         routes = [Route(name) for name in route.to] if apart else [route]
-        return Addition(routes, expires_ms, due_ms(now, delay, at, expires_ms))
+        return Addition(routes, expires_ms, due_ms(now, delay, at, expires_ms), asked)
+
+    def _add_one(
+        self,
+        payload: Payload,
+        key: RowKey,
+        *,
+        receipts: bool,
+        to: str | Iterable[str],
+        queue: str | None = None,
+        exchange: str = "",
+        routing_key: str = "",
+        headers: Mapping[str, str] | None = None,
+        content_type: str | None = None,
+        ttl: Seconds | None = None,
+        delay: Seconds | None = None,
+        at: datetime | None = None,
+    ) -> Operation[list[tuple[bytes, int]]]:
+        """The operation of `add`, for callers that decide on `receipts` for each message."""
+        message = outgoing_message(payload, headers, content_type)
+        addition = self._addition(
+            to, queue, exchange, routing_key, ttl, delay, at, receipts=receipts
+        )
+        return self._add([message], addition, key)
 
     def _add(
         self,
@@ -182,18 +211,18 @@ class OutboxBase(ABC):
         position: int = 0,
     ) -> Operation[list[tuple[bytes, int]]]:
         """Store encrypted rows. Returns each row's id and its number of messages."""
-        routes, expires_ms, due = addition
+        routes, expires_ms, due, receipts = addition
         numbers = []
         for route in routes:
-            numbers.append(self._route_number(route, key))
-            if self._receipts is not None:
-                most, now = self._receipts.max_messages, int(self._clock() * 1000)
+            numbers.append((yield from self._route_number(route, key)))
+            if receipts is not None:
+                most, now = receipts.max_messages, int(self._clock() * 1000)
                 yield from self._capacity.check(numbers[-1], route, most, now)
         yield from self._hold_keys()
         added = []
         # Any broker takes it: a message that is refused later would hold up those behind it.
         for body in bodies(messages, most=limits.COMMON_PLAINTEXT):
-            base_id, asks = ids.new_batch_id(int(self._clock() * 1000)), self._receipts is not None
+            base_id, asks = ids.new_batch_id(int(self._clock() * 1000)), receipts is not None
             everything = bitmap.full(body.count).to_bytes((body.count + 7) // 8, "little")
             for number, route in zip(numbers, routes, strict=True):
                 where = route.to, route.exchange, route.routing_key

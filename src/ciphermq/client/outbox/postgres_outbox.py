@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import hashlib
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -365,20 +364,30 @@ class PostgresOutbox(OutboxBase):
         )
         return self._counted(added, message_ids)
 
+    def _add_message(
+        self, connection: object, payload: Payload, *, receipts: bool, **options: Any
+    ) -> str:
+        """Do what `add` does, and ask for a receipt only with `receipts`."""
+        adding = self._add_one(payload, self._adding.get(), receipts=receipts, **options)
+        return ids.message_id(self._application.run(connection, adding)[0][0], 0)
+
+    async def _add_message_async(
+        self, connection: object, payload: Payload, *, receipts: bool, **options: Any
+    ) -> str:
+        """Do what `add_async` does, and ask for a receipt only with `receipts`."""
+        key = await self._adding.get_async()
+        adding = self._add_one(payload, key, receipts=receipts, **options)
+        return ids.message_id((await self._application.run_async(connection, adding))[0][0], 0)
+
     def _add_task(
         self, connection: object | None, payload: bytes, *, receipt: bool, **where: Any
     ) -> None:
         """Do what `add` does, for a task queue. Without a `connection`, the message is committed on
         the Outbox's own. Without `receipt`, the broker's confirmation settles it."""
-        if self._receipts and not receipt:
-            plain = copy.copy(self)
-            plain._receipts = None  # noqa: SLF001
-            plain._add_task(connection, payload, receipt=False, **where)  # noqa: SLF001
-        elif connection is not None:
-            self.add(connection, payload, **where)
+        if connection is not None:
+            self._add_message(connection, payload, receipts=receipt, **where)
         else:
-            addition = self._addition(queue=None, delay=None, **where)
-            self._write(self._add([payload], addition, self._adding.get()))
+            self._write(self._add_one(payload, self._adding.get(), receipts=receipt, **where))
 
     # --- the database -----------------------------------------------------------------------
 
@@ -397,7 +406,8 @@ class PostgresOutbox(OutboxBase):
     def _write(self, operation: Operation[T]) -> T:
         return self._own.run(operation)
 
-    def _route_number(self, route: Route, key: RowKey) -> int:
+    def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
+        yield from ()  # `_insert` stores the route and the key
         names = ",".join(route.to), route.exchange, route.routing_key
         if any("\0" in name for name in names):
             raise UsageError("PostgreSQL can't store a route with a NUL character in its names")

@@ -254,7 +254,7 @@ class Outbox(OutboxBase):
             return self._counted(rows, message_ids)
         added = 0
         with self._store.joined():
-            number = self._route(addition.routes[0])
+            number = perform_on(self._store, _stored_route(addition.routes[0]))
             self._check_not_encrypted()
             for body in bodies(messages, most=limits.COMMON_PLAINTEXT):
                 self._store.run(
@@ -291,7 +291,7 @@ class Outbox(OutboxBase):
         )
         for seq, count, expires_ms, due_ms, to, *where in rows:
             route, base_id = Route(to.split(","), *where), ids.new_batch_id(now_ms())
-            self._route_number(route, key)
+            yield from self._route_number(route, key)
             ((data,),) = yield Sql("SELECT body FROM ciphermq_outbox_waiting WHERE seq = $1", seq)
             claims = RowClaims(base_id, count, expires_ms, due_ms, False, route.to, *where)
             everything = bitmap.full(count).to_bytes((count + 7) // 8, "little")
@@ -337,27 +337,29 @@ class Outbox(OutboxBase):
         with self._store.joined():
             return self._read(operation)
 
-    def _route_number(self, route: Route, key: RowKey) -> int:
-        self._store.run(
-            "INSERT OR IGNORE INTO ciphermq_outbox_key VALUES (?, ?, ?)",
-            (key.id, key.sealed, now_ms()),
+    def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
+        yield Sql(
+            "INSERT OR IGNORE INTO ciphermq_outbox_key VALUES ($1, $2, $3)",
+            *(key.id, key.sealed, now_ms()),
         )
-        return self._route(route)
-
-    def _route(self, route: Route) -> int:
-        names = ",".join(route.to), route.exchange, route.routing_key
-        # The write comes first: a transaction that has read can't wait for SQLite's lock.
-        self._store.run(
-            "INSERT OR IGNORE INTO ciphermq_outbox_route (receivers, exchange, routing_key)"
-            " VALUES (?, ?, ?)",
-            names,
-        )
-        rows = self._store.ask(
-            "SELECT id FROM ciphermq_outbox_route"
-            " WHERE receivers = ? AND exchange = ? AND routing_key = ?",
-            names,
-        )
-        return int(rows[0][0])
+        return (yield from _stored_route(route))
 
     def _relay_database(self, *, standby: bool) -> RelayDatabase:
         return SqliteRelayDatabase(self.path, standby=standby)
+
+
+def _stored_route(route: Route) -> Operation[int]:
+    """Store a route unless it is there, and return its number."""
+    names = ",".join(route.to), route.exchange, route.routing_key
+    # The write comes first: a transaction that has read can't wait for SQLite's lock.
+    yield Sql(
+        "INSERT OR IGNORE INTO ciphermq_outbox_route (receivers, exchange, routing_key)"
+        " VALUES ($1, $2, $3)",
+        *names,
+    )
+    rows = yield Sql(
+        "SELECT id FROM ciphermq_outbox_route"
+        " WHERE receivers = $1 AND exchange = $2 AND routing_key = $3",
+        *names,
+    )
+    return int(rows[0][0])
