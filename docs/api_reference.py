@@ -7,7 +7,8 @@ A docstring has a summary, further paragraphs, and these sections, each with an 
     Cancellation                text: what is left when the call is cancelled
 
 A class documents its constructor. A paragraph or an attribute that begins with `Internal:` marks a
-member that has a public name, but that applications don't need: the page only names it.
+member that has a public name, but that applications don't need: the page only names it, and
+its docstring needs no sections.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ import ast
 import inspect
 import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from importlib import import_module
-from typing import Any
+from typing import Any, NamedTuple
 
 MODULES = {
     "ciphermq": (
@@ -47,6 +48,98 @@ MODULES = {
     "ciphermq.tables": (),
 }
 """The public modules, each with the classes that it doesn't export but that its methods return."""
+
+
+class Topic(NamedTuple):
+    """One page of the reference."""
+
+    file: str
+    title: str
+    summary: str
+    names: tuple[str, ...] = ()
+    """Its functions and classes of `ciphermq` itself, in the order of the page."""
+    modules: tuple[str, ...] = ()
+    """The modules that it has whole, in the order of the page."""
+
+    def position(self, entry: Entry) -> int:
+        module, _, name = entry.name.rpartition(".")
+        return self.names.index(name) if module == "ciphermq" else self.modules.index(module)
+
+
+TOPICS = (
+    Topic(
+        "api-service.md",
+        "Service",
+        "A [service](../guides/service.md) handles each message exactly once, in a transaction of "
+        "its database.",
+        ("Service",),
+    ),
+    Topic(
+        "api-testing.md",
+        "Testing",
+        "A temporary broker and pytest fixtures, to [test an application](../guides/testing.md).",
+        modules=("ciphermq.testing", "ciphermq.testing.pytest"),
+    ),
+    Topic(
+        "api-client.md",
+        "Client",
+        "A [client](client.md) is one connection to a broker, for asyncio.",
+        ("connect", "Client", "Guarded"),
+    ),
+    Topic(
+        "api-messages.md",
+        "Senders, receivers and messages",
+        "A client makes senders and [receivers](receiving.md), and a receiver delivers messages.",
+        ("Sender", "OutgoingMessage", "Receiver", "Message", "Batch", "MessageGap"),
+    ),
+    Topic(
+        "api-outbox.md",
+        "Outbox",
+        "An [Outbox](outbox.md) stores messages in the sender's own transaction, and its relay "
+        "publishes them.",
+        ("Outbox", "PostgresOutbox", "Relay", "OutboxStatus", "MessageState", "FailedMessages"),
+    ),
+    Topic(
+        "api-inbox.md",
+        "Inbox and receipts",
+        "An [Inbox](inbox.md) deduplicates messages in the receiver's own transaction, and a "
+        "[receipt](receipts.md) tells the sender of each outcome.",
+        ("Inbox", "PostgresInbox", "Rejected", "Receipts", "verify_receipt", "DeliveryProof"),
+    ),
+    Topic(
+        "api-identities.md",
+        "Identities and groups",
+        "An identity has a client's certificate and keys. The members of a [group](groups.md) "
+        "share a key.",
+        ("Identity", "Groups", "V1Peers"),
+    ),
+    Topic(
+        "api-sync.md",
+        "Blocking client",
+        "`ciphermq.sync` is the client for [programs without asyncio](../guides/without-async.md).",
+        modules=("ciphermq.sync",),
+    ),
+    Topic(
+        "api-extensions.md",
+        "Celery, sealed AMQP and tokens",
+        "Transactional tasks for [Celery](celery.md), [sealed AMQP](sealed-amqp.md) on RabbitMQ, "
+        "and encryption with [a hardware token](tokens.md).",
+        modules=("ciphermq.kombu.tasks", "ciphermq.amqp", "ciphermq.hsm"),
+    ),
+    Topic(
+        "api-zeromq.md",
+        "ZeroMQ",
+        "[ZeroMQ sockets with TLS](zeromq.md), blocking and for asyncio.",
+        modules=("ciphermq.zmq", "ciphermq.zmq.asyncio"),
+    ),
+    Topic(
+        "api-tables.md",
+        "Hash tables",
+        "`ciphermq.tables` has [hash tables in mapped files](../internals/tables.md).",
+        modules=("ciphermq.tables",),
+    ),
+)
+"""The pages, in the order of the index. Each needs a line in `docs/README.md`."""
 
 NOT_CONSTRUCTED = {
     "Batch", "Client", "FailedMessages", "Groups", "HashTable", "Message", "MessageGap", "Peer",
@@ -150,48 +243,70 @@ def entries(module_name: str) -> Iterator[Entry]:
             yield Entry(f"{module_name}.{name}", inspect.unwrap(value))  # a fixture wraps it
 
 
-def api_page(notice: str = "") -> str:
-    """The page, with `notice` below its heading."""
-    page = _Page()
+def topic_of(name: str) -> Topic:
+    """The topic of a function or class, given with its module."""
+    module, _, short_name = name.rpartition(".")
+    named = (each for each in TOPICS if module == "ciphermq" and short_name in each.names)
+    topic = next(named, None) or next((each for each in TOPICS if module in each.modules), None)
+    if topic is None:
+        raise LookupError(f"{name} has no page: add it to TOPICS in docs/api_reference.py")
+    return topic
+
+
+def api_pages(notice: str = "") -> dict[str, str]:
+    """The index and the page of each topic, by file name, with `notice` below their headings."""
+    by_topic: dict[Topic, list[Entry]] = {topic: [] for topic in TOPICS}
     for module_name in MODULES:
-        page.add_module(module_name)
-    contents = "\n".join(page.contents)
-    return (
-        f"# Python API\n\n{notice}{_INTRODUCTION}\n{contents}\n\n" + "\n\n".join(page.parts) + "\n"
-    )
+        for entry in sorted(entries(module_name), key=_is_alias):
+            by_topic[topic_of(entry.name)].append(entry)
+    writer, pages, rows = _Writer(), {}, []
+    for topic, found in by_topic.items():
+        body, names = writer.write(topic, sorted(found, key=topic.position))
+        contents = ", ".join(_link(name.rpartition(".")[2], name, topic) for name in names)
+        pages[topic.file] = (
+            f"# Python API: {topic.title}\n\n{notice}{topic.summary} "
+            f"[The index](api.md) lists the other topics.\n\n{contents}\n\n{body}\n"
+        )
+        links = ", ".join(_link(name.removeprefix("ciphermq."), name) for name in names)
+        rows.append(f"| [{topic.title}]({topic.file}) | {links} |\n")
+    table = "| topic | in the package `ciphermq` |\n| --- | --- |\n" + "".join(rows)
+    return {"api.md": f"# Python API\n\n{notice}{_INTRODUCTION}\n{table}", **pages}
 
 
 _INTRODUCTION = """\
+Most programs need only [`Service`](api-service.md).
 [Which API should I use?](../guides/which-api.md) leads to the guides, and
 [Errors](errors.md) has the classes of `ciphermq.errors`. A `Seconds` argument takes a number of
 seconds or a `datetime.timedelta`.
 """
 
 
-class _Page:
+class _Writer:
+    """Writes one topic after another, and links to what an earlier topic has explained."""
+
     def __init__(self) -> None:
-        self.contents: list[str] = []
-        self.parts: list[str] = []
+        self._topic = TOPICS[0]
+        self._parts: list[str] = []
         self._first_names: dict[object, str] = {}
         self._explained: dict[str, str] = {}
         """The name under which each text stands. A blocking twin links there."""
 
-    def add_module(self, module_name: str) -> None:
-        summary = Docstring.parse(import_module(module_name).__doc__).paragraphs[0]
-        self.parts += [f"## {module_name}", summary.replace("``", "`")]
-        links, aliases = [], []
-        for entry in sorted(entries(module_name), key=_is_alias):
+    def write(self, topic: Topic, found: Sequence[Entry]) -> tuple[str, list[str]]:
+        """Return the topic's text, and the names that have a heading in it."""
+        self._topic, self._parts = topic, []
+        names, aliases = [], []
+        for entry in found:
             first_name = self._first_names.setdefault(entry.value, entry.name)
             if first_name != entry.name:
-                aliases.append(f"`{entry.short_name}` is {_link(first_name, first_name)}")
+                aliases.append(f"- `{entry.name}` is {_link(first_name, first_name, topic)}")
                 continue
-            links.append(_link(entry.short_name, entry.name))
-            self._add(entry, "###")
+            names.append(entry.name)
+            self._add(entry, "##")
             if inspect.isclass(entry.value):
                 self._add_members(entry)
         if aliases:
-            self.parts += [f"### Other names in {module_name}", "- " + "\n- ".join(aliases)]
-        self.contents.append(f"- {_link(module_name, module_name)}: {', '.join(links)}")
+            self._parts += ["## Other names", "\n".join(aliases)]
+        return "\n\n".join(self._parts), names
 
     def _add_members(self, entry: Entry) -> None:
         members = list(entry.members())
@@ -202,18 +317,18 @@ class _Page:
         rows = {name: text for name, text in attributes.items() if name not in internal}
         rows |= {each.short_name: _property(each) for each in members if each.is_property}
         if rows:
-            self.parts += ["**Attributes**", _list(rows)]
+            self._parts += ["**Attributes**", _list(rows)]
         if internal:
             names = ", ".join(f"`{name}`" for name in internal)
-            self.parts.append(f"For CipherMQ's own use: {names}.")
+            self._parts.append(f"For CipherMQ's own use: {names}.")
         for member in members:
             if not member.is_property:
-                self._add(member, "####")
+                self._add(member, "###")
 
     def _add(self, entry: Entry, level: str) -> None:
-        self.parts.append(f"{level} {entry.name}")
+        self._parts.append(f"{level} {entry.name}")
         if entry.short_name not in NOT_CONSTRUCTED:
-            self.parts.append(f"```text\n{_signature(entry)}\n```")
+            self._parts.append(f"```text\n{_signature(entry)}\n```")
         doc = entry.doc
         parts = [*doc.paragraphs]
         for section in ("Args", "Returns", "Yields", "Raises", "Cancellation"):
@@ -223,8 +338,9 @@ class _Page:
                 parts.append(f"**{section}:** {doc.texts[section]}")
         first = self._explained.setdefault("".join(parts), entry.name)
         if first != entry.name and len(parts) > 1:
-            parts = [parts[0], f"Arguments, result and errors are those of {_link(first, first)}."]
-        self.parts += parts
+            link = _link(first, first, self._topic)
+            parts = [parts[0], f"Arguments, result and errors are those of {link}."]
+        self._parts += parts
 
 
 def _is_alias(entry: Entry) -> bool:
@@ -243,8 +359,10 @@ def _list(items: dict[str, str]) -> str:
     return "\n".join(f"- `{name}`: {text}" for name, text in items.items())
 
 
-def _link(text: str, heading: str) -> str:
-    return f"[`{text}`](#{heading.replace('.', '').lower()})"
+def _link(text: str, name: str, here: Topic | None = None) -> str:
+    """A link to the heading `name` from the page `here`, by default from the index."""
+    topic = topic_of(re.sub(r"(\.[A-Z]\w*)\.\w+$", r"\1", name))  # a method is beside its class
+    return f"[`{text}`]({'' if topic is here else topic.file}#{name.replace('.', '').lower()})"
 
 
 def _signature(entry: Entry) -> str:

@@ -14,8 +14,8 @@ from typing import Any, get_args
 
 import typer
 import typer.main
-from api_reference import api_page
-from limit_reference import limits_section
+from api_reference import api_pages
+from limit_reference import limits_page
 
 from ciphermq import errors
 from ciphermq._common.http.metrics import Family, full_name
@@ -69,7 +69,7 @@ def error_page() -> str:
 
 
 def settings_page() -> str:
-    """Every key of the broker's configuration, as `ciphermq init` writes it, and every limit."""
+    """Every key of the broker's configuration, as `ciphermq init` writes it."""
     rows = []
     for name, section in sections().items():
         purpose = _prose(section.__doc__).partition(": ")[2]
@@ -82,13 +82,11 @@ def settings_page() -> str:
             )
             rows.append(f"| `{key}` | `{default}` | {member.description} |")
     return (
-        f"# The broker's settings and limits\n\n{NOTICE}"
+        f"# The broker's settings\n\n{NOTICE}"
         "The broker reads `config.toml` in the directory that `ciphermq init` made. Relative\n"
         "paths start there. An environment variable `CIPHERMQ_SECTION__KEY` overrides the\n"
         "file, for example `CIPHERMQ_SERVER__ADDRESS=0.0.0.0:7443`. An unknown key is an error.\n"
-        + "\n".join(rows)
-        + "\n\n"
-        + limits_section()
+        "[Fixed limits](limits.md) lists what no setting changes.\n" + "\n".join(rows) + "\n"
     )
 
 
@@ -519,21 +517,23 @@ queues.
 """
 
 
-PAGES = {
-    "reference/api.md": lambda: api_page(NOTICE),
-    "reference/cli.md": command_page,
-    "reference/settings.md": settings_page,
-    "reference/errors.md": error_page,
-    "reference/proxy-control.md": control_page,
-    "reference/proxy-reference.md": proxy_page,
-    "reference/metrics.md": metrics_page,
-}
+def pages() -> dict[str, str]:
+    """The text of each generated page, by its name in `docs/reference`."""
+    return api_pages(NOTICE) | {
+        "cli.md": command_page(),
+        "settings.md": settings_page(),
+        "limits.md": limits_page(NOTICE),
+        "errors.md": error_page(),
+        "proxy-control.md": control_page(),
+        "proxy-reference.md": proxy_page(),
+        "metrics.md": metrics_page(),
+    }
 
 
 def main() -> None:
     """Write every page whose text has changed."""
-    for name, make in PAGES.items():
-        path, text = DOCS / name, make()
+    for name, text in pages().items():
+        path = DOCS / "reference" / name
         if not path.exists() or path.read_text(encoding="utf-8") != text:
             path.write_text(text, encoding="utf-8")
             print(f"wrote {path}")

@@ -88,14 +88,18 @@ def collect() -> list[Limit]:
     return [limit for path in paths for limit in _limits_in(path)]
 
 
-def limits_section() -> str:
-    """Return the Markdown section "Fixed limits", with a table for each heading."""
+def limits_page(notice: str = "") -> str:
+    """Return the page "Fixed limits", with `notice` below its title and a table for each part."""
     sections = defaultdict(list)
     for limit in collect():
         if limit.reason:
             sections[limit.section].append(limit)
-    page = ["## Fixed limits", "", "Sizes are bytes, times are seconds."]
+    page = [
+        f"# Fixed limits\n\n{notice}These limits are constants in the code.",
+        "[The broker's settings](settings.md) lists those that you can change.",
+        "Sizes are bytes, times are seconds.",
+    ]
     for title, rows in sections.items():
-        page += ["", f"### {title}", "", "| limit | value | why |", "| --- | --- | --- |"]
+        page += ["", f"## {title}", "", "| limit | value | why |", "| --- | --- | --- |"]
         page += [f"| `{row.name}` | {row.value:,} | {row.reason} |" for row in rows]
     return "\n".join(page) + "\n"

@@ -12,7 +12,7 @@ import pytest
 
 import zmq
 from ciphermq import errors
-from docs.api_reference import MODULES, Entry, api_page, entries, spelt
+from docs.api_reference import MODULES, TOPICS, Entry, api_pages, entries, spelt, topic_of
 
 POINTER = re.compile(r"^(See|As|The same)\b|top of this module|\bsee `|\b[Rr]aises as\b")
 
@@ -32,6 +32,8 @@ def faults(entry: Entry) -> Iterator[str]:
     doc, text = entry.doc, entry.value.__doc__ or ""
     if not doc.paragraphs:
         yield "no docstring"
+        return
+    if doc.internal:  # the reference prints only its name
         return
     if "\n" in text.strip().partition("\n\n")[0] and not entry.is_property:
         yield "a summary of more than one line"
@@ -137,6 +139,14 @@ def test_the_checks_find_each_fault() -> None:
     ]
 
 
+def test_an_internal_member_needs_no_sections() -> None:
+    async def internal(queue: str) -> int:
+        """Internal: count a queue's messages."""
+        return len(queue)
+
+    assert list(faults(Entry("internal", internal))) == []
+
+
 def test_blocking_and_async_twins_name_the_same_errors() -> None:
     twins = {
         name: (entry, ENTRIES[name.replace(".sync.", ".")])
@@ -169,11 +179,19 @@ def test_members_that_a_docstring_names_exist() -> None:
     } == set()
 
 
-def test_the_page_has_every_exported_name() -> None:
-    page = api_page()
+def test_each_exported_name_is_on_one_page() -> None:
+    text = "".join(api_pages().values())
     for module_name in MODULES:
         for name in import_module(module_name).__all__:
-            value = getattr(import_module(module_name), name)
+            value, path = getattr(import_module(module_name), name), f"{module_name}.{name}"
             if callable(value) and name not in vars(errors):
-                assert f"### {module_name}.{name}\n" in page or f"- `{name}` is " in page, name
-    assert " at 0x" not in page, "a default whose text differs from run to run"
+                assert text.count(f"\n## {path}\n") + text.count(f"\n- `{path}` is ") == 1, path
+    assert " at 0x" not in text, "a default whose text differs from run to run"
+
+
+def test_the_topics_name_only_what_exists() -> None:
+    assert {name for topic in TOPICS for name in topic.names} == {
+        entry.short_name for entry in entries("ciphermq")
+    }
+    with pytest.raises(LookupError, match=r"ciphermq\.New .* TOPICS"):
+        topic_of("ciphermq.New")

@@ -151,8 +151,8 @@ def test_tests_that_a_page_names_exist(page: Path) -> None:
 
 
 def test_generated_pages_are_current() -> None:
-    pages = generator().PAGES.items()
-    stale = [name for name, write in pages if (ROOT / "docs" / name).read_text() != write()]
+    pages = generator().pages().items()
+    stale = [name for name, text in pages if (ROOT / "docs/reference" / name).read_text() != text]
     assert stale == [], "the code has moved on: run `make docs`"
 
 

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from docs.limit_reference import PACKAGE, Limit, collect, limits_section
+from docs.limit_reference import PACKAGE, Limit, collect, limits_page
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +24,7 @@ def test_limits_are_found_in_shared_modules_and_above_their_users(found: list[Li
         ("TLS over ZeroMQ", "ciphermq.zmq.protocol.packet", "MAX_HOPS"),
     }
     assert "FRAME_ERROR" not in {limit.name for limit in found}  # a reply code
-    assert "\n| `AMQP_FRAME` | 131,072 | " in limits_section()
+    assert "\n| `AMQP_FRAME` | 131,072 | " in limits_page()
 
 
 def test_a_limit_in_a_shared_module_is_positive_used_and_has_a_reason(found: list[Limit]) -> None:
