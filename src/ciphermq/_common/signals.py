@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 SAME_REQUEST: Final = 0.1
 """Signals within this many seconds count as one request. ``timeout`` sends a process two of them,
 and uvloop reports a signal twice if it comes right after another."""
+
+_Handler = Callable[..., object]
+
+_installed: dict[_Handler, Mapping[int, Any]] = {}
+"""The handlers of the open blocks, oldest first, each with the handlers that it has replaced."""
+_forking = threading.local()
 
 
 @contextmanager
@@ -19,26 +27,82 @@ def stopping_on_signals(stop: Callable[[], object]) -> Iterator[None]:
 
     Outside of the main thread this does nothing.
     """
-    former: dict[int, Any] = {}
-
-    def restore() -> None:
-        for number, handler in former.items():
-            if signal.getsignal(number) is handle:
-                signal.signal(number, handler)
+    former = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
+    # None is the handler of a program that embeds Python, which couldn't be restored.
+    former = {number: each for number, each in former.items() if each not in (None, signal.SIG_IGN)}
 
     def handle(*_: object) -> None:
-        restore()
+        _restore(handle, former)
         stop()
 
-    with suppress(ValueError):  # not the main thread
-        for number in (signal.SIGTERM, signal.SIGINT):
-            # None is the handler of a program that embeds Python, which couldn't be restored.
-            if signal.getsignal(number) not in (None, signal.SIG_IGN):
-                former[number] = signal.signal(number, handle)
+    with _replacing(former, handle):
+        yield
+
+
+@contextmanager
+def noticing_signals(notice: Callable[[int], object]) -> Iterator[None]:
+    """Call `notice` at each signal that asks a server to end, and then the server's own handler.
+
+    A signal without a handler keeps its effect. Outside of the main thread this does nothing.
+    """
+    numbers = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)  # gunicorn passes Ctrl-C on as QUIT
+    former = {number: each for number in numbers if callable(each := signal.getsignal(number))}
+
+    def handle(number: int, frame: Any) -> None:
+        notice(number)
+        former[signal.Signals(number)](number, frame)
+
+    with _replacing(former, handle):
+        yield
+
+
+@contextmanager
+def _replacing(former: Mapping[Any, Any], handle: _Handler) -> Iterator[None]:
+    _installed[handle] = former
     try:
+        with suppress(ValueError):  # not the main thread
+            for number in former:
+                signal.signal(number, handle)
         yield
     finally:
-        restore()
+        _restore(handle, former)
+        _installed.pop(handle, None)
+
+
+def _restore(handle: _Handler, former: Mapping[Any, Any]) -> None:
+    for number, handler in former.items():
+        if signal.getsignal(number) is handle:
+            signal.signal(number, handler)
+
+
+def _before_fork() -> None:
+    """Block the signals: Python would drop one that reaches the child before it has begun."""
+    numbers = {number for former in list(_installed.values()) for number in former}
+    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, numbers) if numbers else None
+
+
+def _after_fork() -> None:
+    if (mask := getattr(_forking, "mask", None)) is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _after_fork_in_child() -> None:
+    """Restore the former handlers. The child has nothing to stop, so it would ignore SIGTERM."""
+    while _installed:
+        handle, former = _installed.popitem()
+        _restore(handle, {number: _without_loop(each) for number, each in former.items()})
+    _after_fork()
+
+
+def _without_loop(handler: object) -> object:
+    """`asyncio.run` turns Ctrl-C into the cancellation of a task, which doesn't run in a child."""
+    owner = getattr(getattr(handler, "func", None), "__self__", None)
+    return signal.default_int_handler if isinstance(owner, asyncio.Runner) else handler
+
+
+os.register_at_fork(
+    before=_before_fork, after_in_parent=_after_fork, after_in_child=_after_fork_in_child
+)
 
 
 @contextmanager

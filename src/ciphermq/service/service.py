@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import signal
-import threading
 from collections.abc import (
     AsyncIterator,
     Awaitable,
@@ -25,7 +23,6 @@ from typing import Any, Final, TypeVar, cast
 from ciphermq._common import arguments, textfile
 from ciphermq._common.quantities import Seconds
 from ciphermq._common.signals import stopping_on_signals
-from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connecting import connect, load_identity
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import outcomes
@@ -34,7 +31,7 @@ from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.receiving.acceptance import Senders
 from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
-from ciphermq.service import handlers
+from ciphermq.service import handlers, web_server
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.encoding import encode
 from ciphermq.service.handlers import SERVICE_MAX_SIZE, SERVICE_TIMEOUT, HandlerDefinition
@@ -50,8 +47,6 @@ Outbox or in the queue, and Kubernetes kills a process after 30 seconds."""
 _Result = Awaitable[None] | None
 H = TypeVar("H", bound=Callable[[Any, Any], _Result] | Callable[[Any, Any, Any], _Result])
 S = TypeVar("S", bound=Callable[[Any], _Result])
-
-_log = get_logger("client")
 
 
 class Service:
@@ -419,6 +414,7 @@ class Service:
             Nothing.
 
         Raises:
+            Unfinished: A signal or `stop` has ended the wait for the database.
             CipherMQError: What `run` raises, on entering or at the end of the block.
 
         Cancellation:
@@ -427,13 +423,11 @@ class Service:
         with self._running(database, identity, url) as runner:
             task = asyncio.create_task(runner.run(http), name="ciphermq service")
             try:
-                await asyncio.wait((task, runner.opened), return_when=asyncio.FIRST_COMPLETED)
-                if task.done():
-                    task.result()
-                task.add_done_callback(_end_server)
+                await web_server.wait_for_database(runner, task)
+                task.add_done_callback(web_server.end_after_failure)
                 yield
             finally:
-                task.remove_done_callback(_end_server)
+                task.remove_done_callback(web_server.end_after_failure)
                 runner.stop()
                 await task
 
@@ -566,10 +560,3 @@ def _asks_for_receipt(receipts: object, exchange: object) -> bool:
             "broker loses it: give `receipts=False` to accept that, or name each receiver in `to`"
         )
     return asks
-
-
-def _end_server(task: asyncio.Task[None]) -> None:
-    if not task.cancelled() and (error := task.exception()) is not None:
-        _log.error("the service has failed", exc_info=error)
-        if threading.current_thread() is threading.main_thread():
-            signal.raise_signal(signal.SIGTERM)

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Mapping
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from ciphermq._common.quantities import Seconds
     from ciphermq.client.connecting import ConnectContext
     from ciphermq.service.service import Service
+    from ciphermq.testing.dead_letters import DeadLetterWatch
     from ciphermq.testing.deployment import InProcessDeployment
     from ciphermq.testing.services import ServiceThread
 
@@ -51,6 +53,7 @@ class TemporaryBroker:
         # to its identity while the directory is deleted.
         self._sync_clients: list[sync.Client] = []
         self._services: list[ServiceThread] = []
+        self._dead_letters: DeadLetterWatch | None = None
 
     @property
     def url(self) -> str:
@@ -138,10 +141,13 @@ class TemporaryBroker:
 
         Args:
             service: The service. Its identity is created as by `identity`.
-            database: The test's database, which replaces the service's own while it runs.
+            database: The test's database, which replaces the service's own while it runs. An
+                asynchronous engine of SQLAlchemy keeps no connections meanwhile, so that the test
+                can use it in any event loop.
             timeout: How long to wait.
 
         Raises:
+            UsageError: `database` is a pool of asyncpg, which works in only one event loop.
             WaitTimeout: The service is not ready in time. The error says why.
             CipherMQError: The service has failed at its start.
         """
@@ -163,20 +169,24 @@ class TemporaryBroker:
         Args:
             *others: Services that run in another thread otherwise, as in FastAPI's `TestClient`.
             timeout: How long to wait.
-            allow_errors: Whether to go on waiting when a message has failed in a service of `run`.
-                By default the exception of its handler, or of its decoding, is raised here.
+            allow_errors: Whether to go on waiting when a message has failed or is a dead letter.
+                By default the exception of a handler in a service of `run`, or of its decoding, is
+                raised here.
 
         Raises:
+            AssertionError: A message has become a dead letter for any other reason. Each dead
+                letter is reported once.
             WaitTimeout: Something is left to do after `timeout`. The error says what.
             CipherMQError: A service has failed.
         """
+        from ciphermq.testing.dead_letters import DeadLetterWatch
         from ciphermq.testing.services import wait_while, why_busy
 
         seconds = arguments.seconds("timeout", timeout)
+        dead = self._dead_letters = self._dead_letters or DeadLetterWatch()
         with self.connect_sync("admin") as admin:
-            wait_while(
-                lambda: why_busy(self._services, others, admin, allow_errors=allow_errors), seconds
-            )
+            busy = partial(why_busy, self._services, others, admin, dead, allow_errors=allow_errors)
+            wait_while(busy, seconds)
 
     def stop(self) -> None:
         """Drop all connections and stop the broker, unless it is stopped. Its files stay."""

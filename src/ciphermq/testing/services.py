@@ -15,6 +15,8 @@ from ciphermq.client.database.operations import query
 from ciphermq.errors import UsageError, WaitTimeout
 from ciphermq.service.runner import ServiceRunner
 from ciphermq.service.service import Service
+from ciphermq.testing.dead_letters import DeadLetterWatch
+from ciphermq.testing.engines import in_any_loop
 
 # ruff: noqa: SLF001 - a service shows its runner only to this helper and to `ciphermq run`
 
@@ -41,7 +43,10 @@ class ServiceThread:
 
         async def run() -> None:
             try:
-                with service._running(database, identity, url) as self._runner:
+                with (
+                    in_any_loop(service._where if database is None else database),
+                    service._running(database, identity, url) as self._runner,
+                ):
                     self._runner.on_error = self.handler_errors.append
                     begun.set()
                     await self._runner.run(None)
@@ -88,6 +93,7 @@ def why_busy(
     threads: Sequence[ServiceThread],
     others: Sequence[Service],
     admin: sync.Client,
+    dead_letters: DeadLetterWatch,
     *,
     allow_errors: bool,
 ) -> str | None:
@@ -99,6 +105,10 @@ def why_busy(
     calls = [each.metrics.calls for each in runners.values()]
     reasons = (f"{each.name}: {why}" for each in services if (why := each.why_not_ready()))
     reason = next(reasons, None) or next(_work_left(runners, admin), None)
+    watched = [queue for each in threads for queue in each.service._handlers]
+    dead = dead_letters.new(admin, watched)
+    if dead and not allow_errors:
+        raise AssertionError(f"{'; '.join(dead)}. If the test expects that, give allow_errors=True")
     for thread in threads:
         if thread.handler_errors and not allow_errors:
             raise thread.handler_errors.pop(0)

@@ -39,8 +39,8 @@ class JsonFormatter(logging.Formatter):
         }
         # No field may replace the line's own time or level.
         line.update({f"{key}_" if key in _RESERVED else key: fields[key] for key in fields})
-        if record.exc_text:
-            line["exception"] = record.exc_text
+        if traceback := traceback_of(record):
+            line["exception"] = traceback
         return escape(json.dumps(line, ensure_ascii=False, default=str))
 
 
@@ -49,12 +49,14 @@ class ConsoleFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         message, fields = parts(record)
+        if not hasattr(record, RECORD_FIELDS) and not record.name.startswith("ciphermq."):
+            fields = {"logger": record.name}
         time = datetime.fromtimestamp(record.created, UTC).astimezone().strftime("%H:%M:%S")
         text = f"{time} {record.levelname.lower():<8} {printable(message)}"
         text += "".join(f"  {key}={printable(str(value))}" for key, value in fields.items())
         # A traceback may quote untrusted text: it is indented, so that none of its lines can look
         # like another event.
-        traceback = (record.exc_text or "").splitlines()
+        traceback = traceback_of(record).splitlines()
         return "\n".join([text, *(f"  {printable(line)}" for line in traceback)])
 
 
@@ -62,6 +64,13 @@ def parts(record: logging.LogRecord) -> tuple[str, dict[str, object]]:
     """A record's event and fields; a record of another library only has its text."""
     parts: tuple[str, dict[str, object]] | None = getattr(record, RECORD_FIELDS, None)
     return parts if parts is not None else (record.getMessage(), {})
+
+
+def traceback_of(record: logging.LogRecord) -> str:
+    """The record's exception with its traceback; empty if it has none."""
+    if record.exc_info and not record.exc_text:
+        record.exc_text = logging.Formatter().formatException(record.exc_info)
+    return record.exc_text or ""
 
 
 def _timestamp(record: logging.LogRecord) -> str:

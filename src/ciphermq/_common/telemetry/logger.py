@@ -124,8 +124,6 @@ class _LastResort(logging.Handler):
             ConsoleFormatter,  # most programs never need it
         )
 
-        if record.exc_info and not record.exc_text:
-            record.exc_text = logging.Formatter().formatException(record.exc_info)
         with suppress(OSError, ValueError):  # standard error has no reader any more, or is closed
             print(ConsoleFormatter().format(record), file=sys.stderr, flush=True)
 

@@ -2,26 +2,61 @@
 
 from __future__ import annotations
 
+import io
 import logging
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from ciphermq._common.telemetry.formats import ConsoleFormatter
+from ciphermq._common.telemetry.logger import ROOT
 
 
 @contextmanager
 def logging_to_stderr() -> Iterator[None]:
     """Print CipherMQ's log while the block runs, unless the application's own handler does."""
-    logger, handler = logging.getLogger("ciphermq"), logging.StreamHandler(sys.stderr)
-    handler.setFormatter(ConsoleFormatter())
+    logger, handler = logging.getLogger(ROOT), _console()
+
+    def is_not_printed(_: logging.LogRecord) -> bool:
+        # Asked for each record, because an application may set up its logging at any time.
+        others = {*logger.handlers, *(logging.root.handlers if logger.propagate else ())}
+        streams = [getattr(each, "stream", None) for each in others - {handler}]
+        return sys.stderr not in streams and sys.stdout not in streams
+
+    # By default, `logging.config.dictConfig` disables every logger that exists already.
+    for name, each in list(logging.root.manager.loggerDict.items()):
+        if name.partition(".")[0] == ROOT and isinstance(each, logging.Logger):
+            each.disabled = False
     former = logger.level
     logger.setLevel(former or logging.INFO)
-    streams = [getattr(each, "stream", None) for each in (*logger.handlers, *logging.root.handlers)]
-    if sys.stderr not in streams and sys.stdout not in streams:
-        logger.addHandler(handler)
+    handler.addFilter(is_not_printed)
+    logger.addHandler(handler)
     try:
         yield
     finally:
         logger.removeHandler(handler)
         logger.setLevel(former)
+
+
+@contextmanager
+def showing_application_log() -> Iterator[None]:
+    """Print what an application logs at INFO and above, unless it sets up logging itself.
+
+    A handler on the root logger would make the application's `logging.basicConfig` do nothing.
+    """
+    if isinstance(sys.stdout, io.TextIOWrapper):  # a pipe would get `print`'s lines hours later
+        sys.stdout.reconfigure(line_buffering=True)
+    former = logging.lastResort, logging.root.level
+    logging.lastResort = _console()
+    logging.root.setLevel(logging.INFO)
+    try:
+        yield
+    finally:
+        logging.lastResort = former[0]
+        logging.root.setLevel(former[1])
+
+
+def _console() -> logging.Handler:
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(ConsoleFormatter())
+    return handler

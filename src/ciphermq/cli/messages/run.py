@@ -6,6 +6,7 @@ import os
 import sys
 from importlib import import_module
 from pathlib import Path
+from types import TracebackType
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -45,19 +46,35 @@ def run(
 ) -> None:
     """Run a service's handlers and its relay until SIGTERM.
 
-    It waits for the database and for the broker, and logs to standard error. It exits if it meets
-    an error that waiting can't fix, or if a handler hangs. Without --identity, it uses the
-    service's own.
+    It waits for the database and for the broker. It logs to standard error, with the application's
+    own log from level INFO, unless the application sets up logging. It exits if it meets an error
+    that waiting can't fix, or if a handler hangs. Without --identity, it uses the service's own.
     """
     import traceback
 
+    from ciphermq.cli.common.logs import showing_application_log
+
     try:
-        _run(_load(target), access, database, http)
-    except (CipherMQError, typer.Abort):
+        with showing_application_log():
+            _run(_load(target), access, database, http)
+    except typer.Abort:
         raise
-    except Exception:  # noqa: BLE001 - the application's error, whose author needs to see where
-        traceback.print_exc()
+    except Exception as error:
+        frames, is_ours = _application_frames(error), isinstance(error, CipherMQError)
+        if frames is not None or not is_ours:
+            traceback.print_exception(type(error), error, frames or error.__traceback__)
+        if is_ours:
+            raise
         raise typer.Exit(OTHER) from None
+
+
+def _application_frames(error: Exception) -> TracebackType | None:
+    """The traceback from the application's first frame on; None if it has no such frame."""
+    ours = {"ciphermq", "uvloop", *sys.stdlib_module_names}
+    frames = error.__traceback__
+    while frames and frames.tb_frame.f_globals.get("__name__", "").partition(".")[0] in ours:
+        frames = frames.tb_next
+    return frames
 
 
 def _load(target: str) -> Service:

@@ -1,0 +1,64 @@
+"""Finds the dead letters that a test has caused, so that it can't pass with a lost message."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator
+from typing import Any, Final
+
+from ciphermq import sync
+from ciphermq.errors import NotFound
+from ciphermq.protocol.ids import DEAD_PREFIX
+
+_MOST_PEEKED: Final = 100
+
+_AFTER_AN_EXCEPTION: Final = ("invalid-payload", "tries", "timeout")
+
+_REMEDIES: Final = {
+    "sender-not-allowed": "add the sender to the handler's `senders`",
+    "route-not-allowed": "send it to the handler's `queue`, or through its `exchange`",
+    "batch-too-large": "raise the handler's `max_size`",
+}
+
+
+class DeadLetterWatch:
+    """Reports each dead letter of one broker once."""
+
+    def __init__(self) -> None:
+        self._reported: set[tuple[object, ...]] = set()
+
+    def new(self, admin: sync.Client, watched: Container[str]) -> list[str]:
+        """Describe the new dead letters. The test gets the exceptions of the queues in `watched`
+        instead of the dead letters that follow from them."""
+        found = dict(_dead_letters(admin, watched))
+        new = [text for key, text in found.items() if key not in self._reported]
+        self._reported |= found.keys()
+        return new
+
+
+def _dead_letters(
+    admin: sync.Client, watched: Container[str]
+) -> Iterator[tuple[tuple[object, ...], str]]:
+    for queue in admin.rows("queues"):
+        name, is_dead = queue["name"], queue["name"].startswith(DEAD_PREFIX)
+        # A queue's `dead_letter_exchange` may lead to any other queue.
+        if not (count := queue["messages_ready"] + queue["messages_unacked"]):
+            continue
+        try:
+            batches = admin.peek(name, _MOST_PEEKED)
+        except NotFound:  # it was deleted meanwhile
+            continue
+        for batch in batches:
+            dead = batch["dead"]
+            if dead and not (dead["queue"] in watched and dead["reason"] in _AFTER_AN_EXCEPTION):
+                key = (name, batch["batch_id"], batch["bitmap"], dead.get("at_ms"))
+                yield key, _describe(batch["sender"], dead)
+        if is_dead and len(batches) == _MOST_PEEKED:
+            yield (name, count), f"{name} has {count} dead letters"
+
+
+def _describe(sender: str, dead: dict[str, Any]) -> str:
+    reason = " ".join(filter(None, (dead["reason"], dead.get("detail"))))
+    remedy = next((f": {text}" for code, text in _REMEDIES.items() if code in reason), "")
+    return (
+        f"a message from {sender} in the queue {dead['queue']} is a dead letter ({reason}){remedy}"
+    )

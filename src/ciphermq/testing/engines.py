@@ -1,0 +1,46 @@
+"""Lets a test and its service, which have different event loops, use one asynchronous engine."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib import import_module
+from typing import Any
+
+from ciphermq.errors import UsageError
+
+
+@contextmanager
+def in_any_loop(database: Any) -> Iterator[None]:
+    """Within the block, an asynchronous engine of SQLAlchemy keeps no connection for reuse.
+
+    A connection works only in the event loop that has made it. Raises `UsageError` for a pool of
+    asyncpg, which has the same limit as a whole.
+    """
+    if "asyncpg" in sys.modules and isinstance(database, sys.modules["asyncpg"].Pool):
+        raise UsageError(
+            "a pool of asyncpg works only in its own event loop, and the broker runs the service "
+            "in another: give the database's URL, or use `service.lifespan(database=pool)`"
+        )
+    bound = getattr(database, "kw", {}).get("bind", database)  # that of a `sessionmaker`
+    engine = getattr(bound, "sync_engine", None)
+    if engine is None or not isinstance(engine.pool, import_module("sqlalchemy.pool").QueuePool):
+        yield
+        return
+    former = engine.pool
+    pool = former.recreate()  # with the application's listeners
+    pool.__class__ = _unpooled(type(pool))
+    engine.pool = pool
+    try:
+        yield
+    finally:
+        engine.pool = former
+
+
+def _unpooled(kind: type[Any]) -> type[Any]:
+    """A pool that works as `NullPool` does. The Inbox can't copy a real `NullPool`'s settings from
+    an engine with a listener."""
+    null = import_module("sqlalchemy.pool").NullPool
+    methods = {name: getattr(null, name) for name in ("_do_get", "_do_return_conn")}
+    return type(kind.__name__, (kind,), methods)

@@ -1,0 +1,83 @@
+"""What `ciphermq run` prints of an application's exceptions and of its own log."""
+
+from __future__ import annotations
+
+import json
+import logging
+import sys
+
+import pytest
+
+from ciphermq._common.telemetry.formats import ConsoleFormatter, JsonFormatter
+from support.service_processes import started
+from support.services import place
+
+MODULE = """
+import logging, logging.config
+import ciphermq
+log = logging.getLogger("billing.prices")
+{set_up}
+log.info("prices loaded")
+service = ciphermq.Service("billing", database="billing.db")
+
+def look_up_price():
+    raise LookupError("the price list is empty")
+
+@service.handler(senders="shop")
+def bill(order: dict, db):
+    {in_handler}
+    print("printed")
+    log.info("billing order %d", order["id"])
+    log.debug("a detail")
+    look_up_price()
+"""
+
+DICT_CONFIG = """logging.config.dictConfig({
+    "version": 1, "handlers": {"all": {"class": "logging.StreamHandler"}},
+    "root": {"handlers": ["all"], "level": "INFO"}, "loggers": {"billing": {}}})"""
+
+
+@pytest.mark.parametrize(
+    ("set_up", "in_handler", "line"),
+    [
+        ("", "", "info     billing order 1  logger=billing.prices"),
+        ("logging.basicConfig(format='own: %(message)s')", "", "own: billing order 1"),
+        ("", "logging.basicConfig(format='late: %(message)s')", "late: billing order 1"),
+        (DICT_CONFIG, "", "\nbilling order 1"),
+    ],
+    ids=["none", "basicConfig", "late", "dictConfig"],
+)
+def test_the_log_has_the_traceback_and_the_applications_lines_once(
+    set_up, in_handler, line, tmp_path, broker, shop
+):
+    broker.connect_sync("billing").update_queue("billing", max_tries=1)
+    place(shop, 1)
+    with started(broker, tmp_path, MODULE.format(set_up=set_up, in_handler=in_handler)) as program:
+        log = program.wait_for("a message is rejected")
+    once = ("prices loaded", "printed", line, "in look_up_price", "LookupError: the price list")
+    assert [log.count(each) for each in once] == [1] * len(once), log
+    assert "a detail" not in log
+
+
+@pytest.mark.parametrize("error", ["KeyError", "ciphermq.errors.UsageError"])
+@pytest.mark.parametrize("call", ["prepare(None)", "service.on_start(prepare)"])
+def test_an_error_at_the_start_shows_the_applications_line(error, call, tmp_path, broker):
+    module = (
+        "import ciphermq\nservice = ciphermq.Service('billing', database='billing.db')\n"
+        f"def prepare(db):\n    raise {error}('no prices')\n{call}\n"
+    )
+    with started(broker, tmp_path, module) as program:
+        assert program.process.wait() == (1 if error == "KeyError" else 2)
+        assert 'app.py", line 4, in prepare' in program.log
+        assert "importlib" not in program.log
+
+
+@pytest.mark.parametrize("formatter", [ConsoleFormatter(), JsonFormatter()])
+def test_each_format_has_the_traceback(formatter):
+    try:
+        json.loads("\x1b")
+    except ValueError:
+        record = logging.makeLogRecord({"name": "app", "msg": "failed", "exc_info": sys.exc_info()})
+    text = formatter.format(record)
+    assert "in raw_decode" in text
+    assert "JSONDecodeError" in text
