@@ -50,6 +50,7 @@ from ciphermq.server.broker.records import (
 from ciphermq.server.broker.recovery import Recovery, copy_of, crash_records, delayed_until
 from ciphermq.server.broker.retries import Retries
 from ciphermq.server.broker.state import BrokerLimits, BrokerState, JournalPort, Sealed
+from ciphermq.server.broker.superseded import SupersededConsumers
 from ciphermq.server.broker.times import Times
 from ciphermq.server.broker.topology import Topology
 
@@ -85,6 +86,7 @@ class Broker:
         self.dead_letters = DeadLetters(self.state, self.topology)
         self.assignment = Assignment(self.state, self.dead_letters)
         self._retries = Retries(self.state, self.dead_letters)
+        self._superseded = SupersededConsumers(self.state, self.dead_letters)
         self._not_durable: deque[StoredBatch] = deque()
         self._publishing: dict[tuple[str, int], int] = {}
         """The seqs of batches that are not durable yet, by client and batch id."""
@@ -292,6 +294,8 @@ class Broker:
         ]
         admit(queue, exclusive=exclusive, superseded=superseded)
         for old in superseded:
+            if old.sink.owner is not sink.owner and not (instance and instance == old.instance):
+                self._superseded.note(old, now)
             self._end(old, now)
         consumer = self.state.deliveries.add_consumer(
             queue, client, consumer_name, sink, instance=instance, kind=kind
@@ -348,6 +352,7 @@ class Broker:
         `lost`: the connection broke, perhaps because of a message that was unacked on it.
         """
         deliveries = self.state.deliveries
+        self._superseded.ended(owner, lost=lost)
         if lost:
             for held in deliveries.blamed(owner):
                 self._retries.crashed(held, now)

@@ -1,0 +1,71 @@
+"""Counts the crash of a consumer that is superseded before the broker has seen its connection end.
+
+A process that dies with its machine or its container leaves a half-open connection. If its
+successor has the same name, it takes the unacked messages over long before a heartbeat fails, so
+the connection has nothing unacked when it is lost. Without this count, a poison message would crash
+such consumers for ever.
+
+A consumer that is superseded in a deploy closes its connection, and nothing is counted.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.server.broker.dead_letters import DeadLetters
+from ciphermq.server.broker.history import CRASHES_BEFORE_ISOLATION
+from ciphermq.server.broker.queues import Consumer, QueueEntry
+from ciphermq.server.broker.records import RecordKind
+from ciphermq.server.broker.recovery import crash_record
+from ciphermq.server.broker.state import BrokerState
+
+
+class _TakenOver(NamedTuple):
+    entry: QueueEntry
+    bits: Bitmap
+    was_isolated: bool
+    """Whether it was a single poison-message candidate."""
+
+
+class SupersededConsumers:
+    """What superseded consumers had unacked, until their connections end."""
+
+    def __init__(self, state: BrokerState, dead_letters: DeadLetters) -> None:
+        self._state = state
+        self._dead_letters = dead_letters
+        self._taken_over: dict[int, list[_TakenOver]] = {}
+        """By the id of a connection, the deliveries of its last superseded consumer."""
+
+    def note(self, consumer: Consumer, now: int) -> None:
+        """Another receiver supersedes this consumer, whose deliveries are still unacked."""
+        deliveries, taken_over = self._state.deliveries, []
+        for held in deliveries.blamed(consumer.sink.owner):
+            if held.consumer is not consumer:
+                continue
+            entry, bits = held.entry, held.bits
+            was_isolated = held.candidates and bits.bit_count() == 1
+            crashes = max(bitmap.by_level(entry.crashes, bits)) + 1
+            if was_isolated and crashes >= CRASHES_BEFORE_ISOLATION + entry.queue.spec.max_tries:
+                # When this crash is known, the message is already with the next consumer.
+                deliveries.take_back(held, bits)
+                detail = f"{crashes} consumers were lost with it unacked, the last with it alone"
+                self._dead_letters.dead_letter(entry, bits, "consumer-lost", detail, now)
+            else:
+                taken_over.append(_TakenOver(entry, bits, was_isolated))
+        if taken_over:
+            self._taken_over[id(consumer.sink.owner)] = taken_over
+
+    def ended(self, owner: object, *, lost: bool) -> None:
+        """A connection has ended. If it was `lost`, count the crash."""
+        taken_over = self._taken_over.pop(id(owner), [])
+        for entry, bits, was_isolated in taken_over if lost else ():
+            for before, those in bitmap.by_level(entry.crashes, bits & entry.live).items():
+                # Many consumers can crash before the first is missed. Their crashes isolate the
+                # harmless messages, but must not bring those near the dead letters.
+                if was_isolated or before <= CRASHES_BEFORE_ISOLATION:
+                    if self._state.observer is not None:
+                        self._state.observer.keep(entry.batch)
+                    entry.set_crashes(those, before + 1)
+                    self._state.append(RecordKind.ATTEMPT, crash_record(entry, those, before + 1))
