@@ -50,6 +50,7 @@ from ciphermq.errors import (
     NotFound,
     PreconditionFailed,
     ResourceLimit,
+    Unavailable,
     UnknownReceiver,
     UsageError,
 )
@@ -362,10 +363,25 @@ class Groups:
             try:
                 own, state = await in_thread(self._signed.read, name)
                 is_stale = self._schedule is not None and self._schedule.needs_former_key(own)
+                is_stale = is_stale or await self._is_withheld(name, own)
                 if not starting or state.pending or is_stale or self._is_due(own):
                     await self._renew_if_due(name, anyway=is_stale)
             except (CipherMQError, OSError) as error:
                 _log.warning("a group's record was not renewed", group=name, reason=str(error))
+
+    async def _is_withheld(self, name: str, own: GroupRecord | None) -> bool:
+        """Whether a restored broker keeps this record from senders until there is a newer one."""
+        crls = self._context.identity.verifier.revocation_lists
+        revoked_ms = group_records.latest_revocation_ms(crls)
+        if own is None or not group_records.predates(own, revoked_ms):
+            return False
+        try:
+            await self._context.request(
+                frames.KeyGet, again=True, retry=False, client=name, revoked_ms=revoked_ms
+            )
+        except (NotFound, Unavailable):
+            return True
+        return False
 
     async def _renew_if_due(self, name: str, *, anyway: bool) -> None:
         async with self._changing(name):

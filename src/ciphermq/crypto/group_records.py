@@ -7,12 +7,17 @@ one to those who have seen no newer one, until that record expires.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final
+
+from cryptography import x509
 
 from ciphermq._common import limits
 from ciphermq.crypto.keystore.interface import Signer
 from ciphermq.crypto.keystore.keys import key_id
 from ciphermq.crypto.pki import dates
+from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.verify import ChainVerifier, SignerInfo
 from ciphermq.errors import (
     KeyRecordExpired,
@@ -167,3 +172,19 @@ def _check_dates(said: GroupRecord, now_ms: int, *, ended: bool) -> None:
             f"{dates.to_text(now_ms)}: one of the two clocks is wrong. If they are right now, its "
             "owner replaces the record when it next connects, or runs `ciphermq groups renew`"
         )
+
+
+def latest_revocation_ms(crls: Iterable[RevocationList]) -> int:
+    """Return the date of the latest revocation in these CRLs; 0 if they revoke nothing."""
+    return max((_latest_revocation_ms((crl.postdated or crl).der) for crl in crls), default=0)
+
+
+@lru_cache(maxsize=4)
+def _latest_revocation_ms(der: bytes) -> int:
+    entries = x509.load_der_x509_crl(der)
+    return max((dates.to_ms(each.revocation_date_utc) for each in entries), default=0)
+
+
+def predates(record: GroupRecord, revoked_ms: int) -> bool:
+    """Whether a revocation may have come after the record, by clocks that differ as allowed."""
+    return revoked_ms > 0 and record.not_before_ms < revoked_ms + _SKEW_MS

@@ -46,6 +46,7 @@ from ciphermq.server.catalog.interface import Catalog
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_changes import EVERYTHING, UnreadChanges
 from ciphermq.server.lost_names import LostNames
+from ciphermq.server.restored_groups import RestoredGroups
 
 _DELETED: Final = b""
 """Stored in the place of a deleted group's record. Its version remains: no earlier record of that
@@ -90,6 +91,7 @@ class KeyDirectory:
         self._lost_names = lost_names
         lost_names.has_group = self.has_group
         self._groups: dict[str, _Registered] = {}
+        self.restored = RestoredGroups()
         self._registering = asyncio.Lock()
         self._unread = UnreadChanges()
         self._missing_crl = 0

@@ -190,7 +190,9 @@ class Session:
         client_ms = self._context.engine.clock.steady() + self._other_clock_ms
         if abs(client_ms - self._context.now_ms()) <= limits.CLOCK_SKEW * 1000:
             self._other_clock_ms = None
-            self.connection.send(Reconnect(reason="the broker's clock was corrected"))
+            # The client may get no other connection until the CA has replaced a postdated CRL.
+            reason = "the broker's clock was corrected"
+            self.connection.send(Reconnect(reason=reason, now_ms=self._context.now_ms()))
 
     async def _on_alerts(self, frame: Alerts) -> None:
         # Only known names: each would be a series in Prometheus.

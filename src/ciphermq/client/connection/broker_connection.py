@@ -138,9 +138,11 @@ class BrokerConnection:
         self._nacks: set[asyncio.Future[Any]] = set()
         self._settled = asyncio.Event()
         self.skew_ms = 0
-        """How far the broker's clock was ahead of this machine's at the HELLOs."""
+        """How far the broker's clock was ahead of this machine's at its last reading."""
         self.clock: RemoteClock
         """The broker's clock, once HELLO has arrived."""
+        self._corrected_ms = 0
+        """The time in a RECONNECT, which may follow directly on the broker's HELLO."""
         self.replacing = False
         """The broker has asked for a replacement."""
         self.useful = False
@@ -184,9 +186,10 @@ class BrokerConnection:
             transport.close()
             raise self._error
         transport.owed = self._owed
-        now = now_ms()
-        broker_ms = self.hello.now_ms or now
-        self.skew_ms = broker_ms - now
+        self._read_clock(self._corrected_ms or self.hello.now_ms or now_ms())
+
+    def _read_clock(self, broker_ms: int) -> None:
+        self.skew_ms = broker_ms - now_ms()
         self.clock = RemoteClock(broker_ms, f"the broker's ({self.peer})")
 
     def _owed(self) -> bool:
@@ -405,6 +408,9 @@ class BrokerConnection:
             case Dropped():
                 self.on_dropped(frame)
             case Reconnect():
+                if frame.now_ms:
+                    self._corrected_ms = frame.now_ms
+                    self._read_clock(frame.now_ms)
                 self.replacing = True
                 self._owner.replace(self)
             case Close():

@@ -107,7 +107,10 @@ class KeyCache:
         until_ms = now_ms() + self._lifetime_ms
         crls = self._context.identity.verifier.revocation_lists
         if ids.group_owner(client) is not None:
-            group = await group_record(self._context, client, retry=False, awaited=True)
+            revoked_ms = group_records.latest_revocation_ms(crls)
+            group = await group_record(
+                self._context, client, retry=False, awaited=True, revoked_ms=revoked_ms
+            )
             self._warn(client, group.version, group_records.warning(group, now_ms()))
             exposed = any(not crl.serials.isdisjoint(group.certificates) for crl in crls)
             key = ReceiverKey(client, group.key_id, group.suite, group.public_key)

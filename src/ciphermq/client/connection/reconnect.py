@@ -297,6 +297,7 @@ class ReconnectingConnection:
     def replace(self, connection: BrokerConnection) -> None:
         """The broker wants this connection replaced."""
         if connection is self._current:
+            self.broker_clock = connection.clock
             self._changed.set()
 
     def ending(self, connection: BrokerConnection) -> None:

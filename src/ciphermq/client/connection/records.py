@@ -55,9 +55,10 @@ async def group_record(
     ended: bool = False,
     retry: bool = True,
     awaited: bool = False,
+    revoked_ms: int = 0,
 ) -> VerifiedGroup:
     """The newest record of `group`, fetched like `client_record`; `ended`: see
-    `group_records.verify`.
+    `group_records.verify`; `revoked_ms`: see `frames.KeyGet`.
     """
     owner = group.partition("/")[0]
     unknown = (
@@ -71,6 +72,7 @@ async def group_record(
         lambda record: accept(record, group, now_ms()),
         retry=retry,
         awaited=awaited,
+        revoked_ms=revoked_ms,
     )
 
 
@@ -82,6 +84,7 @@ async def _fetch(
     *,
     retry: bool,
     awaited: bool,
+    revoked_ms: int = 0,
 ) -> T:
     try:
         record = await context.request(
@@ -91,6 +94,7 @@ async def _fetch(
             limit=context.timeouts.send,
             client=name,
             awaited=awaited,
+            revoked_ms=revoked_ms,
         )
     except NotFound as error:
         raise UnknownReceiver(unknown) from error

@@ -509,6 +509,9 @@ class KeyGet(Packed, frozen=True):
     client: str
     awaited: bool = False
     """The answer for a record that the broker has lost is to be `unavailable`, not `not-found`."""
+    revoked_ms: int = 0
+    """The date of the latest revocation that the client knows. The answer for a group's record from
+    before it is to be `unavailable` if a restore has brought that record back."""
 
 
 class CrlGet(Packed, frozen=True):
@@ -613,6 +616,8 @@ class Reconnect(Packed, frozen=True):
 
     TYPE: ClassVar = FrameType.RECONNECT
     reason: str = ""
+    now_ms: int = 0
+    """The server's time, if its clock was corrected since its HELLO."""
 
 
 class Close(Packed, frozen=True):

@@ -45,6 +45,7 @@ async def key_get(context: ServerContext, client: str, frame: KeyGet) -> bytes:
         client, Action.READ, Resource(ResourceKind.KEY_RECORD, frame.client, frame.client)
     )
     record = await context.keys.get(frame.client)
+    context.keys.restored.check(frame.client, record, frame.revoked_ms)
     if frame.client == client and context.engine.queue(client) is None:
         # A client that hears this registers its record again, which makes a new inbox.
         raise NotFound(f"the inbox of {client!r} was deleted: register its key again")
