@@ -43,7 +43,7 @@ _REST: Final = "orders.rest"
 """Takes everything once the faults have stopped, so that an Outbox can drain."""
 _UNBOUND: Final = excuse(
     a_confirmed_message_is_not_lost,
-    "docs/reference/api.md",
+    "docs/reference/api-client.md",
     "The binding applies to messages that are published from now on",
 )
 

@@ -25,7 +25,7 @@ from simulation.receivers import InboxReceiver
 _QUEUE: Final = "jobs"
 _REMOVED: Final = excuse(
     a_confirmed_message_is_not_lost,
-    "docs/reference/api.md",
+    "docs/reference/api-client.md",
     "Delete the waiting messages of a queue",
 )
 
