@@ -39,6 +39,7 @@ __all__ = [
     "in_thread",
     "shared",
     "standard_pool",
+    "thread_and_task",
 ]
 
 P = ParamSpec("P")
@@ -189,6 +190,14 @@ async def in_daemon_thread(call: Callable[[], T]) -> T:
 
     Thread(target=work, name="ciphermq input", daemon=True).start()
     return await future
+
+
+def thread_and_task() -> tuple[int, object]:
+    """Identify the caller: its thread, and its asyncio task if it has one."""
+    try:
+        return threading.get_ident(), asyncio.current_task()
+    except RuntimeError:
+        return threading.get_ident(), None
 
 
 def in_background(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:

@@ -7,7 +7,7 @@ from typing import Any, Final
 from django.db import connections, router, transaction
 from django.db.migrations.operations.base import Operation
 
-from ciphermq.client.database.drivers import ApplicationSide
+from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.inbox.postgres_tables import TABLES as INBOX_TABLES
 from ciphermq.client.outbox.postgres_tables import TABLES as OUTBOX_TABLES
 

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Final
 from ciphermq._common.installed import needing
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database import failures
-from ciphermq.client.database.drivers import ApplicationSide
+from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.inbox.postgres_tables import TABLES as INBOX_TABLES
 from ciphermq.errors import BatchTooLarge, InboxError, StoreError, UsageError
 from ciphermq.kombu import celery_hooks, eager

@@ -28,7 +28,7 @@ import asyncpg
 from ciphermq._common import arguments, key_service
 from ciphermq._common.threads import in_thread
 from ciphermq.client.database.address import DatabaseAddress
-from ciphermq.client.database.connection import DATABASE_CONNECT, PASSWORD_COMMAND
+from ciphermq.client.database.login import DATABASE_CONNECT, PASSWORD_COMMAND
 from ciphermq.errors import NotInstalled, UsageError
 
 SERVICE_SPARE_CONNECTIONS: Final = 10  # limit

@@ -15,8 +15,8 @@ from typing import Any, Final, TypeVar
 
 from ciphermq._common.threads import in_thread
 from ciphermq.client.database import failures
+from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.database.connection import OwnConnection
-from ciphermq.client.database.drivers import ApplicationSide
 from ciphermq.client.database.operations import Operation, query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.client.identity.identity import Identity

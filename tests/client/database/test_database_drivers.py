@@ -13,8 +13,8 @@ import psycopg
 import pytest
 
 from ciphermq.client.database import failures
+from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.database.connection import OwnConnection
-from ciphermq.client.database.drivers import ApplicationSide
 from ciphermq.client.database.operations import query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import StoreError, UsageError

@@ -12,7 +12,7 @@ import pytest
 
 import ciphermq
 from ciphermq.client.database.address import DatabaseAddress
-from ciphermq.client.database.drivers import ApplicationSide
+from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.database.operations import query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import InboxError, StoreError, UsageError

@@ -17,7 +17,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ciphermq.client.database.address import DatabaseAddress
-from ciphermq.client.database.connection import PASSWORD_COMMAND, OwnConnection
+from ciphermq.client.database.connection import OwnConnection
+from ciphermq.client.database.login import PASSWORD_COMMAND
 from ciphermq.client.database.operations import Operation, Sql, query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import StoreError, UsageError

@@ -128,9 +128,8 @@ async def test_adding_and_the_inboxs_entry_are_one_statement_each(
                         pass
     assert (adding.statements, adding.round_trips) == (3, 3)  # with BEGIN and COMMIT
     assert (filtering.statements, filtering.round_trips) == (1, 1)
-    # asyncpg can't tell without a query whether its transaction has failed.
-    probe = driver in ("asyncpg", "sqlalchemy-async")
-    assert (entering.statements, entering.round_trips) == (3 + probe, 3 + probe)
+    # BEGIN carries the guard's cursor. COMMIT closes it, and raises synchronous_commit.
+    assert (entering.statements, entering.round_trips) == (6, 3)
 
 
 def one_round(tables: OutboxTables, confirmed: list[SealedRow]) -> list[SealedRow]:

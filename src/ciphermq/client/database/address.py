@@ -93,6 +93,8 @@ class DatabaseAddress:
         used.setdefault("application_name", "ciphermq")
         self.login = "postgresql://?" + urlencode(used, quote_via=quote)
         """All other settings, the password among them, as asyncpg reads them."""
+        self.settings = settings
+        """All settings by libpq's names, the password among them."""
         self.role = settings.get("assume_role")
         self._database = settings.get("dbname", "")
 

@@ -24,32 +24,19 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
-import asyncpg
-
-from ciphermq._common import clock, greenlets, key_service, limits, threads
-from ciphermq.client.database import engines, failures
-from ciphermq.client.database.address import DatabaseAddress, host_text
+from ciphermq._common import clock, greenlets, limits, threads
+from ciphermq.client.database import failures
+from ciphermq.client.database.guard import DURABLE
+from ciphermq.client.database.guard_hooks import STANDBY_WAIT
+from ciphermq.client.database.login import ASYNCPG_FAILURES, DATABASE_CONNECT, Login, is_read_only
 from ciphermq.client.database.operations import Operation, Rows, Sql, perform_async, query
 from ciphermq.client.database.schema import TableSet
-from ciphermq.errors import CipherMQError, KeyServiceFailed, UsageError
-
-DATABASE_CONNECT: Final = 10.0  # limit
-"""How long an Inbox or Outbox waits for a host of PostgreSQL to connect, before it tries the
-next."""
+from ciphermq.errors import InboxError, StoreError, UsageError
 
 DATABASE_MIGRATION: Final = 3600.0  # limit
 """How long a statement of `create_tables` may take: an upgrade may have to rewrite a table."""
 
-PASSWORD_COMMAND: Final = key_service.POSTGRES_PASSWORD_COMMAND
-
 T = TypeVar("T")
-
-_FAILURES: Final = (
-    OSError,
-    asyncpg.PostgresError,
-    asyncpg.InterfaceError,
-    asyncpg.InternalClientError,  # the server has ended, and the connection has not noticed yet
-)
 
 _READ_ONLY: Final = "SELECT WHERE current_setting('transaction_read_only') = 'on'"
 
@@ -68,10 +55,7 @@ class OwnConnection:
         """`timeout` limits each statement. Raises `UsageError` for a malformed `where`."""
         if not isinstance(cast("object", timeout), int | float) or not 0 < timeout < math.inf:
             raise UsageError(f"timeout is a number of seconds above 0, not {timeout!r}")
-        # Django's settings are read late: its test runner changes the database's name.
-        django = type(where).__module__.startswith("django.") or hasattr(where, "settings_dict")
-        self._where = where
-        self._fixed = None if django else DatabaseAddress(where)
+        self._login = where if isinstance(where, Login) else Login(where)
         self._tables = tables
         self._timeout = timeout
         self._starting = threading.Lock()
@@ -81,7 +65,7 @@ class OwnConnection:
     @property
     def place(self) -> str:
         """Where the database is, without a password."""
-        return str(self._address())
+        return str(self._login)
 
     def run(self, operation: Operation[T]) -> T:
         """Run `operation` in a transaction of its own, and wait for its commit."""
@@ -113,7 +97,7 @@ class OwnConnection:
     def has_connected(self) -> bool:
         """Whether the address is known to lead to a database."""
         session = self._session
-        return session is not None and session.last_host is not None
+        return session is not None and session.has_connected
 
     def probe(self, *, anew: bool) -> None:
         """Raise a temporary error unless the database takes writes, and with `anew` connections."""
@@ -137,12 +121,9 @@ class OwnConnection:
             _INHERITED.append(self._session)
             self._session = None
 
-    def _address(self) -> DatabaseAddress:
-        return self._fixed or DatabaseAddress(self._where)
-
     def _started(self) -> _DatabaseSession:
         if self._session is None:
-            self._session = _DatabaseSession(self, self._address(), self._tables)
+            self._session = _DatabaseSession(self, self._login, self._tables)
         return self._session
 
     def _submit(
@@ -157,10 +138,13 @@ class OwnConnection:
 class _DatabaseSession:
     """The thread, its loop and the present connection."""
 
-    def __init__(self, owner: OwnConnection, address: DatabaseAddress, tables: TableSet) -> None:
+    def __init__(self, owner: OwnConnection, login: Login, tables: TableSet) -> None:
         self.interrupted_at = -math.inf
-        self._given = self._address = address
-        self.last_host: tuple[str | None, int | None] | None = None
+        self.has_connected = False
+        self._login = login
+        self._place = str(login)
+        self._inherits_options = False
+        self._lacks_standby = False
         self._local: dict[str, str] = {}
         """The role and the search path that each transaction sets, if the login doesn't."""
         self._tables = tables
@@ -170,8 +154,6 @@ class _DatabaseSession:
         so the server keeps nothing, and gets the text each time."""
         self._reads_directly = False
         """Whether a query may do without the settings of our transactions."""
-        self._password: str | None = None
-        """What the key service has answered, until the database refuses it."""
         self._checked = False
         self._lock = asyncio.Lock()
         self._loop = greenlets.new_event_loop()
@@ -204,7 +186,7 @@ class _DatabaseSession:
                     await self._connect_anew()
         except TimeoutError as error:
             self.interrupted_at = clock.source.monotonic()
-            raise failures.explained(error, self._tables, str(self._address)) from error
+            raise failures.explained(error, self._tables, self._place) from error
 
     async def _connect_anew(self) -> None:
         """Replace the connection. The present one is kept until then: its slot may be the last."""
@@ -228,8 +210,11 @@ class _DatabaseSession:
             nonlocal begun
             if reading and not begun and self._reads_directly and statement.text in self._described:
                 try:
-                    return await self._fetch(statement, seconds)
-                except _FAILURES as error:
+                    rows = await self._fetch(statement, seconds)
+                    if not is_read_only(self._connection):  # a former primary answers forever
+                        return rows
+                    self._disconnect()
+                except ASYNCPG_FAILURES as error:
                     if failures.is_lost(error):
                         self.interrupted_at = clock.source.monotonic()
                     self._disconnect()
@@ -245,13 +230,15 @@ class _DatabaseSession:
                 if begun:
                     async with asyncio.timeout(seconds):
                         await self._connection.execute("COMMIT")
+                    if self._lacks_standby:
+                        raise failures.lacks_standby(self._tables)
             except BaseException as error:
                 # That rolls back, without waiting for a server that may be gone or a standby.
                 self._disconnect()
-                if isinstance(error, _FAILURES):
+                if isinstance(error, ASYNCPG_FAILURES):
                     if failures.is_lost(error):
                         self.interrupted_at = clock.source.monotonic()
-                    raise failures.explained(error, self._tables, str(self._address)) from error
+                    raise failures.explained(error, self._tables, self._place) from error
                 raise
             return result
 
@@ -267,7 +254,7 @@ class _DatabaseSession:
     def _set_up(self, creating: bool) -> Operation[None]:
         for setting in self._local.items():
             yield Sql("SELECT set_config($1::text, $2::text, true)", *setting)
-        if creating and (self._address.inherits_options or "search_path" in self._local):
+        if creating and (self._inherits_options or "search_path" in self._local):
             yield from self._tables.check_not_left_behind()
         if not self._checked and not creating:
             yield from self._tables.check()
@@ -279,102 +266,38 @@ class _DatabaseSession:
         begin = (
             "BEGIN ISOLATION LEVEL READ COMMITTED;"
             f" SELECT set_config('statement_timeout', '{most}', true),"
-            f" set_config('idle_in_transaction_session_timeout', '{most}', true)"
+            f" set_config('idle_in_transaction_session_timeout', '{most}', true), {DURABLE}"
         )
         if self._connection is not None:
             try:
                 async with asyncio.timeout(seconds):
                     await self._connection.execute(begin)
-                return
-            except _FAILURES:
-                self.interrupted_at = clock.source.monotonic()
-                self._disconnect()
+                if not is_read_only(self._connection):
+                    return
+            except ASYNCPG_FAILURES:
+                pass
+            self.interrupted_at = clock.source.monotonic()
+            self._disconnect()
         await self._connect()
         async with asyncio.timeout(seconds):
             await self._connection.execute(begin)
 
     async def _connect(self) -> None:
-        """Connect to the first host that takes writes, beginning with the last one that did."""
-        await self._complete_address()
-        fetched = await self._fetch_password()
-        reasons, temporary, refused = [], False, False
-        for host in sorted(self._address.hosts, key=lambda each: each != self.last_host):
-            try:
-                async with asyncio.timeout(DATABASE_CONNECT):
-                    await self._connect_to(*host)
-            except _FAILURES as error:
-                self._disconnect()
-                reasons.append(f"{host_text(*host)}: {self._reason(error)}")
-                temporary |= failures.is_temporary(error)
-                refused |= failures.is_login_refused(error)
-            except ValueError:  # its text may quote the value
-                raise UsageError(
-                    f"a setting in the address of {self._address} has a value that is not allowed"
-                ) from None
-            else:
-                self.last_host = host
-                return
-        if refused and self._password is not None:
-            self._password = None
-            if not fetched:  # it may have been rotated since
-                await self._connect()
-                return
-        self.interrupted_at = clock.source.monotonic()
-        raise self._tables.error(
-            f"the {self._tables.name} can't connect to {self._address} ({'; '.join(reasons)})",
-            temporary=temporary,
-        )
-
-    async def _complete_address(self) -> None:
-        """Read the service file and ask the engine again: either may have a new password."""
-        if (engine := self._given.engine) is None:
-            self._address = self._given.completed()
-            self._local = {"role": self._address.role} if self._address.role else {}
-            return
+        self._described, self._lacks_standby = {}, False
         try:
-            async with asyncio.timeout(DATABASE_CONNECT):
-                arguments, self._local = await engines.settings_of(engine)
-            self._address = self._given.completed(arguments)
-        except CipherMQError:
-            raise
-        except Exception as error:  # of the application's listeners, or its driver
+            # A pooler would not keep named statements.
+            self._connection, session = await self._login.asyncpg(self._tables, prepares=False)
+        except (InboxError, StoreError):
             self.interrupted_at = clock.source.monotonic()
-            raise failures.explained(error, self._tables, "SQLAlchemy's engine") from error
-
-    def _reason(self, error: BaseException) -> str:
-        if isinstance(error, FileNotFoundError | PermissionError):  # that of `ssl` names no file
-            for setting, path in self._address.files.items():
-                if not os.access(path, os.R_OK):
-                    return f"the file of `{setting}` is missing or can't be read"
-        return failures.reason(error)
-
-    async def _fetch_password(self) -> bool:
-        """Ask the key service, if that has the password and was not asked yet."""
-        command = os.environ.get(PASSWORD_COMMAND, "").strip()
-        if not command or self._address.has_password or self._password is not None:
-            return False
-        try:
-            fetch = key_service.fetch_secret
-            self._password = await threads.in_thread(fetch, command, PASSWORD_COMMAND)
-        except KeyServiceFailed as error:
-            message = f"the {self._tables.name} has no password for {self._address}: {error}"
-            raise self._tables.error(message, temporary=True) from error
-        return True
-
-    async def _connect_to(self, host: str | None, port: int | None) -> None:
-        self._described = {}
-        self._connection = await asyncpg.connect(
-            self._address.login,
-            host=host,
-            port=port,
-            statement_cache_size=0,  # a pooler would not keep named statements
-            **{"password": self._password} | self._address.arguments,
-        )
-        if await self._connection.execute(_READ_ONLY) != "SELECT 0":
-            raise asyncpg.ReadOnlySQLTransactionError("it is a standby, or read-only")
+            raise
+        self._connection.add_log_listener(self._notice)
+        self.has_connected, self._place, self._local = True, session.place, session.local
+        self._inherits_options = session.inherits_options
         # A serialisable query could make the application's transactions fail.
-        level = await self._connection.fetchval("SHOW transaction_isolation")
-        self._reads_directly = level != "serializable" and not self._local
+        self._reads_directly = not session.is_serialisable and not self._local
+
+    def _notice(self, _connection: object, notice: Any) -> None:
+        self._lacks_standby |= notice.server_source_function == STANDBY_WAIT
 
     def _disconnect(self) -> None:
         connection, self._connection, self._checked = self._connection, None, False

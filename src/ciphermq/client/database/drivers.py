@@ -8,198 +8,26 @@ its knowledge of the transaction stay right.
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
-    asynccontextmanager,
-    contextmanager,
     nullcontext,
-    suppress,
 )
 from functools import lru_cache
 from importlib import import_module
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final
 
 from ciphermq.client.database import failures
 from ciphermq.client.database.operations import (
     PARAMETER,
-    Operation,
     Rows,
     Sql,
-    perform,
-    perform_async,
 )
-from ciphermq.client.database.schema import TableSet
-from ciphermq.errors import CipherMQError, UsageError
-
-T = TypeVar("T")
+from ciphermq.errors import UsageError
 
 _PROBE: Final = Sql("SELECT 1")
-"""Fails in a transaction that has failed, whose ``COMMIT`` would roll back without an error."""
-
-
-class ApplicationSide:
-    """Runs operations on `tables` on connections of the application. Any thread may call it."""
-
-    def __init__(self, tables: TableSet, *, prepare: bool = False) -> None:
-        """`prepare`: whether psycopg may prepare our statements."""
-        if not isinstance(cast("object", prepare), bool):  # "false" would count as true
-            raise UsageError(f"prepare is True or False, not {prepare!r}")
-        self._prepare = prepare
-        self._tables = tables
-        self._checked = False
-
-    def run(self, connection: object, operation: Operation[T], *, transactional: bool = True) -> T:
-        """Run `operation` in the open transaction of `connection`.
-
-        Raises `UsageError` in autocommit mode without one, unless it is not `transactional`.
-        """
-        driver = self._blocking(connection)
-        with self._explained():
-            if transactional and driver.autocommits():
-                raise self._autocommit(driver.HOW)
-            return perform(self._after_check(operation), driver.execute)
-
-    async def run_async(
-        self, connection: object, operation: Operation[T], *, transactional: bool = True
-    ) -> T:
-        """Do what `run` does, on an asynchronous connection."""
-        driver = self._asynchronous(connection)
-        with self._explained():
-            if transactional and await driver.autocommits():
-                raise self._autocommit(driver.HOW)
-            return await perform_async(self._after_check(operation), driver.execute)
-
-    def create_tables(self, connection: object) -> None:
-        """Create or upgrade the tables in the open transaction, as a migration does."""
-        driver = self._blocking(connection)
-        with self._explained():
-            perform(self._tables.create(), driver.execute)
-
-    @contextmanager
-    def transaction(
-        self, connection: object, on_commit: Callable[[], None] = lambda: None
-    ) -> Iterator[None]:
-        """Begin a transaction. If the block ends without an error, it has been committed.
-
-        `on_commit` is called after the commit, also if a hook of Django's raises then.
-        """
-        driver = self._blocking(connection)
-        with self._explained():
-            _refuse_pipeline(connection)
-            if driver.in_transaction():
-                raise self._nested()
-            block = driver.begin()
-            block.__enter__()
-        committed = driver.watch_commit()
-        try:
-            yield
-            with self._explained():
-                if not driver.intact():
-                    raise self._broken()
-        except BaseException as error:
-            # Not `with`: the block's error is to be raised, even if the rollback fails on a lost
-            # connection, or the library would swallow that error.
-            with suppress(Exception):
-                block.__exit__(type(error), error, error.__traceback__)
-            raise
-        try:
-            block.__exit__(None, None, None)
-        except BaseException:
-            if committed():
-                on_commit()
-                raise
-            with self._explained(committing=True):
-                raise
-        on_commit()
-
-    @asynccontextmanager
-    async def transaction_async(self, connection: object) -> AsyncIterator[None]:
-        """Do what `transaction` does, on an asynchronous connection."""
-        driver = self._asynchronous(connection)
-        with self._explained():
-            _refuse_pipeline(connection)
-            if driver.in_transaction():
-                raise self._nested()
-            block = driver.begin()
-            await block.__aenter__()
-        try:
-            yield
-            with self._explained():
-                if not await driver.intact():
-                    raise self._broken()
-        except BaseException as error:
-            with suppress(Exception):
-                await block.__aexit__(type(error), error, error.__traceback__)
-            raise
-        # asyncpg has no hooks, and lets the errors of its socket through.
-        with self._explained(committing=True, hooks=not isinstance(driver, _AsyncpgDriver)):
-            await block.__aexit__(None, None, None)
-
-    def in_transaction(self, connection: object) -> bool:
-        """Whether `transaction` would be refused, since one is open."""
-        with self._explained():
-            return _driver(connection).in_transaction()
-
-    def _after_check(self, operation: Operation[T]) -> Operation[T]:
-        if not self._checked:
-            yield from self._tables.check()
-            self._checked = True
-        return (yield from operation)
-
-    @contextmanager
-    def _explained(self, *, committing: bool = False, hooks: bool = True) -> Iterator[None]:
-        try:
-            yield
-        except CipherMQError:
-            raise
-        except Exception as error:
-            # The application catches its driver's classes: to repeat a transaction, and for a
-            # deferred constraint or a hook of its own that fails at the commit.
-            of_socket = isinstance(error, OSError) and not (committing and hooks)
-            theirs = of_socket or failures.library(error) is not None
-            conflict = failures.sqlstate(error) in failures.CONFLICTS
-            if not theirs or conflict or (committing and not failures.is_temporary(error)):
-                raise
-            raise failures.explained(error, self._tables, "the application's database") from error
-
-    def _blocking(self, connection: object) -> _BlockingDriver:
-        driver = _driver(connection, self._prepare)
-        if not isinstance(driver, _BlockingDriver):
-            raise UsageError(
-                f"this {type(connection).__name__} is asynchronous: use `async with`, or await the "
-                f"{self._tables.name}'s method whose name ends in `_async`"
-            )
-        return driver
-
-    def _asynchronous(self, connection: object) -> _AsyncDriver:
-        driver = _driver(connection, self._prepare)
-        if isinstance(driver, _BlockingDriver):
-            raise UsageError(
-                f"this {type(connection).__name__} is not asynchronous: use `with`, or the "
-                f"{self._tables.name}'s method without `_async`"
-            )
-        return driver
-
-    def _autocommit(self, how: str) -> UsageError:
-        return UsageError(
-            f"the connection is in autocommit mode and no transaction is open, so the "
-            f"{self._tables.name} and your own changes would not be committed together: {how}"
-        )
-
-    def _nested(self) -> UsageError:
-        return UsageError(
-            "the connection is in the middle of another transaction, which even a query may have "
-            f"begun: commit it first, and make your own writes inside the {self._tables.name}'s"
-        )
-
-    def _broken(self) -> UsageError:
-        return UsageError(
-            "the transaction was committed or rolled back inside its block, or a statement of it "
-            f"has failed: leave its end to the {self._tables.name}, and put a savepoint around a "
-            "statement that may fail"
-        )
+"""Raises the driver's own error for a lost connection."""
 
 
 # --- statements in each library's notation --------------------------------------------------------
@@ -243,10 +71,12 @@ def _plain(rows: Any) -> Rows:
 # --- blocking -------------------------------------------------------------------------------------
 
 
-class _BlockingDriver:
+class BlockingDriver:
     """psycopg, and the interface of the other blocking drivers."""
 
     HOW = "write inside `with connection.transaction():`"
+    LENDS = False
+    """Whether the library takes the driver's connection from a pool, and may return it there."""
 
     def __init__(self, connection: Any, prepare: bool = False) -> None:
         self._connection = connection
@@ -276,8 +106,19 @@ class _BlockingDriver:
         block: AbstractContextManager[object] = self._connection.transaction()
         return block
 
+    def savepoint(self) -> AbstractContextManager[object]:
+        return self.begin()
+
+    def raw(self) -> Any:
+        """The driver's connection. If the library `LENDS` it, only after `begin`."""
+        return self._connection
+
+    def is_outermost(self) -> bool:
+        """Whether `begin` has begun a real transaction."""
+        return True
+
     def intact(self) -> bool:
-        """Whether the transaction of `begin` is open, and can be committed."""
+        """Whether the library takes the transaction of `begin` for open and without an error."""
         if _psycopg_status(self._connection) == "UNKNOWN":
             self.execute(_PROBE)  # raises that the connection is lost
         return _psycopg_status(self._connection) == "INTRANS"
@@ -300,7 +141,8 @@ def _synchronised(connection: Any) -> Any:
     return connection.pipeline() if _in_pipeline(connection) else nullcontext()
 
 
-def _refuse_pipeline(connection: Any) -> None:
+def refuse_pipeline(connection: Any) -> None:
+    """Raise `UsageError` for a connection in psycopg's pipeline mode."""
     if _in_pipeline(connection):
         raise UsageError(
             "the connection is in psycopg's pipeline mode, which holds back the results that this "
@@ -309,8 +151,9 @@ def _refuse_pipeline(connection: Any) -> None:
         )
 
 
-class _DjangoDriver(_BlockingDriver):
+class _DjangoDriver(BlockingDriver):
     HOW = "write inside `with transaction.atomic():`, or set ATOMIC_REQUESTS"
+    LENDS = True
 
     def execute(self, statement: Sql) -> Rows:
         with self._connection.cursor() as cursor:
@@ -331,7 +174,7 @@ class _DjangoDriver(_BlockingDriver):
     def watch_commit(self) -> Callable[[], bool]:
         calls: list[bool] = []
         # Inside a TestCase nothing is committed, and the test may count the hooks.
-        if len(self._connection.atomic_blocks) == 1:
+        if self.is_outermost():
             self._connection.on_commit(lambda: calls.append(True))
         return lambda: bool(calls)
 
@@ -340,15 +183,25 @@ class _DjangoDriver(_BlockingDriver):
         block: AbstractContextManager[object] = atomic(self._connection.alias, durable=True)
         return block
 
+    def savepoint(self) -> AbstractContextManager[object]:
+        atomic = import_module("django.db.transaction").atomic
+        block: AbstractContextManager[object] = atomic(self._connection.alias)
+        return block
+
+    def raw(self) -> Any:
+        return self._connection.connection
+
+    def is_outermost(self) -> bool:
+        return len(self._connection.atomic_blocks) == 1
+
     def intact(self) -> bool:
-        if self._connection.needs_rollback:
-            return False
-        idle, failed = 0, 3  # libpq's numbers, in psycopg and psycopg2
-        return self._connection.connection.info.transaction_status not in (idle, failed)
+        failed = 3  # libpq's number, in psycopg and psycopg2
+        return not self._connection.needs_rollback and self.raw().info.transaction_status != failed
 
 
-class _AlchemyDriver(_BlockingDriver):
+class _AlchemyDriver(BlockingDriver):
     HOW = 'use an engine or a connection without isolation_level="AUTOCOMMIT"'
+    LENDS = True
 
     def _core(self) -> Any:
         """The session's present connection."""
@@ -360,7 +213,7 @@ class _AlchemyDriver(_BlockingDriver):
 
     def execute(self, statement: Sql) -> Rows:
         core = self._core()
-        _refuse_pipeline(core.connection.driver_connection)
+        refuse_pipeline(core.connection.driver_connection)
         result = core.execute(_with_colons(statement.text), _named(statement))
         return _plain(result) if result.returns_rows else []
 
@@ -376,23 +229,28 @@ class _AlchemyDriver(_BlockingDriver):
         block: AbstractContextManager[object] = self._connection.begin()
         return block
 
+    def savepoint(self) -> AbstractContextManager[object]:
+        block: AbstractContextManager[object] = self._connection.begin_nested()
+        return block
+
+    def raw(self) -> Any:
+        # The hooks know no two-phase commit, so such a session gets only the guard's cursor.
+        is_two_phase = getattr(self._connection, "twophase", False)
+        return object() if is_two_phase else self._core().connection.driver_connection
+
     def intact(self) -> bool:
         transaction = self._connection.get_transaction()
-        if transaction is None or not transaction.is_active:
-            return False
-        raw = self._core().connection.driver_connection
-        if failures.library(raw) != "psycopg" or _psycopg_status(raw) != "INTRANS":
-            self.execute(_PROBE)
-        return True
+        return transaction is not None and transaction.is_active
 
 
 # --- asynchronous ---------------------------------------------------------------------------------
 
 
-class _AsyncDriver:
+class AsyncDriver:
     """psycopg, and the interface of the other asynchronous drivers."""
 
     HOW = "write inside `async with connection.transaction():`"
+    LENDS = False
 
     def __init__(self, connection: Any, prepare: bool = False) -> None:
         self._connection = connection
@@ -407,7 +265,7 @@ class _AsyncDriver:
             return await cursor.fetchall() if cursor.rownumber is not None else []
 
     def in_transaction(self) -> bool:
-        return _BlockingDriver(self._connection).in_transaction()
+        return BlockingDriver(self._connection).in_transaction()
 
     async def autocommits(self) -> bool:
         async with _synchronised(self._connection):
@@ -417,13 +275,27 @@ class _AsyncDriver:
         block: AbstractAsyncContextManager[object] = self._connection.transaction()
         return block
 
+    def savepoint(self) -> AbstractAsyncContextManager[object]:
+        return self.begin()
+
+    async def connect(self) -> None:
+        """Let `raw` answer without waiting."""
+
+    def raw(self) -> Any:
+        return self._connection
+
+    def is_outermost(self) -> bool:
+        return True
+
     async def intact(self) -> bool:
         if _psycopg_status(self._connection) == "UNKNOWN":
             await self.execute(_PROBE)
         return _psycopg_status(self._connection) == "INTRANS"
 
 
-class _AsyncpgDriver(_AsyncDriver):
+class AsyncpgDriver(AsyncDriver):
+    """asyncpg."""
+
     async def execute(self, statement: Sql) -> Rows:
         return list(map(tuple, await self._connection.fetch(statement.text, *statement.values)))
 
@@ -434,14 +306,16 @@ class _AsyncpgDriver(_AsyncDriver):
         return not self._connection.is_in_transaction() and not self._connection.is_closed()
 
     async def intact(self) -> bool:
-        await self._connection.execute(_PROBE.text)
+        if self._connection.is_closed():
+            await self.execute(_PROBE)
         return self.in_transaction()
 
 
-class _AsyncAlchemyDriver(_AsyncDriver):
+class _AsyncAlchemyDriver(AsyncDriver):
     """Runs the blocking driver's methods as SQLAlchemy runs its own."""
 
     HOW = _AlchemyDriver.HOW
+    LENDS = True
 
     async def execute(self, statement: Sql) -> Rows:
         rows: Rows = await self._connection.run_sync(
@@ -459,6 +333,16 @@ class _AsyncAlchemyDriver(_AsyncDriver):
         block: AbstractAsyncContextManager[object] = self._connection.begin()
         return block
 
+    def savepoint(self) -> AbstractAsyncContextManager[object]:
+        block: AbstractAsyncContextManager[object] = self._connection.begin_nested()
+        return block
+
+    async def connect(self) -> None:
+        self._raw = await self._connection.run_sync(lambda it: _AlchemyDriver(it).raw())
+
+    def raw(self) -> Any:
+        return self._raw
+
     async def intact(self) -> bool:
         return bool(await self._connection.run_sync(lambda it: _AlchemyDriver(it).intact()))
 
@@ -466,19 +350,20 @@ class _AsyncAlchemyDriver(_AsyncDriver):
 # --- which one ------------------------------------------------------------------------------------
 
 
-def _driver(connection: Any, prepare: bool = False) -> _BlockingDriver | _AsyncDriver:
+def driver_of(connection: Any, prepare: bool = False) -> BlockingDriver | AsyncDriver:
+    """Recognise a connection's library, or raise `UsageError`."""
     library = failures.library(connection)
     if library == "psycopg" and hasattr(connection, "transaction"):
         asynchronous = inspect.iscoroutinefunction(connection.commit)
-        return (_AsyncDriver if asynchronous else _BlockingDriver)(connection, prepare)
+        return (AsyncDriver if asynchronous else BlockingDriver)(connection, prepare)
     if library == "asyncpg" and hasattr(connection, "is_in_transaction"):
-        return _AsyncpgDriver(connection)
+        return AsyncpgDriver(connection)
     if library == "django" and hasattr(connection, "in_atomic_block"):
         if connection.vendor != "postgresql":
             raise UsageError(f"Django's database is not PostgreSQL, but {connection.vendor}")
         return _DjangoDriver(connection)
     if library == "sqlalchemy" and hasattr(connection, "registry"):  # a `scoped_session`
-        return _driver(connection())
+        return driver_of(connection())
     if library == "sqlalchemy" and hasattr(connection, "in_transaction"):
         asynchronous = hasattr(connection, "run_sync")
         return _AsyncAlchemyDriver(connection) if asynchronous else _AlchemyDriver(connection)

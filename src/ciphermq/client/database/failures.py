@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Final
+from typing import Any, Final
 
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import CipherMQError, UsageError
@@ -82,8 +82,15 @@ def causes(error: BaseException) -> list[BaseException]:
 
 def library(instance: object) -> str | None:
     """The database library that defines its class, or a base class of it."""
-    packages = (kind.__module__.partition(".")[0] for kind in type(instance).__mro__)
+    packages = (kind.__module__.partition(".")[0] for kind in type(unwrapped(instance)).__mro__)
     return next((package for package in packages if package in _LIBRARIES), None)
+
+
+def unwrapped(instance: Any) -> Any:
+    """The object inside a monitoring agent's transparent proxy, or `instance` itself."""
+    while instance.__class__ is not type(instance) and hasattr(instance, "__wrapped__"):
+        instance = instance.__wrapped__
+    return instance
 
 
 def is_database_failure(error: BaseException) -> bool:
@@ -103,6 +110,15 @@ def is_lost(error: BaseException) -> bool:
     """Whether the error may be that of a connection which has ended, or could not be made."""
     state = sqlstate(error)
     return is_temporary(error) and (not state or state.startswith(_LOST))
+
+
+def lacks_standby(tables: TableSet) -> CipherMQError:
+    """The error of a commit whose wait for the synchronous standby was cancelled."""
+    return tables.error(
+        f"the {tables.name}'s commit has not reached the synchronous standby, since its wait was "
+        "cancelled: a failover can still lose it",
+        temporary=True,
+    )
 
 
 def explained(error: BaseException, tables: TableSet, place: str) -> CipherMQError:

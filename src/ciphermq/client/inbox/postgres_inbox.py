@@ -20,8 +20,8 @@ from ciphermq._common import clock as clocks
 from ciphermq._common.quantities import Seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
+from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.database.connection import OwnConnection
-from ciphermq.client.database.drivers import ApplicationSide
 from ciphermq.client.database.operations import Operation
 from ciphermq.client.inbox import postgres_tables as tables
 from ciphermq.client.inbox.outages import OutageProbe, before_block

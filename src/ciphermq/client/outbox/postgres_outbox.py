@@ -13,8 +13,8 @@ from weakref import WeakSet
 from ciphermq._common import arguments, limits
 from ciphermq._common.clock import from_source, now_ms
 from ciphermq._common.quantities import Seconds
+from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.database.connection import OwnConnection
-from ciphermq.client.database.drivers import ApplicationSide
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.base import INSERT_ROW, OutboxBase, RelayDatabase

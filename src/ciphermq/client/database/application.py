@@ -1,0 +1,278 @@
+"""Runs our operations, and begins and commits transactions, on the application's connection."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
+from typing import Any, Final, Self, TypeVar, cast
+
+from ciphermq.client.database import failures, guard, guard_hooks
+from ciphermq.client.database.drivers import (
+    AsyncDriver,
+    AsyncpgDriver,
+    BlockingDriver,
+    driver_of,
+    refuse_pipeline,
+)
+from ciphermq.client.database.operations import (
+    Operation,
+    Sql,
+    perform,
+    perform_async,
+)
+from ciphermq.client.database.schema import TableSet
+from ciphermq.errors import CipherMQError, UsageError
+
+T = TypeVar("T")
+
+_NO_CURSOR: Final = "34000"
+_FAILED: Final = "25P02"
+
+
+class ApplicationSide:
+    """Runs operations on `tables` on connections of the application. Any thread may call it."""
+
+    def __init__(self, tables: TableSet, *, prepare: bool = False) -> None:
+        """`prepare`: whether psycopg may prepare our statements."""
+        if not isinstance(cast("object", prepare), bool):  # "false" would count as true
+            raise UsageError(f"prepare is True or False, not {prepare!r}")
+        self._prepare = prepare
+        self._tables = tables
+        self._checked = False
+
+    def run(self, connection: object, operation: Operation[T], *, transactional: bool = True) -> T:
+        """Run `operation` in the open transaction of `connection`.
+
+        Raises `UsageError` in autocommit mode without one, unless it is not `transactional`.
+        """
+        driver = self._blocking(connection)
+        with self._explained():
+            if transactional and driver.autocommits():
+                raise self._autocommit(driver.HOW)
+            return perform(self._after_check(operation), driver.execute)
+
+    async def run_async(
+        self, connection: object, operation: Operation[T], *, transactional: bool = True
+    ) -> T:
+        """Do what `run` does, on an asynchronous connection."""
+        driver = self._asynchronous(connection)
+        with self._explained():
+            if transactional and await driver.autocommits():
+                raise self._autocommit(driver.HOW)
+            return await perform_async(self._after_check(operation), driver.execute)
+
+    def create_tables(self, connection: object) -> None:
+        """Create or upgrade the tables in the open transaction, as a migration does."""
+        driver = self._blocking(connection)
+        with self._explained():
+            perform(self._tables.create(), driver.execute)
+
+    @contextmanager
+    def transaction(
+        self,
+        connection: object,
+        on_commit: Callable[[], None] = lambda: None,
+        *,
+        has_entry: bool = True,
+    ) -> Iterator[None]:
+        """Begin a transaction. If the block ends without an error, it has been committed whole.
+
+        `on_commit` is called after the commit, also if a hook of Django's raises then. Unless it
+        `has_entry` of an Inbox, the block may begin with ``SET TRANSACTION``.
+        """
+        driver = self._blocking(connection)
+        with _Guarding(driver, cursor=has_entry) as guarding:
+            with self._explained():
+                self._check_idle(connection, driver)
+                guarding.before_begin()
+                block = driver.begin()
+                block.__enter__()
+            committed = driver.watch_commit()
+            try:
+                with self._explained():
+                    perform(guarding.open(), driver.execute)
+                yield
+                with self._explained():
+                    perform(guarding.close(driver.intact()), driver.execute)
+            except BaseException as error:
+                # Not `with`: the block's error is to be raised, even if the rollback fails on a
+                # lost connection, or the library would swallow that error.
+                with suppress(Exception):
+                    block.__exit__(type(error), error, error.__traceback__)
+                raise
+            try:
+                block.__exit__(None, None, None)
+            except BaseException:
+                if committed() or guarding.guard.has_committed:
+                    guarding.check_committed(self._tables)
+                    on_commit()
+                    raise
+                with self._explained(committing=True):
+                    raise
+            guarding.check_committed(self._tables)
+        on_commit()
+
+    @asynccontextmanager
+    async def transaction_async(
+        self, connection: Any, *, has_entry: bool = True
+    ) -> AsyncIterator[None]:
+        """Do what `transaction` does, on an asynchronous connection."""
+        driver = self._asynchronous(connection)
+        with _Guarding(driver, cursor=has_entry) as guarding:
+            with self._explained():
+                self._check_idle(connection, driver)
+                guarding.before_begin()
+                block = driver.begin()
+                await block.__aenter__()
+            try:
+                with self._explained():
+                    await driver.connect()
+                    await perform_async(guarding.open(), driver.execute)
+                yield
+                with self._explained():
+                    await perform_async(guarding.close(await driver.intact()), driver.execute)
+            except BaseException as error:
+                with suppress(Exception):
+                    await block.__aexit__(type(error), error, error.__traceback__)
+                raise
+            # asyncpg has no hooks, and lets the errors of its socket through.
+            with self._explained(committing=True, hooks=not isinstance(driver, AsyncpgDriver)):
+                await block.__aexit__(None, None, None)
+            guarding.check_committed(self._tables)
+
+    def commit(self, connection: Any) -> None:
+        """Commit what a `Connection` of SQLAlchemy has begun by itself."""
+        with self._explained():
+            self._blocking(connection).execute(Sql(f"SELECT {guard.DURABLE}"))
+        with self._explained(committing=True):
+            connection.commit()
+
+    def savepoint(self, connection: object) -> AbstractContextManager[object]:
+        """The library's own savepoint in the open transaction."""
+        return self._blocking(connection).savepoint()
+
+    def savepoint_async(self, connection: object) -> AbstractAsyncContextManager[object]:
+        """Do what `savepoint` does, on an asynchronous connection."""
+        return self._asynchronous(connection).savepoint()
+
+    def in_transaction(self, connection: object) -> bool:
+        """Whether `transaction` would be refused, since one is open."""
+        with self._explained():
+            return driver_of(connection).in_transaction()
+
+    def _after_check(self, operation: Operation[T]) -> Operation[T]:
+        if not self._checked:
+            yield from self._tables.check()
+            self._checked = True
+        return (yield from operation)
+
+    @contextmanager
+    def _explained(self, *, committing: bool = False, hooks: bool = True) -> Iterator[None]:
+        try:
+            yield
+        except CipherMQError:
+            raise
+        except Exception as error:
+            state = failures.sqlstate(error)
+            if state == _NO_CURSOR or (committing and state == _FAILED):
+                raise guard.broken() from error
+            # The application catches its driver's classes: to repeat a transaction, and for a
+            # deferred constraint or a hook of its own that fails at the commit.
+            of_socket = isinstance(error, OSError) and not (committing and hooks)
+            theirs = of_socket or failures.library(error) is not None
+            conflict = state in failures.CONFLICTS
+            if not theirs or conflict or (committing and not failures.is_temporary(error)):
+                raise
+            raise failures.explained(error, self._tables, "the application's database") from error
+
+    def _blocking(self, connection: object) -> BlockingDriver:
+        driver = driver_of(connection, self._prepare)
+        if not isinstance(driver, BlockingDriver):
+            raise UsageError(
+                f"this {type(connection).__name__} is asynchronous: use `async with`, or await the "
+                f"{self._tables.name}'s method whose name ends in `_async`"
+            )
+        return driver
+
+    def _asynchronous(self, connection: object) -> AsyncDriver:
+        driver = driver_of(connection, self._prepare)
+        if isinstance(driver, BlockingDriver):
+            raise UsageError(
+                f"this {type(connection).__name__} is not asynchronous: use `with`, or the "
+                f"{self._tables.name}'s method without `_async`"
+            )
+        return driver
+
+    def _autocommit(self, how: str) -> UsageError:
+        return UsageError(
+            f"the connection is in autocommit mode and no transaction is open, so the "
+            f"{self._tables.name} and your own changes would not be committed together: {how}"
+        )
+
+    def _check_idle(self, connection: object, driver: BlockingDriver | AsyncDriver) -> None:
+        refuse_pipeline(connection)
+        if driver.in_transaction():
+            raise UsageError(
+                "the connection is in the middle of another transaction, which even a query may "
+                f"have begun: commit it first, and make your own writes inside the "
+                f"{self._tables.name}'s"
+            )
+
+
+class _Guarding:
+    """Puts a guard on the driver's connection under a library's transaction, and removes it."""
+
+    def __init__(self, driver: BlockingDriver | AsyncDriver, *, cursor: bool) -> None:
+        self.guard = guard.TransactionGuard(cursor=cursor)
+        self.guard.is_lent = driver.LENDS
+        self._driver = driver
+        self._hooks: guard_hooks.Hooks | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._hooks is not None:
+            self._hooks.remove()
+
+    def before_begin(self) -> None:
+        if not self._driver.LENDS:
+            self._hooks = guard_hooks.install(self._driver.raw(), self.guard)
+
+    def open(self) -> Operation[None]:
+        """The statements that the library's ``BEGIN`` doesn't carry."""
+        if self._hooks is not None:
+            if self._hooks.joins_commands:
+                return
+        elif self._driver.is_outermost():
+            self._hooks = guard_hooks.install(self._driver.raw(), self.guard)
+            if self._hooks.joins_commands and not self._hooks.in_transaction():
+                return  # no listener has made the library send it yet
+        for statement in self.guard.opening if self._hooks is not None else ():
+            yield Sql(statement)
+
+    def close(self, intact: bool) -> Operation[None]:
+        """Raise unless the transaction is whole, and let the library commit it."""
+        if not intact:
+            raise guard.broken()
+        if self._hooks is None:
+            return
+        self.guard.check_whole(self._hooks.in_transaction())
+        self.guard.may_commit = True
+        for statement in () if self._hooks.joins_commands else self.guard.closing:
+            yield Sql(statement)
+
+    def check_committed(self, tables: TableSet) -> None:
+        """Raise unless the commit that the library has reported is durable."""
+        self.__exit__()
+        sees_commit = self._hooks is not None and self._hooks.joins_commands
+        if sees_commit and self.guard.has_begun and not self.guard.has_committed:
+            raise guard.broken()  # a listener has ended it, and left the library nothing to commit
+        if self.guard.lacks_standby:
+            raise failures.lacks_standby(tables)

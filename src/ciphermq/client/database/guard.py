@@ -1,0 +1,150 @@
+"""Keeps a transaction whole, whatever the application's code does on its connection.
+
+An Inbox's entry is the first write of its transaction. An early commit would store the entry
+without the rest of the handler's work. After an early rollback, later writes would commit without
+the entry, and again at each attempt. Two defences prevent both:
+
+- The transaction declares a cursor ``WITH HOLD`` whose query fails. PostgreSQL runs that query at
+  ``COMMIT``, so it refuses every commit until we have closed the cursor.
+- The driver asks the guard before each statement (`guard_hooks`). The guard refuses SQL that would
+  end the transaction, and everything once the transaction has ended. The server can't do this:
+  it would need a setting of the session, which a pooler would hand to other clients.
+
+Our statements are sent together with the library's own ``BEGIN`` and ``COMMIT``, and so take no
+round trip. This module only decides, and touches no connection.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from ciphermq._common.threads import thread_and_task
+from ciphermq.errors import UsageError
+
+DURABLE: Final = (
+    "set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'),"
+    " true), set_config('client_min_messages', 'warning', true)"
+)
+"""Columns of a ``SELECT`` that make this transaction's commit wait for the disk. Other values than
+``off`` are the administrator's choice. Only a warning says that a wait for the standby was
+cancelled."""
+
+_DECLARE: Final = (
+    "DECLARE ciphermq_guard NO SCROLL CURSOR WITH HOLD FOR"
+    " SELECT current_setting('CipherMQ refuses this COMMIT, and commits when its block ends')"
+)
+
+_MAY_END: Final = re.compile(r"(?:^|;)\s*(?:abort|close|commit|end|prepare|rollback|--|/\*)", re.I)
+_NOT_CODE: Final = re.compile(
+    r"""(?<![\w$])e'(?:[^'\\]|\\.|'')*+' | '[^']*' | "[^"]*" | --[^\n]* | /\*.*?(?:\*/|\Z)
+    | (?<![\w$])(\$(?:[^\W\d]\w*)?\$).*?(?:\1|\Z)""",
+    re.I | re.S | re.X,
+)
+_FUNCTION_BODY: Final = re.compile(r"\bbegin\s+atomic\b.*?(?:;\s*end\b|\Z)", re.I | re.S)
+_ENDS: Final = re.compile(
+    r"""(?:^|;)\s*(?: abort | commit | end | close\s+(?:all|ciphermq_guard) | prepare\s+transaction
+    | rollback(?!(?:\s+(?:work|transaction))?\s+to\b) )\b""",
+    re.I | re.X,
+)
+
+
+def ends_transaction(sql: str) -> bool:
+    """Whether a statement in `sql` ends the transaction, or closes the guard's cursor."""
+    if _MAY_END.search(sql) is None:
+        return False
+    return _ENDS.search(_FUNCTION_BODY.sub(" ", _NOT_CODE.sub(" ", sql))) is not None
+
+
+def broken() -> UsageError:
+    """The error of a block that has ended its own transaction."""
+    return UsageError(
+        "the transaction was committed or rolled back inside its block, or a statement of it has "
+        "failed. CipherMQ commits when the block or the handler ends: leave out `commit` and "
+        "`rollback`, and put a savepoint around a statement that may fail"
+    )
+
+
+class PooledSession:
+    """What a pool of ours adds to the transactions of one connection, which has this object as its
+    attribute ``ciphermq_session``."""
+
+    def __init__(self, settings: str, reset: str) -> None:
+        self.settings = settings
+        """Statements that follow ``BEGIN``."""
+        self.reset = reset
+        """Statements that follow ``COMMIT`` or ``ROLLBACK``."""
+        self.has_begun = False
+        """Whether the server has answered the present borrower's ``BEGIN``."""
+        self.is_reset = True
+
+
+class TransactionGuard:
+    """The guard of one transaction."""
+
+    def __init__(self, *, cursor: bool) -> None:
+        """`cursor`: whether to declare the cursor, after which ``SET TRANSACTION`` fails."""
+        self.opening = [_DECLARE] * cursor
+        self.closing = ["CLOSE ciphermq_guard"] * cursor + [f"SELECT {DURABLE}"]
+        self.session: PooledSession | None = None
+        self.is_lent = False
+        """Whether the library may return the connection to its pool after a rollback."""
+        self.has_begun = False
+        self.may_commit = False
+        self.has_committed = False
+        self.lacks_standby = False
+        """Whether the commit's wait for the synchronous standby was cancelled."""
+        self._has_ended = False
+        self._has_refused = False
+        self._owner = thread_and_task()
+
+    def check(self, in_transaction: bool, sql: str = "") -> None:
+        """Raise `UsageError` unless the application may send a statement."""
+        is_ours = self.may_commit and sql in self.closing
+        if self._applies(in_transaction) and (
+            self._has_ended or (ends_transaction(sql) and not is_ours)
+        ):
+            self._has_refused = True  # the application may catch the error
+            raise broken()
+
+    def check_whole(self, in_transaction: bool) -> None:
+        """Raise `UsageError` unless the transaction can be committed."""
+        self._applies(in_transaction)
+        if self._has_ended or self._has_refused:
+            raise broken()
+
+    def script_for(self, command: str, in_transaction: bool) -> str | None:
+        """What to send in place of a library's own command; None: the command."""
+        if not self._applies(in_transaction):
+            return None
+        reset = [] if self.session is None else [self.session.reset]
+        if command.startswith("BEGIN"):
+            if self.has_begun:
+                self.check(in_transaction)
+                return None
+            settings = [] if self.session is None else [self.session.settings]
+            return "; ".join([command, *settings, *self.opening])
+        if command == "COMMIT" and self.may_commit and not (self._has_ended or self._has_refused):
+            return "; ".join([*self.closing, "COMMIT", *reset])
+        if command in ("COMMIT", "ROLLBACK"):
+            self._has_ended = True
+            return "; ".join(["ROLLBACK", *reset])
+        return None
+
+    def sent(self, command: str) -> None:
+        """Note that the script for `command` has run. Raises `UsageError` for a stray commit."""
+        self.has_begun = True
+        if self.session is not None:
+            self.session.has_begun = True
+            self.session.is_reset = not command.startswith("BEGIN")
+        if command == "COMMIT":
+            if self._has_ended:
+                raise broken()
+            self.has_committed = True
+
+    def _applies(self, in_transaction: bool) -> bool:
+        if self.has_committed:  # hooks that follow the commit may use the connection
+            return False
+        self.has_begun |= in_transaction
+        self._has_ended |= self.has_begun and not in_transaction
+        return not (self._has_ended and self.is_lent and thread_and_task() != self._owner)

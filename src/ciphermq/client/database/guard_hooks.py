@@ -1,0 +1,250 @@
+"""Makes a driver's connection ask a `TransactionGuard`, for the time of one transaction.
+
+The hooks are on the driver's own connection, so they also see what passes Django or SQLAlchemy.
+Neither psycopg nor asyncpg has a public place for them. A version without the private one gets the
+guard's cursor alone, as other drivers do, and the conformance suite for transactions then fails.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Generator
+from contextlib import suppress
+from functools import lru_cache
+from importlib import import_module
+from typing import Any, Final
+
+from ciphermq.client.database import failures
+from ciphermq.client.database.guard import TransactionGuard
+
+# ruff: noqa: SLF001 - see above
+
+STANDBY_WAIT: Final = "SyncRepWaitForLSN"
+"""The function of PostgreSQL that warns of a cancelled wait. The warning's text is translated."""
+
+_IDLE: Final = 0
+"""libpq's status of a connection without a transaction."""
+
+_installed: dict[int, Hooks] = {}
+"""By the connection's id."""
+_changing = threading.RLock()
+
+
+def install(connection: Any, guard: TransactionGuard) -> Hooks:
+    """Hook a driver's connection, or the one inside a pool's or a monitoring agent's proxy."""
+    connection = failures.unwrapped(connection)
+    connection = getattr(connection, "_con", connection)
+    library, kind = failures.library(connection), Hooks
+    if library == "psycopg" and all(hasattr(connection, name) for name in _PsycopgHooks.METHODS):
+        kind = _PsycopgHooks
+    elif library == "asyncpg" and hasattr(connection, "_protocol"):
+        kind = _AsyncpgHooks
+    elif library == "psycopg2":
+        kind = _Psycopg2Hooks
+    guard.session = getattr(connection, "ciphermq_session", None)
+    with _changing:
+        if (former := _installed.get(id(connection))) is not None:
+            former.remove()  # its library has returned the connection to the pool
+        hooks = _installed[id(connection)] = kind(connection, guard)
+        hooks._install()
+    return hooks
+
+
+class Hooks:
+    """No hooks, for a driver that we don't know; and the interface of the others."""
+
+    joins_commands = False
+    """Whether the guard's statements are sent with the library's ``BEGIN`` and ``COMMIT``."""
+
+    def __init__(self, connection: Any, guard: TransactionGuard) -> None:
+        self.connection = connection
+        self.guard = guard
+
+    def in_transaction(self) -> bool:
+        """False if the connection is known to have no transaction."""
+        return True
+
+    def remove(self) -> None:
+        """Leave the connection as it was. Idempotent."""
+        with _changing:
+            if _installed.get(id(self.connection)) is self:
+                del _installed[id(self.connection)]
+                self._remove()
+
+    def _install(self) -> None:
+        pass
+
+    def _remove(self) -> None:
+        pass
+
+
+# --- psycopg and psycopg2 -------------------------------------------------------------------------
+
+
+@lru_cache(maxsize=64)
+def _checking(cursor: type, methods: tuple[str, ...]) -> type:
+    """A subclass of a cursor's class, which shows the guard the text of each statement."""
+
+    def checked(method: Callable[..., object]) -> Callable[..., object]:
+        def call(self: Any, *args: Any, **kwargs: Any) -> object:
+            if (hooks := _installed.get(id(self.connection))) is not None:
+                query = args[0] if args else kwargs.get("query", "")
+                hooks.guard.check(hooks.in_transaction(), _text_of(query, self))
+            return method(self, *args, **kwargs)
+
+        return call
+
+    body = {name: checked(getattr(cursor, name)) for name in methods}
+    return type(cursor.__name__, (cursor,), body | {"__module__": cursor.__module__})
+
+
+def _text_of(query: Any, cursor: object) -> str:
+    if isinstance(query, bytes):
+        return query.decode("latin-1")
+    if hasattr(query, "as_string"):
+        return str(query.as_string(cursor))
+    return query if isinstance(query, str) else "".join(getattr(query, "strings", ()))
+
+
+class _CursorHooks(Hooks):
+    """Replaces the connection's `cursor_factory`."""
+
+    def _check_cursors(self, default: type | None, *methods: str) -> None:
+        self._factory = self._checking = self.connection.cursor_factory
+        if isinstance(cursor := self._factory or default, type):
+            self._checking = self.connection.cursor_factory = _checking(cursor, methods)
+
+    def _remove(self) -> None:
+        if self.connection.cursor_factory is self._checking:
+            self.connection.cursor_factory = self._factory
+
+
+class _Psycopg2Hooks(_CursorHooks):
+    """Its connections are written in C, so only their cursors can be hooked."""
+
+    def in_transaction(self) -> bool:
+        return bool(self.connection.info.transaction_status != _IDLE)
+
+    def _install(self) -> None:
+        default = import_module("psycopg2.extensions").cursor
+        self._check_cursors(default, "execute", "executemany", "callproc", "copy_expert")
+        self._notices = list(self.connection.notices)
+
+    def _remove(self) -> None:
+        super()._remove()
+        new = (it for it in self.connection.notices if not any(it is old for old in self._notices))
+        self.guard.lacks_standby = any("wait for synchronous replication" in it for it in new)
+
+
+class _PsycopgHooks(_CursorHooks):
+    """The replaced methods are generators, which blocking and asynchronous connections share."""
+
+    METHODS: Final = ("_exec_command", "_start_query")
+    joins_commands = True
+
+    def in_transaction(self) -> bool:
+        return bool(self.connection.pgconn.transaction_status != _IDLE)
+
+    def _install(self) -> None:
+        self._check_cursors(None, "execute", "executemany")
+        for name in self.METHODS:
+            setattr(self.connection, name, getattr(self, name))
+
+    def _remove(self) -> None:
+        super()._remove()
+        for name in self.METHODS:
+            delattr(self.connection, name)
+
+    def _start_query(self) -> Generator[Any, Any, None]:
+        self.guard.check(self.in_transaction())
+        yield from type(self.connection)._start_query(self.connection)
+
+    def _exec_command(self, command: Any, *args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
+        connection, text = self.connection, _text_of(command, self.connection)
+        script = self.guard.script_for(text, self.in_transaction())
+        if script is None or connection.closed or connection.pgconn.pipeline_status:
+            return (yield from type(connection)._exec_command(connection, command, *args, **kwargs))
+        if (error := (yield from self._run(script))) is not None:
+            if not connection.closed and self.in_transaction():
+                yield from self._run("ROLLBACK")  # the library takes the transaction for ended
+            raise error
+        self.guard.sent(text)
+        return None
+
+    def _run(self, script: str) -> Generator[Any, Any, Exception | None]:
+        psycopg, connection = import_module("psycopg"), self.connection
+        connection.add_notice_handler(self._notice)
+        try:
+            connection.pgconn.send_query(script.encode(connection.info.encoding))
+            results = yield from import_module("psycopg.generators").execute(connection.pgconn)
+        finally:
+            connection.remove_notice_handler(self._notice)
+        for result in results:
+            if result.status == psycopg.pq.ExecStatus.FATAL_ERROR:
+                error: Exception = psycopg.errors.error_from_result(
+                    result, encoding=connection.info.encoding
+                )
+                return error
+        return None
+
+    def _notice(self, notice: Any) -> None:
+        self.guard.lacks_standby |= notice.source_function == STANDBY_WAIT
+
+
+# --- asyncpg --------------------------------------------------------------------------------------
+
+
+class _AsyncpgHooks(Hooks):
+    """Stands in for the connection's protocol, which its statements and cursors use too."""
+
+    joins_commands = True
+
+    def in_transaction(self) -> bool:
+        return bool(self._protocol.is_in_transaction())
+
+    def _install(self) -> None:
+        self._protocol, self.connection._protocol = self.connection._protocol, self
+
+    def _remove(self) -> None:
+        self.connection._protocol = self._protocol
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._protocol, name)
+
+    def bind_execute(self, state: Any, *args: Any, **kwargs: Any) -> Any:
+        self.guard.check(self.in_transaction(), state.query)
+        return self._protocol.bind_execute(state, *args, **kwargs)
+
+    def bind_execute_many(self, state: Any, *args: Any, **kwargs: Any) -> Any:
+        self.guard.check(self.in_transaction(), state.query)
+        return self._protocol.bind_execute_many(state, *args, **kwargs)
+
+    def copy_in(self, *args: Any, **kwargs: Any) -> Any:
+        self.guard.check(self.in_transaction())
+        return self._protocol.copy_in(*args, **kwargs)
+
+    def copy_out(self, *args: Any, **kwargs: Any) -> Any:
+        self.guard.check(self.in_transaction())
+        return self._protocol.copy_out(*args, **kwargs)
+
+    async def query(self, text: str, timeout: Any) -> Any:  # noqa: ASYNC109 - asyncpg's signature
+        command = text.removesuffix(";")
+        script = None if ";" in command else self.guard.script_for(command, self.in_transaction())
+        if script is None:
+            self.guard.check(self.in_transaction(), text)
+            return await self._protocol.query(text, timeout)
+        self.connection.add_log_listener(self._notice)
+        try:
+            await self._protocol.query(script, timeout)
+        except Exception as error:
+            if failures.sqlstate(error) and self.in_transaction():
+                with suppress(Exception):  # the library takes the transaction for ended
+                    await self._protocol.query("ROLLBACK", timeout)
+            raise
+        finally:
+            self.connection.remove_log_listener(self._notice)
+        self.guard.sent(command)
+        return command
+
+    def _notice(self, _connection: object, notice: Any) -> None:
+        self.guard.lacks_standby |= notice.server_source_function == STANDBY_WAIT

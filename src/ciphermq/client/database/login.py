@@ -1,0 +1,259 @@
+"""Logs in to PostgreSQL, with asyncpg or with psycopg: every connection that the client makes.
+
+A login tries the address's hosts in turn, beginning with the last one that took writes, and leaves
+those that are read-only. So a new connection finds the new primary after a failover.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from importlib import import_module
+from typing import Any, Final, NamedTuple
+
+import asyncpg
+
+from ciphermq._common import key_service, threads
+from ciphermq.client.database import engines, failures
+from ciphermq.client.database.address import DatabaseAddress, host_text
+from ciphermq.client.database.schema import TableSet
+from ciphermq.errors import CipherMQError, KeyServiceFailed, UsageError
+
+DATABASE_CONNECT: Final = 10.0  # limit
+"""How long an Inbox, an Outbox or a service waits for a host of PostgreSQL to connect, before it
+tries the next."""
+
+PASSWORD_COMMAND: Final = key_service.POSTGRES_PASSWORD_COMMAND
+
+ASYNCPG_FAILURES: Final = (
+    OSError,
+    asyncpg.PostgresError,
+    asyncpg.InterfaceError,
+    asyncpg.InternalClientError,  # the server has ended, and the connection has not noticed yet
+)
+
+_ABOUT_SESSION: Final = (
+    "SELECT current_setting('transaction_read_only') = 'on', pg_backend_pid(),"
+    " extract(epoch FROM pg_postmaster_start_time())::text,"
+    " current_setting('transaction_isolation') = 'serializable',"
+    " current_setting('role'), current_setting('search_path')"
+)
+
+_Host = tuple[str | None, int | None]
+
+
+class SessionInfo(NamedTuple):
+    """What a login has found out about its connection."""
+
+    place: str
+    """Where the database is, without a password."""
+    server: str
+    """Differs between servers, and after a restart."""
+    has_pooler: bool
+    is_serialisable: bool
+    local: dict[str, str]
+    """The role and the search path that each transaction must set, if the login doesn't."""
+    inherits_options: bool
+    """Whether server options, such as a search path, come from outside the address."""
+
+
+def is_read_only(connection: Any) -> bool:
+    """Whether the server has told asyncpg, with an answer, that it takes no more writes.
+
+    PostgreSQL does that from version 14 on. An older one is left when it refuses a write.
+    """
+    return getattr(connection.get_settings(), "default_transaction_read_only", "") == "on"
+
+
+class Login:
+    """How to reach one database. Connections may share it, in any threads and event loops."""
+
+    def __init__(self, where: object) -> None:
+        """Raises `UsageError` for a malformed `where`."""
+        # Django's settings are read late: its test runner changes the database's name.
+        django = type(where).__module__.startswith("django.") or hasattr(where, "settings_dict")
+        self.adopted: Mapping[str, str] = {}
+        """The role and the search path that the application's own connections have."""
+        self._where = where
+        self._fixed = None if django else DatabaseAddress(where)
+        self._last_host: _Host | None = None
+        self._has_pooler = False
+        self._password: str | None = None
+        """What the key service has answered, until the database refuses it."""
+
+    def __str__(self) -> str:
+        return str(self._given())
+
+    async def asyncpg(
+        self, tables: TableSet, *, prepares: bool, **options: Any
+    ) -> tuple[Any, SessionInfo]:
+        """Connect. If it `prepares`, asyncpg keeps named statements unless there is a pooler.
+
+        Raises the error of `tables`, or `UsageError` for a malformed setting.
+        """
+        while True:
+            address, local = await self._completed(tables)
+            fetched = self._lacks_password(address)
+            if fetched:
+                await threads.in_thread(self._fetch_password, address, tables)
+            attempt = _Attempt(address, local | dict(self.adopted), ASYNCPG_FAILURES)
+            for host in self._hosts(address):
+                with attempt.at(host):
+                    async with asyncio.timeout(DATABASE_CONNECT):
+                        return await self._asyncpg_at(host, attempt, prepares, options)
+            self._raise_unless_rotated(attempt, tables, fetched=fetched)
+
+    def psycopg(self, tables: TableSet) -> tuple[Any, SessionInfo]:
+        """Connect in autocommit mode. psycopg prepares statements unless there is a pooler."""
+        library = import_module("psycopg")
+        while True:
+            address = self._given().completed()
+            fetched = self._lacks_password(address)
+            if fetched:
+                self._fetch_password(address, tables)
+            errors = (library.Error, *ASYNCPG_FAILURES)
+            attempt = _Attempt(address, _role_of(address) | dict(self.adopted), errors)
+            for host in self._hosts(address):
+                with attempt.at(host):
+                    return self._psycopg_at(library, host, attempt)
+            self._raise_unless_rotated(attempt, tables, fetched=fetched)
+
+    async def _asyncpg_at(
+        self, host: _Host, attempt: _Attempt, prepares: bool, options: dict[str, Any]
+    ) -> tuple[Any, SessionInfo]:
+        caches = prepares and not self._has_pooler
+        connection = await asyncpg.connect(
+            attempt.address.login,
+            host=host[0],
+            port=host[1],
+            **({} if caches else {"statement_cache_size": 0}),
+            **{"password": self._password} | attempt.address.arguments | options,
+        )
+        try:
+            row = await (await connection.prepare(_ABOUT_SESSION, name="")).fetchrow()
+            session = self._accept(host, attempt, row, connection.get_server_pid())
+        except BaseException:
+            connection.terminate()
+            raise
+        if caches and session.has_pooler:  # the cache's size is fixed at the login
+            connection.terminate()
+            return await self._asyncpg_at(host, attempt, False, options)
+        return connection, session
+
+    def _psycopg_at(self, psycopg: Any, host: _Host, attempt: _Attempt) -> tuple[Any, SessionInfo]:
+        known = {each.keyword.decode() for each in psycopg.pq.Conninfo.get_defaults()}
+        given = {name: value for name, value in attempt.address.settings.items() if name in known}
+        defaults = {
+            "connect_timeout": int(DATABASE_CONNECT),
+            "application_name": "ciphermq",
+            "password": self._password,
+        }
+        one_host = {"host": host[0], "port": host[1], "hostaddr": "", "target_session_attrs": "any"}
+        connection = psycopg.connect(autocommit=True, **defaults | given | one_host)
+        try:
+            row = connection.execute(_ABOUT_SESSION).fetchone()
+            session = self._accept(host, attempt, row, connection.info.backend_pid)
+        except BaseException:
+            connection.close()
+            raise
+        if session.has_pooler:
+            connection.prepare_threshold = None
+        return connection, session
+
+    def _accept(self, host: _Host, attempt: _Attempt, row: Sequence[Any], pid: int) -> SessionInfo:
+        read_only, real_pid, server, is_serialisable, role, path = row
+        if read_only:
+            raise asyncpg.ReadOnlySQLTransactionError("it is a standby, or read-only")
+        # A pooler makes up the process id that it tells its client.
+        self._last_host, self._has_pooler = host, pid != real_pid
+        present = {"role": role, "search_path": path}
+        local = {name: value for name, value in attempt.local.items() if value != present[name]}
+        address = attempt.address
+        return SessionInfo(
+            str(address), server, pid != real_pid, is_serialisable, local, address.inherits_options
+        )
+
+    def _given(self) -> DatabaseAddress:
+        return self._fixed or DatabaseAddress(self._where)
+
+    def _hosts(self, address: DatabaseAddress) -> list[_Host]:
+        return sorted(address.hosts, key=lambda each: each != self._last_host)
+
+    async def _completed(self, tables: TableSet) -> tuple[DatabaseAddress, dict[str, str]]:
+        """Read the service file and ask the engine again: either may have a new password."""
+        given = self._given()
+        if given.engine is None:
+            address = given.completed()
+            return address, _role_of(address)
+        try:
+            async with asyncio.timeout(DATABASE_CONNECT):
+                arguments, local = await engines.settings_of(given.engine)
+            return given.completed(arguments), local
+        except CipherMQError:
+            raise
+        except Exception as error:  # of the application's listeners, or its driver
+            raise failures.explained(error, tables, "SQLAlchemy's engine") from error
+
+    def _lacks_password(self, address: DatabaseAddress) -> bool:
+        """Whether the key service has the password, and was not asked yet."""
+        command = os.environ.get(PASSWORD_COMMAND, "").strip()
+        return bool(command) and not address.has_password and self._password is None
+
+    def _fetch_password(self, address: DatabaseAddress, tables: TableSet) -> None:
+        command = os.environ[PASSWORD_COMMAND].strip()
+        try:
+            self._password = key_service.fetch_secret(command, PASSWORD_COMMAND)
+        except KeyServiceFailed as error:
+            message = f"the {tables.name} has no password for {address}: {error}"
+            raise tables.error(message, temporary=True) from error
+
+    def _raise_unless_rotated(self, attempt: _Attempt, tables: TableSet, *, fetched: bool) -> None:
+        """Raise why no host has worked, unless the password may have been rotated since."""
+        if attempt.is_refused and not attempt.address.has_password:
+            self._password = None
+            if not fetched and self._lacks_password(attempt.address):
+                return
+        raise tables.error(
+            f"the {tables.name} can't connect to {attempt.address} ({'; '.join(attempt.reasons)})",
+            temporary=attempt.is_temporary,
+        )
+
+
+def _role_of(address: DatabaseAddress) -> dict[str, str]:
+    return {"role": address.role} if address.role else {}
+
+
+class _Attempt:
+    """One pass over the hosts, which collects why each has failed."""
+
+    def __init__(
+        self, address: DatabaseAddress, local: dict[str, str], errors: tuple[type[Exception], ...]
+    ) -> None:
+        self.address = address
+        self.local = local
+        self.reasons: list[str] = []
+        self.is_temporary = self.is_refused = False
+        self._errors = errors
+
+    @contextmanager
+    def at(self, host: _Host) -> Iterator[None]:
+        try:
+            yield
+        except self._errors as error:
+            self.reasons.append(f"{host_text(*host)}: {self._reason(error)}")
+            self.is_temporary |= failures.is_temporary(error)
+            # libpq passes on no SQLSTATE while it connects.
+            self.is_refused |= failures.is_login_refused(error) or "authentication" in str(error)
+        except ValueError:  # its text may quote the value
+            raise UsageError(
+                f"a setting in the address of {self.address} has a value that is not allowed"
+            ) from None
+
+    def _reason(self, error: BaseException) -> str:
+        if isinstance(error, FileNotFoundError | PermissionError):  # that of `ssl` names no file
+            for setting, path in self.address.files.items():
+                if not os.access(path, os.R_OK):
+                    return f"the file of `{setting}` is missing or can't be read"
+        return failures.reason(error)
