@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import threading
 
+import pytest
+
 from ciphermq import Message, Receipts, Service
 from ciphermq.client.receiving.receipts import ReceiptSender
 from support.services import Order, bill, billing_service, invoices, place, until
@@ -37,13 +39,46 @@ def test_a_redrive_survives_a_copy_that_waits_for_its_key(file, broker, monkeypa
     shop.stop()
     until(lambda: shop._runner is None)
     broker.run(service, database=file)
-    until(lambda: 2 in calls and queued("billing") == (0, 2))
+    until(lambda: 2 in calls and queued("dead.billing")[0] and queued("billing")[1] >= 2)
 
-    assert admin.redrive("dead.billing") == 1
+    assert admin.redrive("dead.billing")
     before = len(calls)
     until(lambda: len(calls) > before + 2)
     repaired.set()
     until(lambda: invoices(service) == [1, 2])
+
+
+@pytest.mark.parametrize("key", [None, lambda order: "one key"], ids=["unkeyed", "keyed"])
+@pytest.mark.parametrize("kept", [0, -1], ids=["first", "last"])
+def test_any_one_dead_letter_can_be_redriven(key, kept, where, file, broker):
+    service, admin, calls = billing_service(), broker.connect_sync("admin"), []
+    shop = Service("shop", database=file, receipts=Receipts(resend_after=0.1, max_attempts=None))
+
+    @service.handler(senders="shop", key=key)
+    def handle(order: Order, db, message: Message):
+        calls.append(order.id)
+        bill(order, db)
+        if len(calls) <= 4:  # all attempts before the redrive, and one after it
+            raise ValueError("poison")
+
+    broker.run(shop, database=file.with_name("shop.db"))
+    (message_id,) = place(shop, 1)
+    until(lambda: admin.queue_info("billing")["messages_ready"] >= 3)
+    copies = admin.queue_info("billing")["messages_ready"]
+    broker.run(service, database=where)
+    broker.wait_until_idle(allow_errors=True)
+    dead = admin.queue_info("dead.billing")["messages_ready"]
+    assert (len(calls), shop.state(message_id).status) == (3, "rejected")
+    assert dead >= copies
+
+    with broker.connect_sync("billing").receiver("dead.billing") as receiver:
+        letters = [receiver.next() for _ in range(dead)]
+        del letters[kept]
+        for each in letters:
+            each.ack()
+    assert admin.redrive("dead.billing") == 1
+    until(lambda: shop.state(message_id).status == "done")
+    assert invoices(service) == [1]
 
 
 def test_old_rows_are_deleted_without_a_restart_or_a_rejection(where, broker, shop):

@@ -11,8 +11,6 @@ import sys
 from collections.abc import Mapping
 from typing import Final
 
-from ciphermq.client.receiving.messages import Message
-
 PARENT_HEADER: Final = "traceparent"
 
 API: Final = "opentelemetry.trace"
@@ -37,13 +35,13 @@ def traced(headers: Mapping[str, str] | None) -> Mapping[str, str] | None:
     return {**(headers or {}), **current_span_headers()}
 
 
-def continue_trace(message: Message) -> None:
-    """Make new spans belong to the trace of `message`, for the life of the current context.
+def continue_trace(headers: Mapping[str, str]) -> None:
+    """Make new spans belong to the trace in a message's `headers`, for the current context's life.
 
     To be called only if `API` is imported, and in the context of one handler call.
     """
-    if PARENT_HEADER in message.headers:
+    if PARENT_HEADER in headers:
         from opentelemetry import context
         from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-        context.attach(TraceContextTextMapPropagator().extract(message.headers))
+        context.attach(TraceContextTextMapPropagator().extract(headers))

@@ -1,8 +1,12 @@
-"""A failing message's row in the service's database, which makes it end as one dead letter.
+"""A failing message's row in the service's database, which counts its attempts.
 
 The broker can't count its attempts: the sender sends copies of it while it is retried, and each
-copy would have a count and a dead letter of its own. A process can't either, since the message may
-end it, and replicas take turns. A message that succeeds at its first delivery gets no row.
+copy would have a count of its own. A process can't either, since the message may end it, and
+replicas take turns. A message that succeeds at its first delivery gets no row.
+
+A further copy of a rejected message becomes a dead letter too, without a call. It is never deleted:
+the first dead letter may have been purged, or lost in a restore. Each dead letter has a row of its
+own besides, so that its return is known as a redrive.
 """
 
 from __future__ import annotations
@@ -13,8 +17,10 @@ from typing import Final, NamedTuple
 from ciphermq._common import clock, limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.messages import Message
-from ciphermq.service.settlements import Disposition, Settlement
+from ciphermq.client.receiving.settlements import Disposition, Settlement
+from ciphermq.protocol.retry_policy import Reject, RetryPolicy, backoff
 
 SERVICE_HISTORY: Final = 30 * limits.DAY  # limit
 """How long a service remembers a message's failures and its rejection. A later copy is handled
@@ -35,6 +41,11 @@ SCHEMA: Final = (
 )
 """The same in SQLite and in PostgreSQL."""
 
+_EXISTS: Final = "SELECT 1 FROM ciphermq_service_attempts WHERE message = $1::text"
+_DELETE: Final = "DELETE FROM ciphermq_service_attempts WHERE message = $1::text"
+
+FURTHER_COPY: Final = settlements.reject("rejected-before", "another copy of it was rejected")
+
 
 class _Row(NamedTuple):
     failures: int = 0
@@ -43,7 +54,7 @@ class _Row(NamedTuple):
     """Consecutive calls that have timed out, have ended with their process, or are running."""
     rejected: int = 0
     last_copy: str = ""
-    """The batch that had the last call, or that is the dead letter."""
+    """The batch that had the last call, or that was rejected first."""
     at_ms: int = 0
 
 
@@ -77,54 +88,55 @@ class MessageHistory:
         self._message = message
         self._key = f"{queue} {message.sender} {message.id} {origin.digest[:8].hex()}"
         self._copy = (origin.carrier or origin).batch_id.hex()
-        self._max_tries = origin.max_tries or limits.MAX_TRIES
+        self._dead_letter_key = f"{self._key} {self._copy}"
+        self._policy = RetryPolicy(queue, origin.max_tries)
 
     def exists(self) -> Operation[bool]:
         """Whether the message has a row. This only reads."""
-        find = "SELECT 1 FROM ciphermq_service_attempts WHERE message = $1::text"
-        return bool((yield Sql(find, self._key)))
+        return bool((yield Sql(_EXISTS, self._key)))
 
     def begin(self, timeout: float, isolation: CrashIsolation) -> Operation[Settlement | None]:
         """Record that a call begins, or return what to do instead."""
         if (row := (yield from self._lock())) is None:
-            return Settlement(Disposition.DISCARD)
-        exhausted = row.unfinished >= self._max_tries
+            return (yield from self._dead_letter(FURTHER_COPY))
+        verdict = self._policy.after(row.unfinished, timed_out=True)
+        exhausted = isinstance(verdict, Reject)
         is_other = row.last_copy not in ("", self._copy)
-        pause = _backoff(row.failures + row.unfinished)
+        pause = backoff(row.failures + row.unfinished)
         if is_other or row.unfinished:  # this delivery has had no back-off
             # The other copy's last call may still succeed.
             longest = pause + (timeout if exhausted and is_other else 0)
             left = longest - (now_ms() - row.at_ms) / 1000
             if 0 < left <= longest:  # more: a clock is wrong
-                return Settlement(Disposition.RELEASE, min(left, pause))
-        if exhausted:
-            return (yield from self._reject(Settlement(Disposition.REJECT, reason="timeout")))
-        is_suspect = row.unfinished >= max(self._max_tries // 2, 1)
+                return settlements.release(min(left, pause))
+        if isinstance(verdict, Reject):
+            return (yield from self._reject(settlements.reject(verdict.reason)))
+        is_suspect = row.unfinished >= max(self._policy.limit // 2, 1)
         if is_suspect and not isolation.admits(self._message, timeout):
-            return Settlement(Disposition.RELEASE, pause)
+            return settlements.release(pause)
         yield from self._store(row._replace(unfinished=row.unfinished + 1))
         return None
 
     def end(self, wish: Settlement) -> Operation[Settlement]:
         """Record a call that has ended without a commit, and return what to do."""
         if (row := (yield from self._lock())) is None:
-            return Settlement(Disposition.DISCARD)
+            return (yield from self._dead_letter(FURTHER_COPY))
         if wish.action is Disposition.REJECT:
             return (yield from self._reject(wish))
-        failures = row.failures + (wish.action is Disposition.NACK)
-        if failures >= self._max_tries and wish.action is Disposition.NACK:
-            return (yield from self._reject(Settlement(Disposition.REJECT, reason="tries")))
-        yield from self._store(_Row(failures))
-        return Settlement(
-            Disposition.RELEASE, _backoff(failures) if wish.delay is None else wish.delay
-        )
+        if wish.action is Disposition.RELEASE:
+            yield from self._store(_Row(row.failures))
+            return wish
+        if isinstance(verdict := self._policy.after(row.failures + 1, wish.delay), Reject):
+            return (yield from self._reject(settlements.reject(verdict.reason)))
+        yield from self._store(_Row(row.failures + 1))
+        return settlements.release(verdict.delay)
 
     def forget(self) -> Operation[None]:
         """The message is done, so the Inbox filters its copies."""
-        yield Sql("DELETE FROM ciphermq_service_attempts WHERE message = $1::text", self._key)
+        yield Sql(_DELETE, self._key)
 
     def _lock(self) -> Operation[_Row | None]:
-        """The row; None if another copy is a dead letter."""
+        """The row; None if this is a further copy of a rejected message."""
         yield Sql(
             "INSERT INTO ciphermq_service_attempts VALUES ($1::text, 0, 0, 0, '', $2::bigint)"
             " ON CONFLICT (message) DO UPDATE SET at_ms = ciphermq_service_attempts.at_ms",
@@ -138,12 +150,24 @@ class MessageHistory:
         )
         if not (row := _Row(*found)).last_copy:  # the table grows only here
             yield from prune()
+        if was_dead_letter := (yield Sql(_EXISTS, self._dead_letter_key)):
+            yield Sql(_DELETE, self._dead_letter_key)
         if not row.rejected:
             return row
-        return _Row() if row.last_copy == self._copy else None  # a redrive gives all attempts again
+        # 2.0.0b3 names its one dead letter only in `last_copy`.
+        is_redriven = was_dead_letter or row.last_copy == self._copy
+        return _Row() if is_redriven else None  # a redrive gives all attempts again
 
     def _reject(self, rejection: Settlement) -> Operation[Settlement]:
         yield from self._store(_Row(rejected=1))
+        return (yield from self._dead_letter(rejection))
+
+    def _dead_letter(self, rejection: Settlement) -> Operation[Settlement]:
+        yield Sql(
+            "INSERT INTO ciphermq_service_attempts VALUES ($1::text, 0, 0, 1, '', $2::bigint)",
+            self._dead_letter_key,
+            now_ms(),
+        )
         return rejection
 
     def _store(self, row: _Row) -> Operation[None]:
@@ -160,8 +184,3 @@ def prune() -> Operation[None]:
     """Delete the rows that are too old."""
     before_ms = now_ms() - SERVICE_HISTORY * 1000
     yield Sql("DELETE FROM ciphermq_service_attempts WHERE at_ms < $1::bigint", before_ms)
-
-
-def _backoff(attempts: int) -> float:
-    delay: float = limits.NACK_BACKOFF_INITIAL * 2 ** min(attempts - 1, 30)
-    return min(delay, limits.NACK_BACKOFF_MAX)

@@ -1,7 +1,7 @@
 """Calls a handler inside the Inbox's transaction, and settles a message that is not committed.
 
-Steps that use the database block, so an async call makes them in a thread. They return a
-`Settlement`, which the receiver's own thread applies.
+Steps that use the database block, so an async call makes them in a thread. A call returns
+its `Settlement`, which the receiver's scheduler applies.
 """
 
 from __future__ import annotations
@@ -9,15 +9,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, cast
 
 from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
-from ciphermq.client.receiving import handling
+from ciphermq.client.receiving import handling, settlements
 from ciphermq.client.receiving.handling import HandlerFailure
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.remote_inbox import RemoteInbox
+from ciphermq.client.receiving.settlements import Disposition, Settlement
+from ciphermq.client.receiving.settler import Settler
 from ciphermq.errors import (
     BatchTooLarge,
     CertificateError,
@@ -26,11 +28,11 @@ from ciphermq.errors import (
     Requeue,
     UsageError,
 )
-from ciphermq.service.attempt_counts import CrashIsolation, MessageHistory
+from ciphermq.service.attempt_counts import FURTHER_COPY, CrashIsolation, MessageHistory
 from ciphermq.service.database import ServiceDatabase, is_unavailable
+from ciphermq.service.handler_message import HandlerMessage
 from ciphermq.service.handlers import HandlerDefinition
 from ciphermq.service.metrics import ServiceMetrics
-from ciphermq.service.settlements import Disposition, HandlerMessage, Settlement
 from ciphermq.service.unawaited import requiring_await
 
 _log = get_logger("client")
@@ -40,8 +42,8 @@ class _RollBack(Exception):
     """The message has a `wish`, so its transaction must not commit."""
 
 
-class Attempts:
-    """The calls of one handler. Threads may share it."""
+class Attempts(Settler):
+    """Makes and settles the calls of one handler. Threads may share it."""
 
     def __init__(
         self,
@@ -59,29 +61,27 @@ class Attempts:
         self._isolation = isolation
         self._on_error = on_error
 
-    def call(self, inbox: Any, delivered: Message) -> None:
+    def call(self, inbox: Any, delivered: Message) -> Settlement:
         """Handle a message with a plain function."""
         message, known = HandlerMessage(delivered), _may_have_history(delivered)
         if known and (instead := self._begin(message)) is not None:
-            instead.apply(delivered)
-            return
+            return instead
         try:
             with self._measured(message):
                 payload = self._decode(message)
                 with self._database.handling(inbox, message) as db, requiring_await(db), _no_exit():
                     _before_commit(message, self._invoke(payload, db, message))
         except Exception as error:  # noqa: BLE001 - `_end` raises what is not the message's fault
-            self._end(inbox, message, error).apply(delivered)
-        else:
-            if known:
-                self._forget(message)
+            return self._end(inbox, message, error)
+        if known:
+            self._forget(message)
+        return settlements.ACK
 
-    async def call_async(self, inbox: Any, delivered: Message) -> None:
+    async def call_async(self, inbox: Any, delivered: Message) -> Settlement:
         """Handle a message with a coroutine function."""
         message, known = HandlerMessage(delivered), _may_have_history(delivered)
         if known and (instead := await in_thread(self._begin, message)) is not None:
-            instead.apply(delivered)
-            return
+            return instead
         try:
             with self._measured(message):
                 payload = self._decode(message)
@@ -89,10 +89,10 @@ class Attempts:
                     with requiring_await(db), _no_exit(), _failing_if_cancelled():
                         _before_commit(message, await self._invoke(payload, db, message))
         except Exception as error:  # noqa: BLE001 - `_end` raises what is not the message's fault
-            (await in_thread(self._end, inbox, message, error)).apply(delivered)
-        else:
-            if known:
-                await in_thread(self._forget, message)
+            return await in_thread(self._end, inbox, message, error)
+        if known:
+            await in_thread(self._forget, message)
+        return settlements.ACK
 
     def key_of(self, key: Callable[[Any], Hashable], message: Message) -> Hashable:
         """The message's key. Without one, its call fails in the same way, and is counted."""
@@ -102,12 +102,16 @@ class Attempts:
             return object()
         return found
 
-    def timed_out(self, message: Message) -> None:
+    def returned(self, message: Message, result: object) -> Settlement:
+        """`result` is that of `call` or `call_async`."""
+        return cast("Settlement", result)
+
+    def timed_out(self, message: Message) -> Settlement:
         """Requeue the message of an overdue call. This runs in the event loop, which can't wait for
         the database, so only the next delivery can reject the message."""
         self._on_error(TimeoutError(f"handler `{self._handler.name}` has timed out"))
         self._metrics.count("failed_attempts", self._handler.queue)
-        message.settling.take_away(message.bits, tried=False)
+        return settlements.release()
 
     def _decode(self, message: HandlerMessage) -> Any:
         if len(message.payload) > self._handler.max_size:
@@ -162,14 +166,14 @@ class Attempts:
         if failure is not HandlerFailure.MESSAGE:
             if _may_have_history(message):
                 with suppress(InboxError):  # the next call that ends corrects the count
-                    self._database.update_history(history.end(Settlement(Disposition.RELEASE)))
+                    self._database.update_history(history.end(settlements.release()))
             if failure is HandlerFailure.OUTAGE:
                 raise Requeue(str(error).partition("\n")[0]) from error
             raise error
         if not isinstance(error, _RollBack):
             self._on_error(error)
             _log.warning("a handler failed", **self._names(message), exc_info=error)
-        if (wish := message.wish or Settlement(Disposition.NACK)).action is Disposition.NACK:
+        if (wish := message.wish or settlements.nack()).action is Disposition.NACK:
             self._metrics.count("failed_attempts", self._handler.queue)
         with _pausing_in_outages():
             return self._noted(message, self._database.update_history(history.end(wish)))
@@ -182,7 +186,11 @@ class Attempts:
         return MessageHistory(self._handler.queue, message)
 
     def _noted(self, message: Message, settlement: Settlement) -> Settlement:
-        if settlement.action is Disposition.REJECT:
+        if settlement is FURTHER_COPY:
+            _log.warning(
+                "a copy of a rejected message is a dead letter too", **self._names(message)
+            )
+        elif settlement.action is Disposition.REJECT:
             reason = self._metrics.count_rejection(self._handler.queue, settlement.reason)
             _log.error("a message is rejected", **self._names(message), reason=reason)
         return settlement

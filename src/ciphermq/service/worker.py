@@ -149,14 +149,11 @@ class QueueWorker:
             whole_stream=True,
             on_gap=self._count_gap,
         )
-        receiver._on_timeout = self._attempts.timed_out  # noqa: SLF001
         if self._stopping:
             receiver.stop()
-        return receiver.run(
-            partial(call, inbox),
-            concurrency=self.concurrency,
-            handler_timeout=handler.timeout,
-            key=None if handler.key is None else partial(self._attempts.key_of, handler.key),
+        key = None if handler.key is None else partial(self._attempts.key_of, handler.key)
+        return receiver._run(  # noqa: SLF001
+            partial(call, inbox), self._attempts, self.concurrency, key, handler.timeout
         )
 
     def _count_gap(self, gap: MessageGap) -> None:

@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ciphermq._common import limits
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo
 from ciphermq.client.receiving.inbox_base import has_named_queue, queue_of, retry_queue_of
 from ciphermq.client.receiving.messages import Batch
@@ -24,6 +23,7 @@ from ciphermq.errors import DuplicateConflict
 from ciphermq.protocol import bitmap, body, ids
 from ciphermq.protocol.bitmap import Bitmap, Levels
 from ciphermq.protocol.body import Messages
+from ciphermq.protocol.retry_policy import Reject, RetryPolicy
 
 SCHEMA: Final = """
     CREATE TABLE ciphermq_inbox_pending (
@@ -257,15 +257,13 @@ class PendingMessages:
             self._store.run(
                 "UPDATE ciphermq_inbox_pending SET tries = ? WHERE seq = ?", (_encode(tries), seq)
             )
-        most = limits.MAX_TRIES if origin.max_tries is None else origin.max_tries
+        policy = RetryPolicy(origin.queue, origin.max_tries)
         for level, those in bitmap.by_level(levels, bits).items():
-            if level >= most:
-                self.reject(seq, origin, those, "tries", f"requeued {level} times")
+            if isinstance(verdict := policy.after(level, delay), Reject):
+                self.reject(seq, origin, those, verdict.reason, f"requeued {level} times")
                 rejected |= those
-                continue
-            backoff = min(limits.NACK_BACKOFF_INITIAL * 2.0 ** (level - 1), limits.NACK_BACKOFF_MAX)
-            after = backoff if delay is None else delay
-            self.deliver_at(self._passing() + after, seq, origin.queue, those)
+            else:
+                self.deliver_at(self._passing() + verdict.delay, seq, origin.queue, those)
         return rejected
 
     def reject(

@@ -19,10 +19,8 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from ciphermq._common import limits
 from ciphermq.client.receiving.seen_numbers import Sighting
-from ciphermq.errors import UsageError
-from ciphermq.protocol import spans
+from ciphermq.protocol import retry_policy, spans
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.message import Payload
 from ciphermq.protocol.topology import DeadInfo
@@ -94,6 +92,11 @@ OnSettled = Callable[["DeliveryInfo", Bitmap, bool], None]
 (True) that they were rejected. Any thread may call it."""
 
 
+RetryInPlace = Callable[["BatchAcks", Bitmap, float | None, bool], bool]
+"""Is offered each requeue, with its delay and whether it counts as an attempt. True: it retries
+the messages itself, so they stay unacked at the broker."""
+
+
 class BatchAcks:
     """The state of one delivered batch's messages: open, acked, flushed."""
 
@@ -104,7 +107,6 @@ class BatchAcks:
         "delivery",
         "in_transaction",
         "nacked",
-        "on_requeue",
         "open",
         "origin",
         "timed_out",
@@ -126,9 +128,6 @@ class BatchAcks:
         """Messages that the application has nacked, released or rejected."""
         self.timed_out: Bitmap = 0
         """Messages whose handlers have timed out, so that no transaction may complete them."""
-        self.on_requeue: Callable[[BatchAcks, Bitmap, float | None, bool], bool] | None = None
-        """Is offered each requeue, with its delay and `tried`. True: it retries the messages
-        itself, so they stay unacked at the broker."""
         self.delivery = delivery
         self._flusher = flusher
         flusher.hold(self)
@@ -181,7 +180,8 @@ class BatchAcks:
         tried: bool,
         block: bool = True,
     ) -> None:
-        if self.on_requeue is not None and self.on_requeue(self, bits, delay, tried):
+        retry = self._flusher.retry_in_place
+        if retry is not None and retry(self, bits, delay, tried):
             return
         if tried:
             self._fail(bits, send, block=block)
@@ -189,13 +189,11 @@ class BatchAcks:
             send()
 
     def redelivery(self, bits: Bitmap) -> BatchAcks:
-        """A new state for messages that `on_requeue` keeps. The last attempt can't settle them."""
+        """A new state for messages that are retried in place. The last attempt can't end them."""
         origin = msgspec.structs.replace(
             self.origin, redelivered=True, redeliveries=self.origin.redeliveries + 1
         )
-        again = BatchAcks(origin, bits, self.delivery, self._flusher)
-        again.on_requeue = self.on_requeue
-        return again
+        return BatchAcks(origin, bits, self.delivery, self._flusher)
 
     def _fail(self, bits: Bitmap, send: Callable[[], None], *, block: bool = True) -> None:
         numbers = self._flusher.numbers
@@ -208,11 +206,6 @@ class BatchAcks:
         """The application wants these messages again after `delay` seconds; None: after the usual
         time.
         """
-        if delay is not None and not 0 <= delay <= limits.MAX_REQUEUE_DELAY:
-            raise UsageError(
-                f"a message can't be requeued with a delay of {delay:g} s; 0 to "
-                f"{limits.MAX_REQUEUE_DELAY} are allowed"
-            )
         if delay is None and tried:
             self.nack(bits, requeue=True)
             return
@@ -308,6 +301,7 @@ class AckFlusher:
         self.memory = memory
         self.answer = answer
         self.numbers = numbers
+        self.retry_in_place: RetryInPlace | None = None
         self._on_settled = on_settled
         self._commit_later = commit_later
         self._on_unflushed = on_unflushed or (lambda: None)
@@ -348,19 +342,13 @@ class AckFlusher:
     def settle_twins(self, origin: DeliveryInfo, bits: Bitmap, delivery: DeliveryHolder) -> None:
         """Settle the second copies of `unacked` messages.
 
-        They are requeued, since the broker may have taken the first delivery back. A receiver
-        that retries in place is exclusive, and still has the first. It acks the copies, which
-        would otherwise use up their attempts during its retries, and become dead letters. But a
-        copy that is older than the one here may be a redrive, and a service discards the others.
+        They are requeued, and never acked: the broker may have taken the first delivery back, or
+        that one may still be rejected and purged. Once it is done, the Inbox filters the copies.
         """
-        held = self._by_batch.get(_batch_of(origin), ())
-        is_older = any(origin.created_ms < each.origin.created_ms for each in held)
-        if not is_older and any(each.on_requeue is not None for each in held):
-            delivery.ack(bits)
-        elif origin.receipts:
-            # A slow handler has made the sender send it again. That is no failed attempt.
-            delay = limits.NACK_BACKOFF_INITIAL * 2 ** min(origin.redeliveries, 30)
-            delivery.requeue_later(bits, delay=min(delay, limits.NACK_BACKOFF_MAX), tried=False)
+        if origin.receipts or self.retry_in_place is not None:
+            # A slow handler, or its retries, must not use up the attempts of the copies.
+            delay = retry_policy.backoff(origin.redeliveries + 1)
+            delivery.requeue_later(bits, delay=delay, tried=False)
         else:
             delivery.nack(bits, requeue=True, reason="", detail="")
 

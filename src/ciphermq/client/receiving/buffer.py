@@ -12,7 +12,14 @@ from itertools import islice
 from typing import Final
 
 from ciphermq._common import limits
-from ciphermq.client.receiving.acks import AckFlusher, Answer, BatchAcks, DeliveryInfo, OnSettled
+from ciphermq.client.receiving.acks import (
+    AckFlusher,
+    Answer,
+    BatchAcks,
+    DeliveryInfo,
+    OnSettled,
+    RetryInPlace,
+)
 from ciphermq.client.receiving.gaps import GapWatch
 from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Batch, Message
@@ -97,6 +104,10 @@ class ReceiveBuffer:
     def _commit_later(self) -> None:
         if self.background is not None:
             self.background.start()
+
+    def retry_in_place(self, retry: RetryInPlace) -> None:
+        """Offer all of this receiver's requeues to `retry`."""
+        self._flusher.retry_in_place = retry
 
     def knows(self, arrival: UnsealedBatch) -> bool:
         """Whether the Inbox will deliver nothing of this batch."""

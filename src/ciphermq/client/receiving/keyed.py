@@ -33,9 +33,10 @@ from ciphermq.client.receiving.key_queues import KeyedMessage, KeyQueues
 from ciphermq.client.receiving.messages import Message, redelivery_of
 from ciphermq.client.receiving.receive_loop import RETRY_INTERVAL, ReceiveLoop
 from ciphermq.client.receiving.scheduler import HandlerCall, HandlerScheduler, identity_of
+from ciphermq.client.receiving.settler import Settler
 from ciphermq.errors import UsageError
-from ciphermq.protocol import ids
 from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.retry_policy import Reject, Retry, RetryPolicy
 
 _log = get_logger("client")
 
@@ -48,11 +49,15 @@ _WARNING_INTERVAL: Final = 60.0
 
 
 def scheduler_for(
-    loop: ReceiveLoop, concurrency: int, timeout: float | None, key: KeyFunction | None
+    loop: ReceiveLoop,
+    settler: Settler,
+    concurrency: int,
+    timeout: float | None,
+    key: KeyFunction | None,
 ) -> HandlerScheduler:
     """The scheduler for these arguments of `run`. Raises `UsageError` if `key` can't work."""
     if key is None:
-        return HandlerScheduler(loop, concurrency, timeout)
+        return HandlerScheduler(loop, settler, concurrency, timeout)
     handling.check_key(key)
     if not loop.source.feed.exclusive:
         raise UsageError(
@@ -64,16 +69,22 @@ def scheduler_for(
             "`key` needs an Inbox without `store_payloads`: a standby would overtake the messages "
             "that this Inbox has stored"
         )
-    return KeyedScheduler(loop, concurrency, timeout, key)
+    return KeyedScheduler(loop, settler, concurrency, timeout, key)
 
 
 class KeyedScheduler(HandlerScheduler):
     """Gives each handler the oldest message whose key is free."""
 
     def __init__(
-        self, loop: ReceiveLoop, concurrency: int, timeout: float | None, key: KeyFunction
+        self,
+        loop: ReceiveLoop,
+        settler: Settler,
+        concurrency: int,
+        timeout: float | None,
+        key: KeyFunction,
     ) -> None:
-        super().__init__(loop, concurrency, timeout)
+        super().__init__(loop, settler, concurrency, timeout)
+        self._buffer.retry_in_place(self._retry)
         self._on_finished = self._finished
         self._key_of = key
         self._queues = KeyQueues()
@@ -141,7 +152,6 @@ class KeyedScheduler(HandlerScheduler):
         self._unkeyed = None
         if not message.settled:
             self._newest = message.settling.delivery
-            message.settling.on_requeue = self._retry
             self._queues.append(KeyedMessage(next(self._positions), key, message))
         return True
 
@@ -178,7 +188,7 @@ class KeyedScheduler(HandlerScheduler):
         return call
 
     def _retry(self, settling: BatchAcks, bits: Bitmap, delay: float | None, tried: bool) -> bool:
-        """Keep a running message that is nacked or released (a `BatchAcks.on_requeue`)."""
+        """Keep a running message that is nacked or released (an `acks.RetryInPlace`)."""
         if (running := self._running.get((settling, bits))) is None:
             return False
         if tried:
@@ -186,12 +196,9 @@ class KeyedScheduler(HandlerScheduler):
             failures = self._failures[identity] = self._failures.pop(identity, 0) + 1
             if len(self._failures) > self._queues.count + self._concurrency + _COUNTED_MESSAGES:
                 self._failures.popitem(last=False)
-            if self._is_exhausted(running.message):
-                delay = 0
-            elif delay is None:
-                delay = limits.NACK_BACKOFF_INITIAL * 2.0 ** min(failures - 1, 30)
-                delay = min(delay, limits.NACK_BACKOFF_MAX)
-        if running.position < self._requeued_before and not self._is_exhausted(running.message):
+            verdict = self._policy(running.message).after(failures, delay)
+            delay = verdict.delay if isinstance(verdict, Retry) else 0
+        if running.position < self._requeued_before and self._rejection(running.message) is None:
             # Its consumer has ended, and a standby may have the queue by now.
             settling.delivery.requeue_later(bits, delay=None, tried=False)
             return True
@@ -200,19 +207,23 @@ class KeyedScheduler(HandlerScheduler):
         self._queues.put_back(running._replace(message=redelivery_of(running.message), due=due))
         return True
 
-    def _is_exhausted(self, message: Message) -> bool:
-        if not self._failures or message.queue.startswith(ids.DEAD_PREFIX):
-            return False  # as at the broker, a dead letter has any number of attempts
-        most = message.origin.max_tries or limits.MAX_TRIES
-        return self._failures.get(identity_of(message), 0) >= most
+    def _policy(self, message: Message) -> RetryPolicy:
+        return RetryPolicy(message.queue, message.origin.max_tries)
+
+    def _rejection(self, message: Message) -> Reject | None:
+        """What ends a message that has no attempt left."""
+        if not self._failures or not (failures := self._failures.get(identity_of(message))):
+            return None
+        verdict = self._policy(message).after(failures)
+        return verdict if isinstance(verdict, Reject) else None
 
     def _reject_if_exhausted(self, waiting: KeyedMessage) -> bool:
         """Reject a busy key's message if it has no attempt left, and then let the key go on."""
         message = waiting.message
-        if not self._is_exhausted(message) or message.settling.delivery.lost:
+        if (rejection := self._rejection(message)) is None or message.settling.delivery.lost:
             return False
         failures = self._failures.pop(identity_of(message))
-        message.reject("tries", f"failed {failures} times")
+        message.reject(rejection.reason, f"failed {failures} times")
         self._free_after_reject(waiting.key)
         return True
 

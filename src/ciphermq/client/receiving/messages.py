@@ -10,27 +10,18 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from itertools import repeat
 from pathlib import Path
-from typing import Any, Final, overload
+from typing import Any, overload
 
-from ciphermq._common import arguments
 from ciphermq._common.quantities import Seconds
+from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.acks import BatchAcks, DeliveryInfo
+from ciphermq.client.receiving.settlements import Settlement
 from ciphermq.errors import UsageError
 from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.body import Messages
 from ciphermq.protocol.message import REQUEST_HEADER, Payload
 from ciphermq.protocol.topology import DeadInfo
-
-_LONGEST_TEXT: Final = 1024
-"""Characters of a reason or a detail that are sent. The broker keeps fewer, and a whole traceback
-might not fit a frame."""
-
-
-def _reject(settling: BatchAcks, bits: Bitmap, reason: str, detail: str) -> None:
-    reason = arguments.text("reason", reason)[:_LONGEST_TEXT]
-    detail = arguments.text("detail", detail)[:_LONGEST_TEXT]
-    settling.nack(bits, requeue=False, reason=reason, detail=detail)
 
 
 class Message:
@@ -256,9 +247,7 @@ class Message:
         Raises:
             UsageError: `delay` is out of bounds.
         """
-        self._settling.requeue_later(
-            1 << self.index, delay=arguments.optional_seconds("delay", delay), tried=True
-        )
+        self._settle(settlements.nack(delay))
 
     def release(self, delay: Seconds = 0) -> None:
         """Requeue the message without counting a delivery attempt.
@@ -269,9 +258,7 @@ class Message:
         Raises:
             UsageError: `delay` is out of bounds.
         """
-        self._settling.requeue_later(
-            1 << self.index, delay=arguments.optional_seconds("delay", delay), tried=False
-        )
+        self._settle(settlements.release(delay))
 
     def reject(self, reason: str = "rejected", detail: str = "") -> None:
         """Make the message a dead letter.
@@ -286,7 +273,10 @@ class Message:
         Raises:
             UsageError: `reason` or `detail` is not text. Nothing is settled.
         """
-        _reject(self._settling, 1 << self.index, reason, detail)
+        self._settle(settlements.reject(reason, detail))
+
+    def _settle(self, settlement: Settlement) -> None:
+        settlement.apply(self._settling, 1 << self.index)
 
     def __repr__(self) -> str:
         return f"<Message {self.id} from {self.sender or 'an unknown sender'}>"
@@ -407,9 +397,7 @@ class Batch(Sequence[Message]):
         Raises:
             UsageError: `delay` is out of bounds.
         """
-        self._settling.requeue_later(
-            self.bits, delay=arguments.optional_seconds("delay", delay), tried=True
-        )
+        settlements.nack(delay).apply(self._settling, self.bits)
 
     def release(self, delay: Seconds = 0) -> None:
         """Requeue all unsettled messages without counting a delivery attempt.
@@ -420,9 +408,7 @@ class Batch(Sequence[Message]):
         Raises:
             UsageError: `delay` is out of bounds.
         """
-        self._settling.requeue_later(
-            self.bits, delay=arguments.optional_seconds("delay", delay), tried=False
-        )
+        settlements.release(delay).apply(self._settling, self.bits)
 
     def reject(self, reason: str = "rejected", detail: str = "") -> None:
         """Make all unsettled messages dead letters.
@@ -436,7 +422,7 @@ class Batch(Sequence[Message]):
         Raises:
             UsageError: `reason` or `detail` is not text. Nothing is settled.
         """
-        _reject(self._settling, self.bits, reason, detail)
+        settlements.reject(reason, detail).apply(self._settling, self.bits)
 
     def __repr__(self) -> str:
         return f"<Batch {self.id} of {len(self)} from {self.sender or 'an unknown sender'}>"

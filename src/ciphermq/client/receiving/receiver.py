@@ -23,12 +23,13 @@ from ciphermq.client.receiving.acks import Answer
 from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.gaps import GapOptions, GapWatch
 from ciphermq.client.receiving.handler_tasks import YIELD_TIME, run_in_tasks
-from ciphermq.client.receiving.handling import check_run
+from ciphermq.client.receiving.handling import KeyFunction, check_run
 from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.keyed import scheduler_for
 from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.receive_loop import ReceiveLoop
 from ciphermq.client.receiving.runs import UnsealedBatch
+from ciphermq.client.receiving.settler import Settler
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.receiving.unseal import Unsealer
 from ciphermq.errors import CipherMQError, UsageError
@@ -112,8 +113,6 @@ class Receiver:
         self._flush_at = math.inf
         """When `_timer` is due, until it has run."""
         self._closed = False
-        self._on_timeout: Callable[[Message], object] | None = None
-        """See `HandlerScheduler.on_timeout`."""
 
     # --- one by one -------------------------------------------------------------------------
 
@@ -245,9 +244,18 @@ class Receiver:
         Cancellation:
             Cancels the running handlers and releases their messages.
         """
+        await self._run(handler, Settler(), concurrency, key, handler_timeout)
+
+    async def _run(
+        self,
+        handler: Handler,
+        settler: Settler,
+        concurrency: int,
+        key: KeyFunction | None,
+        handler_timeout: Seconds | None,
+    ) -> None:
         timeout = check_run(handler, concurrency, handler_timeout, awaited=True)
-        scheduler = scheduler_for(self._steps, concurrency, timeout, key)
-        scheduler.on_timeout = self._on_timeout
+        scheduler = scheduler_for(self._steps, settler, concurrency, timeout, key)
         async with self:
             next_call = partial(self._next, scheduler.next_call)
             with watchdog.watching(scheduler.log_overdue):

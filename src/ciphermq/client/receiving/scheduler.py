@@ -9,6 +9,7 @@ messages. That happens in the pause after a `Requeue`, and while every slot has 
 Other receivers can then take the messages, none of them times out here, and they come back in the
 queue's order. Only transient requests stay, since they can't be requeued.
 
+A `Settler` decides how each call's message is settled, and the scheduler applies that.
 `keyed` extends this scheduler for `run(key=...)`.
 """
 
@@ -32,6 +33,8 @@ from ciphermq.client.receiving.handling import HandlerFailure
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.receive_loop import RETRY_INTERVAL, ReceiveLoop
 from ciphermq.client.receiving.remote_inbox import RemoteInbox
+from ciphermq.client.receiving.settlements import Disposition, Settlement
+from ciphermq.client.receiving.settler import Settler
 
 _log = get_logger("client")
 
@@ -72,17 +75,20 @@ class HandlerCall:
         self.context = context
         """The context variables of this call alone."""
         if tracing.API in sys.modules:
-            context.run(tracing.continue_trace, message)
+            context.run(tracing.continue_trace, message.headers)
         self.began = self.ended = clock.source.monotonic()
 
 
 class HandlerScheduler:
-    """Decides which message a handler gets, how long it may take, and how that is settled."""
+    """Decides which message a handler gets, and how long it may take."""
 
-    def __init__(self, loop: ReceiveLoop, concurrency: int, timeout: float | None) -> None:
+    def __init__(
+        self, loop: ReceiveLoop, settler: Settler, concurrency: int, timeout: float | None
+    ) -> None:
         """Made by the caller of `run`. `timeout`: its `handler_timeout`."""
         self._context = contextvars.copy_context()
         self._loop = loop
+        self._settler = settler
         self._source = loop.source
         self._buffer = loop.buffer
         self._concurrency = concurrency
@@ -93,8 +99,6 @@ class HandlerScheduler:
         self._grace_until = 0.0
         self._timer: asyncio.Handle | None = None
         """None before `start` and after `close`."""
-        self.on_timeout: Callable[[Message], object] | None = None
-        """Is told of each timed-out message, in the client's event loop, and may requeue it."""
         self._on_finished: Callable[[HandlerCall], None] | None = None
         """Tells a subclass that a call has ended and its message is settled."""
 
@@ -150,15 +154,11 @@ class HandlerScheduler:
 
     def returned(self, call: HandlerCall, result: object) -> None:
         """The handler has returned. Raises `UsageError` if `result` is work that has not run."""
-        if result is not None:
-            handling.check_result(result)
+        settlement = self._settler.returned(call.message, result)
         with self._buffer.lock:
             if self._end(call):
-                call.message.ack()
                 self._backoff.attempts = 0
-                if call.redeliveries:
-                    message = call.message
-                    _settle_redeliveries(call, done=not message.settling.nacked & message.bits)
+                _settle(call, settlement)
             if self._on_finished is not None:
                 self._on_finished(call)
 
@@ -180,26 +180,17 @@ class HandlerScheduler:
     ) -> None:
         """The handler has raised `error`, which is raised again if it ends the receiver."""
         failure = failure or handling.failure_of(error)
-        if failure is HandlerFailure.ALREADY_DONE:
-            self.returned(call, None)
-            return
         with self._buffer.lock:
             if self._end(call):
-                self._settle_failed(call, error, failure)
+                if failure is HandlerFailure.ALREADY_DONE:
+                    self._backoff.attempts = 0
+                if (settlement := self._settler.raised(call.message, error, failure)) is not None:
+                    _settle(call, settlement)
+                else:
+                    self._pause(call.message, error)
+                    _settle_redeliveries(call, done=False)
             if self._on_finished is not None:
                 self._on_finished(call)
-
-    def _settle_failed(
-        self, call: HandlerCall, error: BaseException, failure: HandlerFailure
-    ) -> None:
-        if failure is HandlerFailure.RECEIVER:
-            raise error
-        if failure is HandlerFailure.OUTAGE:
-            self._pause(call.message, error)
-        else:
-            _log.warning("a handler failed", **handling.names_of(call.message), exc_info=error)
-            call.message.nack()
-        _settle_redeliveries(call, done=False)
 
     def _end(self, call: HandlerCall) -> bool:
         """Free the call's slot, and return whether its outcome counts."""
@@ -317,15 +308,21 @@ class HandlerScheduler:
         call.timed_out = True
         _log.warning("a handler has timed out", **names, handler_timeout=self._timeout)
         inbox = self._buffer.inbox
-        if self.on_timeout is not None:
-            self.on_timeout(call.message)
+        tried = self._settler.timed_out(call.message).action is Disposition.NACK
         for message in (call.message, *call.redeliveries):
             message.settling.timed_out |= message.bits
             # Such an Inbox counts attempts in its database, which the handler may be using.
             if inbox is None or not inbox.store_payloads or message is not call.message:
-                message.settling.take_away(message.bits, tried=True)
+                message.settling.take_away(message.bits, tried=tried)
         if call.on_timeout is not None:
             call.on_timeout()
+
+
+def _settle(call: HandlerCall, settlement: Settlement) -> None:
+    settling, bits = call.message.settling, call.message.bits
+    settlement.apply(settling, bits)
+    if call.redeliveries:
+        _settle_redeliveries(call, done=not settling.nacked & bits)
 
 
 def _settle_redeliveries(call: HandlerCall, *, done: bool) -> None:

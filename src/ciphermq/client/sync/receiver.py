@@ -13,13 +13,14 @@ from ciphermq.client.payloads.receiving import ArrivalQueue
 from ciphermq.client.receiving.acks import Answer, DeliveryHolder
 from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.gaps import GapOptions, GapWatch
-from ciphermq.client.receiving.handling import check_run
+from ciphermq.client.receiving.handling import KeyFunction, check_run
 from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.keyed import scheduler_for
 from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.receive_loop import ReceiveLoop
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.scheduler import HandlerCall
+from ciphermq.client.receiving.settler import Settler
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.sync.handler_threads import HandlerThreads
 from ciphermq.client.sync.loop import Loop
@@ -93,8 +94,6 @@ class Receiver:
         self._stopped = False
         """Set at once by `stop`, before the client's thread has stopped the source."""
         self._closed = False
-        self._on_timeout: Callable[[Message], object] | None = None
-        """See `HandlerScheduler.on_timeout`."""
         self._asking = threading.Lock()
         """Held by the one thread that waits for messages."""
         self._own = threading.local()
@@ -306,14 +305,23 @@ class Receiver:
             Ctrl-C interrupts a single handler and releases its message. Handlers in threads of
             their own finish first.
         """
+        self._run(handler, Settler(), concurrency, key, handler_timeout)
+
+    def _run(
+        self,
+        handler: Callable[[Message], object],
+        settler: Settler,
+        concurrency: int,
+        key: KeyFunction | None,
+        handler_timeout: Seconds | None,
+    ) -> None:
         timeout = check_run(handler, concurrency, handler_timeout, awaited=False)
         if concurrency > 1 and self._buffer.one_thread:
             raise UsageError(
                 "an Inbox belongs to one thread, and handlers with a concurrency of "
                 f"{concurrency} run in several: use several processes, which may share its file"
             )
-        scheduler = scheduler_for(self._steps, concurrency, timeout, key)
-        scheduler.on_timeout = self._on_timeout
+        scheduler = scheduler_for(self._steps, settler, concurrency, timeout, key)
 
         def next_call() -> HandlerCall | None:
             if timeout is not None and self._buffer.inbox is not None:

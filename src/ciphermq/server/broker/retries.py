@@ -28,6 +28,7 @@ from typing import Final
 from ciphermq._common import limits
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.retry_policy import Reject, RetryPolicy
 from ciphermq.server.broker.dead_letters import DeadLetters
 from ciphermq.server.broker.history import CRASHES_BEFORE_ISOLATION
 from ciphermq.server.broker.queues import Consumer, QueueEntry, Unacked
@@ -47,12 +48,6 @@ Random crashes rarely hit one message so often."""
 
 CANDIDATE_PAUSE: Final = 1.0  # limit
 """How long such a candidate waits after each further crash."""
-
-
-def backoff_ms(attempts: int) -> int:
-    """Return the back-off in ms after this many failed attempts."""
-    seconds = limits.NACK_BACKOFF_INITIAL * 2 ** min(attempts - 1, 30)
-    return int(min(seconds, limits.NACK_BACKOFF_MAX) * 1000)
 
 
 def _receiver(consumer: Consumer) -> tuple[str, str]:
@@ -89,12 +84,9 @@ class Retries:
         self, held: Unacked, bits: Bitmap, detail: str, now: int, delay_ms: int | None = None
     ) -> None:
         """Redeliver nacked messages, after the delay that the consumer names or a back-off."""
-        left = self._count_attempt(held, bits, "tries", detail, now)
-        entry = held.entry
-        for attempts, those in entry.by_attempts(left).items():
-            self._requeue_after(
-                entry, those, backoff_ms(attempts) if delay_ms is None else delay_ms, now
-            )
+        for those, backoff in self._count_attempt(held, bits, detail, now):
+            after_ms = int(backoff * 1000) if delay_ms is None else delay_ms
+            self._requeue_after(held.entry, those, after_ms, now)
 
     def requeued(self, held: Unacked, bits: Bitmap, delay_ms: int, now: int) -> None:
         """Requeue messages that the consumer can't process now, without counting an attempt."""
@@ -159,10 +151,9 @@ class Retries:
         if not _alone(held) and not entry.queue.is_dead:
             self._count_crash(held, now)
             return
-        timeout = held.timeout_ms / 1000
-        left = self._count_attempt(held, held.bits, "timeout", f"no ack within {timeout:g} s", now)
-        if left:
-            self._state.put_back(entry, left, now)
+        detail = f"no ack within {held.timeout_ms / 1000:g} s"
+        for left, _ in self._count_attempt(held, held.bits, detail, now, timed_out=True):
+            self._state.put_back(entry, left, now)  # it has waited long enough
 
     def _count_crash(self, held: Unacked, now: int) -> None:
         """Count a crash for each message of a delivery, since any of them may be at fault.
@@ -186,17 +177,22 @@ class Retries:
         self._state.append(RecordKind.ATTEMPT, crash_record(entry, bits, crashes))
 
     def _count_attempt(
-        self, held: Unacked, bits: Bitmap, reason: str, detail: str, now: int
-    ) -> Bitmap:
-        """Count a failed attempt; dead-letter messages that have none left, and return the rest."""
+        self, held: Unacked, bits: Bitmap, detail: str, now: int, *, timed_out: bool = False
+    ) -> list[tuple[Bitmap, float]]:
+        """Count a failed attempt, and dead-letter the messages that have none left.
+
+        Returns the others, grouped with their back-off in seconds.
+        """
         entry = held.entry
         queue = entry.queue
         self._state.deliveries.take_back(held, bits)
-        last = 0
-        if not queue.is_dead:
-            for attempts, those in entry.by_attempts(bits).items():
-                if attempts + 1 >= queue.spec.max_tries:
-                    last |= those
+        policy = RetryPolicy(queue.spec.name, queue.spec.max_tries)
+        retried, last, reason = [], 0, ""
+        for attempts, those in entry.by_attempts(bits).items():
+            if isinstance(verdict := policy.after(attempts + 1, timed_out=timed_out), Reject):
+                last, reason = last | those, verdict.reason
+            else:
+                retried.append((those, verdict.delay))
         left = bits & ~last
         if left:
             record = AttemptRecord(queue.id, entry.pos, bitmap.encode(left, entry.batch.count))
@@ -206,7 +202,7 @@ class Retries:
             entry.raise_levels(left, attempts=True)
         if last:
             self._dead_letters.dead_letter(entry, last, reason, detail, now)
-        return left
+        return retried
 
     def backed_off(self, entry: QueueEntry, until_ms: int, now: int) -> None:
         """Make messages ready whose parking time, `until_ms`, is over."""

@@ -1,0 +1,73 @@
+"""How a delivery ends, as a value: it can be decided in one place and applied in another."""
+
+from __future__ import annotations
+
+import enum
+from typing import Final, NamedTuple
+
+from ciphermq._common import arguments, limits
+from ciphermq._common.quantities import Seconds
+from ciphermq.client.receiving.acks import BatchAcks
+from ciphermq.errors import UsageError
+from ciphermq.protocol.bitmap import Bitmap
+
+_LONGEST_TEXT: Final = 1024
+"""Characters of a reason or a detail that are sent. The broker keeps fewer, and a whole traceback
+might not fit a frame."""
+
+
+class Disposition(enum.Enum):
+    """The kinds of settlement. Each has a method of `Message`."""
+
+    ACK = enum.auto()
+    NACK = enum.auto()
+    RELEASE = enum.auto()
+    REJECT = enum.auto()
+
+
+class Settlement(NamedTuple):
+    """A disposition, with its arguments."""
+
+    action: Disposition
+    delay: float | None = None
+    reason: str = ""
+    detail: str = ""
+
+    def apply(self, settling: BatchAcks, bits: Bitmap) -> None:
+        """Settle those of these messages that are still open, in the receiver's thread."""
+        if self.action is Disposition.ACK:
+            settling.ack(bits)
+        elif self.action is Disposition.REJECT:
+            settling.nack(bits, requeue=False, reason=self.reason, detail=self.detail)
+        else:
+            settling.requeue_later(bits, delay=self.delay, tried=self.action is Disposition.NACK)
+
+
+ACK: Final = Settlement(Disposition.ACK)
+
+
+def nack(delay: Seconds | None = None) -> Settlement:
+    """Requeue, and count a delivery attempt. Raises `UsageError`."""
+    return Settlement(Disposition.NACK, _checked(delay))
+
+
+def release(delay: Seconds | None = 0) -> Settlement:
+    """Requeue, without counting a delivery attempt. Raises `UsageError`."""
+    return Settlement(Disposition.RELEASE, _checked(delay))
+
+
+def reject(reason: str, detail: str = "") -> Settlement:
+    """Make a dead letter. Raises `UsageError`."""
+    reason = arguments.text("reason", reason)[:_LONGEST_TEXT]
+    detail = arguments.text("detail", detail)[:_LONGEST_TEXT]
+    return Settlement(Disposition.REJECT, None, reason, detail)
+
+
+def _checked(delay: Seconds | None) -> float | None:
+    seconds = arguments.optional_seconds("delay", delay)
+    if seconds is not None and not 0 <= seconds <= limits.MAX_REQUEUE_DELAY:
+        raise UsageError(
+            f"a message can't be requeued with a delay of {seconds:g} s; 0 to "
+            f"{limits.MAX_REQUEUE_DELAY} are allowed"
+        )
+    return seconds
