@@ -70,7 +70,7 @@ def test_each_counter_limits_attempts_except_for_dead_letters(
                 handle(order)
 
             broker.run(service, database=tmp_path / "billing.db")
-            until(lambda: len(calls) == most)
+            broker.wait_until_idle(allow_errors=True)
         else:
             keyed = counter == "keyed"
             stored = inbox if counter == "stored" else None
