@@ -1,10 +1,11 @@
-"""``ciphermq outbox``: relay an Outbox, and inspect, retry or cancel its messages."""
+"""``ciphermq outbox``: relay an Outbox, and inspect, retry, resend or cancel its messages."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -14,7 +15,7 @@ from ciphermq._common import limits
 from ciphermq.cli.common.connection_options import ConnectionOptions, with_access
 from ciphermq.cli.common.options import JsonOption
 from ciphermq.cli.common.output import counted, print_json, print_table, report
-from ciphermq.cli.common.values import DurationParser
+from ciphermq.cli.common.values import DurationParser, TimeParser
 from ciphermq.errors import StoreError, Unfinished, UsageError
 
 if TYPE_CHECKING:
@@ -25,7 +26,9 @@ if TYPE_CHECKING:
     from ciphermq.client.outbox.resending import Receipts
 
 group = typer.Typer(
-    name="outbox", no_args_is_help=True, help="Relay an Outbox, and retry or cancel its messages."
+    name="outbox",
+    no_args_is_help=True,
+    help="Relay an Outbox, and retry, resend or cancel its messages.",
 )
 
 DatabaseArgument = Annotated[
@@ -72,6 +75,13 @@ def relay(
             help="How long receipts are kept.  [default: 7d]",
         ),
     ] = None,
+    keep_payloads: Annotated[
+        bool,
+        typer.Option(
+            "--keep-payloads",
+            help="Keep encrypted payloads as long as their receipts, for `outbox resend`.",
+        ),
+    ] = False,
     plaintext: Annotated[
         bool,
         typer.Option(
@@ -92,8 +102,13 @@ def relay(
     from ciphermq.client.outbox.resending import RECEIPTS_KEPT, Receipts
 
     policy = Receipts(
-        resend_after=resend_after, max_attempts=max_attempts, keep=keep or RECEIPTS_KEPT
+        resend_after=resend_after,
+        max_attempts=max_attempts,
+        keep=keep or RECEIPTS_KEPT,
+        keep_payloads=keep_payloads,
     )
+    if plaintext and keep_payloads:
+        raise UsageError("only an encrypted Outbox keeps payloads: leave out one of the options")
     identity = load_identity(access)
     if plaintext and _is_postgres(database):
         raise UsageError("an Outbox in PostgreSQL is always encrypted: leave out --plaintext")
@@ -185,6 +200,46 @@ def _not_retried(count: int) -> str:
         f"{counted(count, 'message')} can't be retried: `ciphermq outbox failed` lists which can. "
         "Only an Outbox with an identity keeps failed payloads, until they expire or are cancelled"
     )
+
+
+@group.command()
+def resend(
+    database: DatabaseArgument,
+    to: Annotated[
+        str, typer.Option("--to", metavar="NAME", help="The client or group that was restored.")
+    ],
+    since: Annotated[
+        datetime,
+        typer.Option(
+            "--since",
+            parser=TimeParser(),
+            metavar="TIME",
+            help="A time before its backup began, such as '2027-01-31 02:00 UTC' or '3h ago'.",
+        ),
+    ],
+    as_json: JsonOption = False,
+) -> None:
+    """Send the messages again that a receiver has lost in a restore of its database.
+
+    These are all whose receipt "done" has come since TIME. They keep their ids and go oldest first,
+    and the receiver's Inbox drops those that it knows. Only a relay with `keep_payloads` keeps
+    their payloads. It ends with an error if some were not kept.
+    """
+    import msgspec
+
+    with _open(database) as outbox:
+        found = outbox.resend(to=to, since=since)
+    said = f"{counted(found.messages, 'message')} to be sent again to {to}"
+    if found.expired:
+        said += f"; {found.expired:,} left out as expired"
+    elif not (found.messages or found.missing):
+        said += f': the outbox has no receipt "done" of that name since {since.isoformat()}'
+    report(said, msgspec.to_builtins(found), as_json=as_json)
+    if found.missing:
+        raise Unfinished(
+            f"{counted(found.missing, 'message')} can't be sent again: only a relay with "
+            "`Receipts(keep_payloads=True)` or --keep-payloads keeps a payload after its receipt"
+        )
 
 
 @group.command()

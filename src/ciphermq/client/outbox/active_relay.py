@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import asyncio
 from bisect import insort
-from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final, NamedTuple, ParamSpec, Protocol, TypeVar
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client.outbox import kept_payloads
 from ciphermq.client.outbox.data_keys import hold_sealing_keys
 from ciphermq.client.outbox.overdue import reset_future_times
 from ciphermq.client.outbox.paused_routes import PausedRoutes
@@ -125,6 +127,8 @@ class ActiveRelay:
         self._failed: list[FailedBatch] = []
         self._upkeep: tuple[float, object] = 0.0, None
         """When the next one is due, and the identity's keys at the last."""
+        self._outdated_kept: deque[tuple[bytes, int]] = deque()
+        """Former data keys with kept rows, each with the last `seq` that was encrypted anew."""
         self._latest_ms = now_ms()
         self._times_checked = False
         self._rounds_behind = 0
@@ -227,25 +231,48 @@ class ActiveRelay:
         due, keys = self._upkeep[0], (identity.signer, identity.current_key)
         if self._loop.time() < due and keys == self._upkeep[1]:
             return False
-        database, reader = self._rows.database, self._rows.reader
+        reader = self._rows.reader
         reader.skipped = {}  # they are logged again, unless they were cancelled
         self.paused.errors.clear()
         confirmed_ms = self._parts.client.confirmed_now_ms()
-        try:
+        self._outdated_kept.clear()
+        with _rewriting():
             for key_id, table in await self._in_thread(reader.outdated_keys, confirmed_ms):
+                if table == kept_payloads.TABLE:
+                    self._outdated_kept.append((key_id, 0))
+                    continue
                 seq: int | None = 0
                 while seq is not None:
                     seq = await self._in_thread(reader.rewrite, key_id, seq, table)
-        except StoreError:
-            raise
-        except CipherMQError as error:
-            _log.warning("the outbox's rows stay under a former key", reason=str(error))
-        if await self._in_thread(reader.is_encrypted):
-            holding = hold_sealing_keys(identity, lambda: database.place)
-            await self._in_thread(database.read, holding)
+        await self._hold_keys()
         self._upkeep = self._loop.time() + OUTBOX_UPKEEP, keys
         unsent = (row for rows in self._unsent.values() for row in rows)
         return any(row.is_stale for row in (*self.in_flight, *unsent))
+
+    async def rewrite_kept(self) -> bool:
+        """Encrypt a few kept rows under a present key. Returns whether there were any.
+
+        These are the messages of a week, so sending can't wait for all of them.
+        """
+        if not self._outdated_kept:
+            return False
+        key_id, after = self._outdated_kept.popleft()
+        with _rewriting():
+            rewrite = self._rows.reader.rewrite
+            if (
+                seq := await self._in_thread(rewrite, key_id, after, kept_payloads.TABLE)
+            ) is not None:
+                self._outdated_kept.appendleft((key_id, seq))
+        if not self._outdated_kept:
+            await self._hold_keys()
+        return True
+
+    async def _hold_keys(self) -> None:
+        database, identity = self._rows.database, self._parts.client.context.identity
+        if await self._in_thread(self._rows.reader.is_encrypted):
+            await self._in_thread(
+                database.read, hold_sealing_keys(identity, lambda: database.place)
+            )
 
     async def _expire_held(self) -> None:
         """End the time to live of rows that don't get as far as being sealed."""
@@ -494,6 +521,17 @@ class ActiveRelay:
             reason=str(error),
             **more,
         )
+
+
+@contextmanager
+def _rewriting() -> Iterator[None]:
+    """Rows that can't be encrypted anew now are tried again at the next upkeep."""
+    try:
+        yield
+    except StoreError:
+        raise
+    except CipherMQError as error:
+        _log.warning("the outbox's rows stay under a former key", reason=str(error))
 
 
 def takes_numbers(sealer: Sealer, waiting: WaitingMessages) -> bool:

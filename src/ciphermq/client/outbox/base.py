@@ -4,17 +4,19 @@ and looking at messages."""
 from __future__ import annotations
 
 import asyncio
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableSequence
 from datetime import datetime
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
 from ciphermq._common import arguments, clock, limits
 from ciphermq._common.quantities import Seconds
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import outcomes
+from ciphermq.client.outbox import lost_messages, outcomes
 from ciphermq.client.outbox.capacity import IF_SENT, IF_WAITING, OutboxCapacity
 from ciphermq.client.outbox.data_keys import AddingKey, hold_sealing_keys
+from ciphermq.client.outbox.lost_messages import ResentMessages
 from ciphermq.client.outbox.outcomes import FailedMessages, MessageState
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.status import OutboxStatus, read_status
@@ -345,6 +347,38 @@ class OutboxBase(ABC):
             self._write(outcomes.retry(rows[at : at + _RETRIED_TOGETHER], now))
             for at in range(0, len(rows), _RETRIED_TOGETHER)
         )
+
+    def resend(self, *, to: str, since: datetime) -> ResentMessages:
+        """Have the messages sent again that a receiver has lost in a restore of its database.
+
+        The messages keep their ids, so the receiver's Inbox drops those that it knows. They go
+        oldest first, behind those that wait now. This needs their payloads, which only a relay with
+        `Receipts(keep_payloads=True)` keeps, for `Receipts.keep`.
+
+        Args:
+            to: The client or group that has lost them.
+            since: All are sent whose receipt "done" has come at this time or later. A time without
+                a time zone is local time.
+
+        Returns:
+            How many messages wait again, and how many were left out.
+
+        Raises:
+            UsageError: `to` is no name, or `since` is no time in the past.
+            StoreError: The Outbox can't be written. Some messages may wait again already, and
+                another call adds the rest.
+        """
+        ids.check_receiver(arguments.text("to", to))
+        if not isinstance(cast("object", since), datetime):
+            raise arguments.wrong("since", "a datetime", since)
+        now = int(self._clock() * 1000)
+        try:
+            since_ms = math.floor(since.timestamp() * 1000)
+        except (ValueError, OverflowError, OSError) as error:
+            raise UsageError(f"since is out of range: {error}") from None
+        if since_ms > now:
+            raise UsageError(f"since is in the future ({since}): check its time zone")
+        return lost_messages.resend(to, since_ms, now, self._read, self._write)
 
     def forget_failed(self, until_ms: int) -> None:
         """Remove entries from `failed`, and delete their payloads.

@@ -3,7 +3,7 @@ has opened. `ciphermq.crypto.sealing.rows` has the format."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -14,7 +14,7 @@ from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity import outbox_holds
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.scheduled_keys import ScheduledKeys
-from ciphermq.client.outbox import failed_payloads
+from ciphermq.client.outbox import failed_payloads, kept_payloads
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.crypto.sealing.rows import RowKey
@@ -114,17 +114,29 @@ def hold_sealing_keys(identity: Identity, place: Callable[[], str]) -> Operation
             f" FROM ciphermq_outbox_failed f WHERE {failed_payloads.MAY_BE_SENT})"
         )
     rows = yield Sql(f"SELECT sealed FROM ciphermq_outbox_key WHERE id IN ({needed})")  # noqa: S608
+    kept = (yield Sql(kept_payloads.USED_KEYS)) if (yield from kept_payloads.has_table()) else []
+    # Kept rows have a file of their own, since a process of 2.0.0b3 writes the other without them.
+    kept_place = f"{place()} (kept payloads)"
+    try:
+        outbox_holds.write_hold(keys, place(), _first_day(keys, (row[0] for row in rows)))
+        if kept:
+            outbox_holds.write_hold(keys, kept_place, _first_day(keys, (row[1] for row in kept)))
+        elif (file := outbox_holds.hold_file(keys, kept_place)).exists():
+            file.unlink(missing_ok=True)
+    except (CipherMQError, OSError) as error:
+        _log.warning("key rotation can't be told which keys the outbox needs", reason=str(error))
+
+
+def _first_day(keys: ScheduledKeys, data_keys: Iterable[bytes]) -> int:
+    """The first day whose sealing key these sealed data keys need."""
     used = set()
-    for (sealed,) in rows:
+    for sealed in data_keys:
         with suppress(BatchError):
             used.add(read_header(sealed).receivers[0].key_id)
     # An open transaction may have rows under yesterday's key.
     day = keys.schedule.period_of(now_ms() // DAY_MS - 1)
-    try:
-        first = keys.first_day_of(used)
-        outbox_holds.write_hold(keys, place(), day if first is None else min(day, first))
-    except (CipherMQError, OSError) as error:
-        _log.warning("key rotation can't be told which keys the outbox needs", reason=str(error))
+    first = keys.first_day_of(used)
+    return day if first is None else min(day, first)
 
 
 class OpenedKeys:

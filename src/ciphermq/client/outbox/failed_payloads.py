@@ -17,15 +17,24 @@ from ciphermq.protocol.bitmap import Bitmap
 
 # ruff: noqa: S608 - only constants and numbers are put into statements
 
-FIND_TABLE: Final = (
-    "SELECT 1 FROM pg_catalog.pg_class WHERE relname = 'ciphermq_outbox_retained' AND relnamespace"
-    " = (SELECT relnamespace FROM pg_catalog.pg_class"
-    " WHERE oid = 'ciphermq_outbox_waiting'::regclass)"
-)
 
-FIND_USABLE_TABLE: Final = f"{FIND_TABLE} AND has_table_privilege(oid, 'SELECT')"
-"""A role that was granted its rights table by table has none on a new table, and must go on
-working. `sqlite_tables` replaces this statement with SQLite's."""
+def find_table(name: str, *, usable: bool = False) -> str:
+    """The query for a table without a version beside the Outbox's others, in PostgreSQL.
+
+    A role that was granted its rights table by table has none on a new table, and must go on
+    working. So with `usable`, the query finds only a table that the role may read.
+    """
+    return (
+        f"SELECT 1 FROM pg_catalog.pg_class WHERE relname = '{name}' AND relnamespace"
+        " = (SELECT relnamespace FROM pg_catalog.pg_class"
+        " WHERE oid = 'ciphermq_outbox_waiting'::regclass)"
+    ) + " AND has_table_privilege(oid, 'SELECT')" * usable
+
+
+TABLE: Final = "ciphermq_outbox_retained"
+
+FIND_USABLE_TABLE: Final = find_table(TABLE, usable=True)
+"""`sqlite_tables` replaces this statement with SQLite's."""
 
 NOT_MIGRATED: Final = (
     "the table ciphermq_outbox_retained is missing or this role has no rights on it, so failed "

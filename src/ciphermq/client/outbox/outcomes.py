@@ -14,7 +14,7 @@ from typing import Final, Literal
 import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, together
-from ciphermq.client.outbox import failed_payloads
+from ciphermq.client.outbox import failed_payloads, kept_payloads
 from ciphermq.client.outbox.resending import (
     Destination,
     destinations,
@@ -29,7 +29,7 @@ from ciphermq.protocol.receipt import parse as parse_receipt
 # ruff: noqa: S608 - only numbers and placeholders are put into statements
 
 _PRUNED_TOGETHER: Final = 10_000
-_LOCK: Final = "UPDATE ciphermq_outbox_relay SET token = token"
+LOCK: Final = "UPDATE ciphermq_outbox_relay SET token = token"
 """Each transaction of a relay changes this row too, so the two don't overlap."""
 
 
@@ -211,7 +211,7 @@ def failed(now_ms: int) -> Operation[list[FailedMessages]]:
 
 def forget_failed(until_ms: int) -> Operation[None]:
     """See `Outbox.forget_failed`."""
-    yield Sql(_LOCK)
+    yield Sql(LOCK)
     yield Sql("DELETE FROM ciphermq_outbox_failed WHERE at_ms <= $1::bigint", until_ms)
     yield from failed_payloads.release()
 
@@ -226,7 +226,7 @@ def by_row(message_ids: Iterable[str]) -> dict[bytes, Bitmap]:
 
 def retry(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
     """See `Outbox.retry`."""
-    yield Sql(_LOCK)
+    yield Sql(LOCK)
     retryable, retried = (yield from failed_payloads.retryable(now_ms)), 0
     for base, wanted in asked:
         rows = yield Sql(
@@ -248,7 +248,7 @@ def retry(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
 def cancel(message_ids: Iterable[str], now_ms: int) -> Operation[int]:
     """See `Outbox.cancel`."""
     asked = by_row(message_ids)
-    yield Sql(_LOCK)
+    yield Sql(LOCK)
     retryable, cancelled = (yield from failed_payloads.retryable(now_ms)), 0
     # Also the entries that can't be retried: their alert fires until they are cancelled.
     pending = f"(f.code NOT IN ('cancelled', 'batch-expired') OR {retryable})"
@@ -303,13 +303,14 @@ _INSERT_RECEIPT: Final = (
 )
 
 
-def settle(receipt: VerifiedReceipt, routes: Mapping[int, Route], now_ms: int) -> Operation[int]:
+def settle(
+    receipt: VerifiedReceipt, routes: Mapping[int, Route], now_ms: int, *, keep: bool = False
+) -> Operation[int]:
     """Settle the messages that a receipt names and whose receipt its receiver owes, also those
-    that have failed or were rejected meanwhile. Returns how many."""
+    that have failed or were rejected meanwhile. Returns how many. `keep`: keep their payloads."""
     said = receipt.said
-    named: dict[bytes, list[Bitmap]] = {}
-    for each in said.ranges:
-        named.setdefault(each.base_id, [0, 0])[each.done] |= each.bits
+    where = said.queue, said.receiver
+    named = yield from _named(receipt, routes, keep=keep)
     among = "id = ANY ($1::bytea[])"
     rows = yield Sql(
         "SELECT 'owed', seq, route, id, count, unsettled, NULL::bytea FROM ciphermq_outbox_waiting"
@@ -322,7 +323,8 @@ def settle(receipt: VerifiedReceipt, routes: Mapping[int, Route], now_ms: int) -
     receipt_id = hashlib.sha256(receipt.data).digest()[:16]
     outcomes: list[tuple[bytes, bytes, int, bytes, int]] = []
     replaced: list[tuple[bytes, bytes, bytes, bytes]] = []
-    left, settled, where = _Remainders(), 0, (said.queue, said.receiver)
+    left, settled = _Remainders(), 0
+    answered: dict[str, list[int]] = {"owed": [], "failed": []}
     rejections = sorted({row[-1] for row in rows if row[0] == "rejected"})
     replaceable = yield from _replaceable(rejections, where, routes)
     for kind, seq, number, base, count, unsettled, earlier in rows:
@@ -339,6 +341,7 @@ def settle(receipt: VerifiedReceipt, routes: Mapping[int, Route], now_ms: int) -
         if not bits or route is None or where not in destinations(route):
             continue
         settled += bits.bit_count()
+        answered[kind].append(seq)
         for is_done, those in enumerate((bits & ~done, bits & done)):
             if those:
                 outcomes.append((base, _explicit(those), is_done, receipt_id, now_ms))
@@ -346,6 +349,9 @@ def settle(receipt: VerifiedReceipt, routes: Mapping[int, Route], now_ms: int) -
             left.of_failed(seq, base, _bits(unsettled) & ~bits)
         else:
             left.of_waiting(seq, count, _bits(unsettled) & ~bits, len(unsettled))
+    if keep:
+        redriven = [base for _, base, _, _ in replaced]
+        yield from kept_payloads.keep(answered["owed"], answered["failed"], redriven, now_ms)
     if outcomes:
         yield from left.store(
             for_rows(_REPLACE_REJECTIONS, replaced),
@@ -353,6 +359,22 @@ def settle(receipt: VerifiedReceipt, routes: Mapping[int, Route], now_ms: int) -
             Sql(_INSERT_RECEIPT, receipt_id, receipt.data, now_ms),
         )
     return settled
+
+
+def _named(
+    receipt: VerifiedReceipt, routes: Mapping[int, Route], *, keep: bool
+) -> Operation[dict[bytes, list[Bitmap]]]:
+    """The rejected and the done messages of a receipt, by the ids of their rows."""
+    said = receipt.said
+    named: dict[bytes, list[Bitmap]] = {}
+    for each in said.ranges:
+        named.setdefault(each.base_id, [0, 0])[each.done] |= each.bits
+    if keep:
+        # A broker could drop a resent copy, and replay the "done" from before the restore.
+        for base, number in (yield from kept_payloads.resent_after(list(named), said.reached_ms)):
+            if number in routes and (said.queue, said.receiver) in destinations(routes[number]):
+                named[base] = [0, 0]
+    return named
 
 
 def _replaceable(
@@ -417,13 +439,17 @@ def state(message_id: str) -> Operation[MessageState]:
 
 
 def prune(before_ms: int) -> Operation[bool]:
-    """Delete some receipts from before that time. Returns whether none is left."""
+    """Delete some receipts from before that time, and the payloads that were kept with them.
+    Returns whether none is left."""
     rows = yield Sql(
         "SELECT at_ms FROM ciphermq_outbox_outcome WHERE at_ms < $1::bigint"
         f" ORDER BY at_ms LIMIT 1 OFFSET {_PRUNED_TOGETHER}",
         before_ms,
     )
-    for table in ("ciphermq_outbox_outcome", "ciphermq_outbox_receipt"):
+    tables = ["ciphermq_outbox_outcome", "ciphermq_outbox_receipt"]
+    if (yield from kept_payloads.has_table()):  # also if they are no longer to be kept
+        tables.append(kept_payloads.TABLE)
+    for table in tables:
         yield Sql(
             f"DELETE FROM {table} WHERE at_ms < $1::bigint", rows[0][0] + 1 if rows else before_ms
         )

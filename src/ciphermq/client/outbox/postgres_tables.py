@@ -20,7 +20,7 @@ from ciphermq._common import chance, clock
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import Operation, Sql, query, together
 from ciphermq.client.database.schema import TableSet
-from ciphermq.client.outbox import failed_payloads
+from ciphermq.client.outbox import failed_payloads, kept_payloads
 from ciphermq.errors import StoreError
 
 # ruff: noqa: S608 - only constants are put into statements
@@ -132,7 +132,8 @@ _FIRST: Final = """
     );
     INSERT INTO ciphermq_outbox_relay DEFAULT VALUES;
 """
-_RETAINED: Final = f"""DO $retained$ BEGIN IF NOT EXISTS ({failed_payloads.FIND_TABLE}) THEN
+_RETAINED: Final = f"""DO $retained$ BEGIN
+IF NOT EXISTS ({failed_payloads.find_table(failed_payloads.TABLE)}) THEN
 EXECUTE 'CREATE TABLE ' || (SELECT relnamespace::regnamespace::text FROM pg_catalog.pg_class
     WHERE oid = 'ciphermq_outbox_waiting'::regclass) || '.ciphermq_outbox_retained (
     seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
@@ -151,13 +152,46 @@ EXECUTE 'CREATE TABLE ' || (SELECT relnamespace::regnamespace::text FROM pg_cata
 """``CREATE TABLE IF NOT EXISTS`` would need the right to create even when it does nothing, and
 would use the first schema of the search path, where the other tables may not be."""
 
+_KEPT: Final = f"""DO $kept$ DECLARE beside regnamespace = (SELECT relnamespace
+    FROM pg_catalog.pg_class WHERE oid = 'ciphermq_outbox_waiting'::regclass); BEGIN
+IF has_schema_privilege(beside, 'CREATE')
+    AND NOT EXISTS ({failed_payloads.find_table(kept_payloads.TABLE)}) THEN
+EXECUTE 'CREATE TABLE ' || beside || '.ciphermq_outbox_kept (
+    seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    added bigint NOT NULL,
+    at_ms bigint NOT NULL,
+    resent_ms bigint NOT NULL DEFAULT 0,
+    route bigint NOT NULL,
+    expires_ms bigint NOT NULL,
+    due_ms bigint NOT NULL,
+    first_number bigint NOT NULL,
+    count integer NOT NULL,
+    receipts integer NOT NULL,
+    id bytea NOT NULL,
+    data_key bytea NOT NULL,
+    body bytea NOT NULL,
+    UNIQUE (id, route)
+)';
+EXECUTE 'ALTER TABLE ' || beside || '.ciphermq_outbox_kept ALTER body SET STORAGE EXTERNAL';
+EXECUTE 'CREATE INDEX ciphermq_outbox_kept_by_time ON ' || beside
+    || '.ciphermq_outbox_kept (at_ms)';
+EXECUTE 'CREATE INDEX ciphermq_outbox_kept_by_key ON ' || beside
+    || '.ciphermq_outbox_kept (data_key, seq)';
+EXECUTE 'CREATE TABLE ' || beside
+    || '.ciphermq_outbox_kept_key (id bytea PRIMARY KEY, sealed bytea NOT NULL)';
+END IF; END $kept$"""
+"""A service calls `create_tables` at each start, also as a role that may create nothing. Only
+`keep_payloads` needs these tables, so such a role goes on without them."""
+
 
 class _OutboxTableSet(TableSet):
-    """Adds the table of `failed_payloads`, without a version: 2.0.0b2 refuses a higher one."""
+    """Adds the tables of `failed_payloads` and `kept_payloads`, without a version: an older
+    release refuses a higher one."""
 
     def _statements(self, since: int) -> Iterator[str]:
         yield from super()._statements(since)
         yield _RETAINED
+        yield _KEPT
 
 
 TABLES: Final = _OutboxTableSet("outbox", (_FIRST,), failure=StoreError)

@@ -382,6 +382,8 @@ class Relay:
                 return True
             if await active.work(awaited=bool(self._waiters)):
                 return True
+            if not self._closing and await active.rewrite_kept():
+                return True
         if not self._closing:
             await self._check_drained()
         return False

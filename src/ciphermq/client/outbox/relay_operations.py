@@ -10,6 +10,7 @@
              sent_ms        when it last entered its queue, if it awaits a receipt
     sealed   batches that are not confirmed; `kept` lists their encrypted rows
     retained the rows of failed messages: see `failed_payloads`
+    kept     the rows of messages that have their receipts: see `kept_payloads`
     stream   a route's numbers. Those from `since` on are confirmed, up to the first in `sealed`
              dropped        the ranges among them whose batches were deleted without a confirm
 
@@ -32,6 +33,7 @@ from ciphermq._common import chance, limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, query, together
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.outbox import kept_payloads
 from ciphermq.client.outbox.base import RelayDatabase
 from ciphermq.client.outbox.outcomes import fail_where, numbers, routes_where
 from ciphermq.client.outbox.resending import Receipts, backoff_ms
@@ -194,6 +196,8 @@ class OutboxTables:
         return state
 
     def _begin(self) -> Operation[RelayState]:
+        if self._policy.keep_payloads and not (yield from kept_payloads.has_table()):
+            raise StoreError(f"{self.database.place}: {kept_payloads.NOT_MIGRATED}")
         names = [row[0] for row in (yield Sql("SELECT name FROM ciphermq_outbox_sender"))]
         found = yield Sql(
             "SELECT seq, route, count, due_ms, sealed_ms, kept FROM ciphermq_outbox_sealed"

@@ -174,7 +174,9 @@ class ReceiptTracker:
 
         def settle() -> Operation[None]:
             for receipt, _ in arrived:
-                count = yield from outcomes.settle(receipt, self._tables.routes, now_ms())
+                count = yield from outcomes.settle(
+                    receipt, self._tables.routes, now_ms(), keep=self._policy.keep_payloads
+                )
                 counts.append(count)
 
         yield settle()

@@ -21,7 +21,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from ciphermq._common import limits
+from ciphermq._common import arguments, limits
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.client.sending.sealing import Route
 from ciphermq.errors import UsageError
@@ -58,17 +58,22 @@ class Receipts:
         max_messages: How many messages for one destination may lack a receipt. Then `add` raises
             `OutboxFull`.
         keep: How long receipts are kept for `Outbox.state`.
+        keep_payloads: Keep each message's encrypted payload as long as its receipt, so that
+            `Outbox.resend` can send it again to a receiver that was restored from a backup. Whoever
+            has the database and the sender's keys can read these payloads.
 
     Raises:
-        UsageError: A value is not above 0.
+        UsageError: A value is not above 0, or `keep_payloads` is not True or False.
     """
 
     resend_after: Seconds = RESEND_AFTER
     max_attempts: int | None = RESEND_ATTEMPTS
     max_messages: int = OUTBOX_MESSAGES
     keep: Seconds = RECEIPTS_KEPT
+    keep_payloads: bool = False
 
     def __post_init__(self) -> None:
+        arguments.flag("keep_payloads", self.keep_payloads)
         for name in ("resend_after", "keep"):
             seconds = to_seconds(getattr(self, name))
             if type(seconds) not in (int, float) or not 0 < seconds <= limits.CA_LIFETIME:

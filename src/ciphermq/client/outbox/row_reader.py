@@ -14,7 +14,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Sql, query
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.outbox import failed_payloads
+from ciphermq.client.outbox import failed_payloads, kept_payloads
 from ciphermq.client.outbox.base import RelayDatabase
 from ciphermq.client.outbox.data_keys import OpenedKeys
 from ciphermq.client.outbox.outcomes import numbers
@@ -280,7 +280,8 @@ class RowReader:
     def rewrite(self, key_id: bytes, after: int, table: str = _WAITING) -> int | None:
         """Encrypt the next rows of that key under a present one. Returns the last one's `seq`, or
         None if there was none after `after`."""
-        columns = _COLUMNS.replace("unsettled", "NULL::bytea")  # a retained row has none
+        # Only a waiting row has both of these.
+        columns = _COLUMNS.replace("unsettled", "NULL::bytea").replace("attempts", "0")
         found = self._database.read(
             query(
                 f"SELECT {columns}, body FROM {table} WHERE seq > $1::bigint"
@@ -386,6 +387,9 @@ def _used_keys(confirmed_ms: int) -> Operation[list[tuple[bytes, str]]]:
             " GROUP BY data_key ORDER BY min(seq)"
         )
         used += [(row[0], table) for row in rows]
+    if (yield from kept_payloads.has_table()):
+        yield from kept_payloads.restore_keys(now)
+        used += [(row[0], kept_payloads.TABLE) for row in (yield Sql(kept_payloads.USED_KEYS))]
     return used
 
 
@@ -399,6 +403,8 @@ def _replace_bodies(table: str, key: RowKey, bodies: dict[int, bytes]) -> Operat
     if table == _RETAINED:
         pin = "UPDATE ciphermq_outbox_key SET made_ms = $1::bigint WHERE id = $2::bytea"
         yield Sql(pin, failed_payloads.PINNED_MS, key.id)
+    elif table == kept_payloads.TABLE:
+        yield from kept_payloads.add_key(key.id, key.sealed)
     for seq, data in bodies.items():
         yield Sql(
             f"UPDATE {table} SET data_key = $1::bytea, body = $2::bytea WHERE seq = $3::bigint",

@@ -345,7 +345,8 @@ class Outbox(OutboxBase):
         return (yield from _stored_route(route))
 
     def _relay_database(self, *, standby: bool) -> RelayDatabase:
-        return SqliteRelayDatabase(self.path, standby=standby)
+        keeps = self._receipts is not None and self._receipts.keep_payloads
+        return SqliteRelayDatabase(self.path, standby=standby, keeps_payloads=keeps)
 
 
 def _stored_route(route: Route) -> Operation[int]:

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 from ciphermq._common import disk
 from ciphermq.client.database.operations import PARAMETER, JoinedSql, Operation, Rows, Sql, perform
-from ciphermq.client.outbox import failed_payloads
+from ciphermq.client.outbox import failed_payloads, kept_payloads
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import StoreError, StoreNotWritten
 
@@ -135,6 +135,34 @@ RETAINED: Final = """
 """
 """A relay creates this table. It has no version, since 2.0.0b2 would refuse a higher one."""
 
+KEPT: Final = """
+    CREATE TABLE IF NOT EXISTS ciphermq_outbox_kept_key (id BLOB PRIMARY KEY, sealed BLOB NOT NULL);
+    CREATE TABLE IF NOT EXISTS ciphermq_outbox_kept (
+        seq INTEGER PRIMARY KEY AUTOINCREMENT,
+        added INTEGER NOT NULL,
+        at_ms INTEGER NOT NULL,
+        resent_ms INTEGER NOT NULL DEFAULT 0,
+        route INTEGER NOT NULL,
+        count INTEGER NOT NULL,
+        expires_ms INTEGER NOT NULL,
+        due_ms INTEGER NOT NULL,
+        first_number INTEGER NOT NULL,
+        receipts INTEGER NOT NULL,
+        id BLOB NOT NULL,
+        data_key BLOB NOT NULL,
+        body BLOB NOT NULL,
+        UNIQUE (id, route)
+    );
+    CREATE INDEX IF NOT EXISTS ciphermq_outbox_kept_by_time ON ciphermq_outbox_kept (at_ms);
+    CREATE INDEX IF NOT EXISTS ciphermq_outbox_kept_by_key ON ciphermq_outbox_kept (data_key, seq)
+"""
+"""A relay with `keep_payloads` creates these tables. They have no version either."""
+
+_FOUND_TABLES: Final = {
+    failed_payloads.FIND_USABLE_TABLE: failed_payloads.TABLE,
+    kept_payloads.FIND_USABLE_TABLE: kept_payloads.TABLE,
+}
+
 _CAST: Final = re.compile(r"::\w+")
 _ANY: Final = re.compile(r"= ANY \(\$(\d+)::\w+\[\]\)")
 _UNNEST: Final = re.compile(r"unnest\([^)]+\) AS \w+ \(([^)]+)\)")
@@ -145,8 +173,8 @@ _ROWS_TOGETHER: Final = 100
 @lru_cache(maxsize=64)
 def _for_sqlite(statement: str) -> tuple[str, list[int]]:
     """The statement, and which value each ``?`` takes. Some Pythons warn of ``?1``."""
-    if statement == failed_payloads.FIND_USABLE_TABLE:
-        return "SELECT 1 FROM sqlite_master WHERE name = 'ciphermq_outbox_retained'", []
+    if (table := _FOUND_TABLES.get(statement)) is not None:
+        return f"SELECT 1 FROM sqlite_master WHERE name = '{table}'", []  # noqa: S608
     order = [int(number) - 1 for number in PARAMETER.findall(statement)]
     return PARAMETER.sub("?", _CAST.sub("", statement)), order
 
@@ -200,11 +228,12 @@ class SqliteRelayDatabase:
 
     deposed = False
 
-    def __init__(self, path: Path, *, standby: bool) -> None:
+    def __init__(self, path: Path, *, standby: bool, keeps_payloads: bool = False) -> None:
         """`standby`: whether another active relay is a reason to wait, or an error."""
         self.place = str(path)
         self._path = path
         self._standby = standby
+        self._more_tables = [RETAINED, *(KEPT.split(";") if keeps_payloads else ())]
         self._store: SqliteStore
         self._opened = False
         self._lock: int | None = None
@@ -220,7 +249,8 @@ class SqliteRelayDatabase:
             self._path, name="outbox", schema=SCHEMA, failure=StoreError, guest=True
         )
         self._opened = True
-        self._store.run(RETAINED)
+        for statement in self._more_tables:
+            self._store.run(statement)
 
     def acquire(self) -> bool:
         path = self._path

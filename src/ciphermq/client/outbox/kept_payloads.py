@@ -1,0 +1,126 @@
+"""The encrypted payloads that an Outbox keeps after their receipts, for `Outbox.resend`.
+
+With `Receipts.keep_payloads`, a row is copied to `ciphermq_outbox_kept` when a receipt names it. A
+rejection counts too, since a redrive may turn it into a "done". ::
+
+    added      the row's `seq` while it waited, which orders the rows of one millisecond
+    at_ms      the time of its latest receipt. It is deleted together with that receipt
+    resent_ms  after a `resend`: a receipt that reaches less far is from before the receiver's loss
+
+Both tables have no version, so that relays of 2.0.0b3 can share the Outbox. Those delete a data key
+that has no waiting or failed rows, so `ciphermq_outbox_kept_key` has a copy of each.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from ciphermq.client.database.operations import Operation, Sql, together
+from ciphermq.client.outbox import failed_payloads
+from ciphermq.protocol.bitmap import Bitmap
+
+# ruff: noqa: S608 - only constants and numbers are put into statements
+
+TABLE: Final = "ciphermq_outbox_kept"
+KEY_TABLE: Final = "ciphermq_outbox_kept_key"
+
+FIND_USABLE_TABLE: Final = failed_payloads.find_table(TABLE, usable=True)
+"""`sqlite_tables` replaces this statement with SQLite's."""
+
+NOT_MIGRATED: Final = (
+    f"`keep_payloads` needs the tables {TABLE} and {KEY_TABLE}, which are missing or on which this "
+    "role has no rights: call the outbox's `create_tables()` or put `schema_sql(since=1)` into a "
+    "migration, and grant SELECT, INSERT, UPDATE and DELETE on both"
+)
+
+_COLUMNS: Final = "route, count, expires_ms, due_ms, receipts, first_number, id, data_key, body"
+_HAS_ROWS: Final = f"EXISTS (SELECT 1 FROM {TABLE} r WHERE r.data_key = k.id)"
+
+USED_KEYS: Final = f"SELECT id, sealed FROM {KEY_TABLE} k WHERE {_HAS_ROWS}"
+
+
+def has_table() -> Operation[bool]:
+    """Whether the tables can be used. Nothing caches that, so a migration needs no restart."""
+    return bool((yield Sql(FIND_USABLE_TABLE)))
+
+
+def keep(
+    waiting: Sequence[int], failed: Sequence[int], redriven: Sequence[bytes], now_ms: int
+) -> Operation[None]:
+    """Keep the rows that a receipt is about to settle: waiting rows and failed entries by their
+    `seq`, and by their ids the kept rows in which a "done" replaces a rejection."""
+    if redriven:
+        those = "WHERE id = ANY ($1::bytea[])"
+        yield Sql(f"UPDATE {TABLE} SET at_ms = $2::bigint {those}", list(redriven), now_ms)
+    if waiting:
+        # A `retry` or `resend` of a part of a row makes a copy, and PostgreSQL refuses two at once.
+        rows = (
+            "FROM ciphermq_outbox_waiting WHERE seq IN (SELECT min(seq)"
+            " FROM ciphermq_outbox_waiting WHERE seq = ANY ($1::bigint[]) GROUP BY id, route)"
+        )
+        yield from _copy("seq", rows, waiting, now_ms)
+    if failed and (yield from failed_payloads.has_table()):
+        rows = (
+            "FROM ciphermq_outbox_retained WHERE (id, route) IN"
+            " (SELECT id, route FROM ciphermq_outbox_failed WHERE seq = ANY ($1::bigint[]))"
+        )
+        yield from _copy("0", rows, failed, now_ms)
+
+
+def _copy(added: str, rows: str, seqs: Sequence[int], now_ms: int) -> Operation[None]:
+    yield from together(
+        Sql(
+            f"INSERT INTO {TABLE} (added, at_ms, {_COLUMNS}) SELECT {added}, $2::bigint, {_COLUMNS}"
+            f" {rows} ON CONFLICT (id, route) DO UPDATE SET at_ms = excluded.at_ms",
+            *(list(seqs), now_ms),
+        ),
+        Sql(
+            f"INSERT INTO {KEY_TABLE} (id, sealed) SELECT id, sealed FROM ciphermq_outbox_key"
+            f" WHERE id IN (SELECT data_key {rows}) ON CONFLICT DO NOTHING",
+            list(seqs),
+        ),
+    )
+
+
+def resent_after(bases: Sequence[bytes], reached_ms: int) -> Operation[list[tuple[bytes, int]]]:
+    """The id and route of those rows that were resent after a receipt with this `reached_ms`."""
+    those = "id = ANY ($1::bytea[]) AND resent_ms > $2::bigint"
+    return (yield Sql(f"SELECT id, route FROM {TABLE} WHERE {those}", list(bases), reached_ms))
+
+
+def restore(seq: int, bits: Bitmap, resent_ms: int) -> Operation[bool]:
+    """Make these messages of a kept row wait again. The relay verifies it like any other. Returns
+    False if the row was deleted meanwhile."""
+    if not (yield Sql(f"SELECT 1 FROM {TABLE} WHERE seq = $1::bigint", seq)):
+        return False
+    # With one attempt counted, the row keeps its numbers and is marked as a repeat.
+    yield from together(
+        Sql(f"UPDATE {TABLE} SET resent_ms = $1::bigint WHERE seq = $2::bigint", resent_ms, seq),
+        Sql(
+            f"INSERT INTO ciphermq_outbox_waiting (attempts, settled, unsettled, {_COLUMNS})"
+            f" SELECT 1, count - $1::bigint, $2::bytea, {_COLUMNS} FROM {TABLE}"
+            " WHERE seq = $3::bigint",
+            *(bits.bit_count(), bits.to_bytes((bits.bit_length() + 7) // 8, "little"), seq),
+        ),
+    )
+    return True
+
+
+def restore_keys(now_ms: int) -> Operation[None]:
+    """Put back the data keys that an older relay has deleted, and drop the copies without rows."""
+    yield Sql(f"DELETE FROM {KEY_TABLE} AS k WHERE NOT {_HAS_ROWS}")
+    yield Sql(
+        "INSERT INTO ciphermq_outbox_key (id, sealed, made_ms) SELECT id, sealed, $1::bigint"
+        f" FROM {KEY_TABLE} WHERE id NOT IN (SELECT id FROM ciphermq_outbox_key)",
+        now_ms,
+    )
+
+
+def add_key(key_id: bytes, sealed: bytes) -> Operation[None]:
+    """Keep a copy of a data key under which kept rows are encrypted anew."""
+    yield Sql(
+        f"INSERT INTO {KEY_TABLE} (id, sealed) VALUES ($1::bytea, $2::bytea)"
+        " ON CONFLICT DO NOTHING",
+        *(key_id, sealed),
+    )

@@ -1,0 +1,150 @@
+"""Finds the messages that a restored receiver may have lost, and has them sent again.
+
+The stored receipts say which messages the receiver has called done, and `kept_payloads` has their
+rows. Both may be many, so each statement reads or writes only some.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.outbox import kept_payloads
+from ciphermq.client.outbox.outcomes import LOCK
+from ciphermq.errors import ReceiptInvalid
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.receipt import parse as parse_receipt
+
+# ruff: noqa: S608 - only constants are put into statements
+
+_READ_TOGETHER: Final = 2000
+_RESENT_TOGETHER: Final = 100
+"""Rows in one transaction, which the relay has to wait for."""
+_END_OF_TIME: Final = 1 << 62
+
+_Done = defaultdict[tuple[bytes, str], Bitmap]
+"""Messages by their row's id and their queue."""
+
+Perform = Callable[[Operation[Any]], Any]
+
+
+class ResentMessages(msgspec.Struct, frozen=True):
+    """What `Outbox.resend` has done with the messages that a receiver had called done.
+
+    Attributes:
+        messages: How many wait to be sent again.
+        expired: How many were left out, because their time to live is over.
+        missing: How many can't be sent again, because their payloads were not kept.
+    """
+
+    messages: int
+    expired: int
+    missing: int
+
+
+class _KeptRow(NamedTuple):
+    """Sorts by age: an id begins with its time."""
+
+    added_at: bytes
+    added: int
+    seq: int
+    base: bytes
+    route: int
+    bits: Bitmap
+
+
+def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -> ResentMessages:
+    """See `Outbox.resend`. Each call of `write` is one transaction."""
+    done: _Done = defaultdict(int)
+    latest_ms = read(_latest_receipt())
+    while since_ms <= latest_ms:
+        since_ms = read(_add_done(done, to, since_ms))
+    total = sum(bits.bit_count() for bits in done.values())
+    rows: list[_KeptRow] = []
+    expired = 0
+    if read(kept_payloads.has_table()):
+        bases = list({base: None for base, _ in done})
+        for at in range(0, len(bases), _READ_TOGETHER):
+            expired += read(_add_kept(rows, bases[at : at + _READ_TOGETHER], done, to, now_ms))
+    rows.sort()
+    resent = 0
+    for at in range(0, len(rows), _RESENT_TOGETHER):
+        resent += write(_restore(rows[at : at + _RESENT_TOGETHER], latest_ms, now_ms))
+    return ResentMessages(resent, expired, total - resent - expired)
+
+
+def _latest_receipt() -> Operation[int]:
+    ((at_ms,),) = yield Sql("SELECT max(at_ms) FROM ciphermq_outbox_outcome")
+    return -_END_OF_TIME if at_ms is None else int(at_ms)
+
+
+def _add_done(done: _Done, to: str, since_ms: int) -> Operation[int]:
+    """Add the next messages that `to` has called done. Returns the time at which to go on."""
+    ends = yield Sql(
+        "SELECT at_ms FROM ciphermq_outbox_outcome WHERE at_ms >= $1::bigint"
+        f" ORDER BY at_ms LIMIT 1 OFFSET {_READ_TOGETHER}",
+        since_ms,
+    )
+    until_ms: int = ends[0][0] if ends else _END_OF_TIME
+    those = (
+        "FROM ciphermq_outbox_outcome WHERE at_ms BETWEEN $1::bigint AND $2::bigint AND done = 1"
+    )
+    outcomes = yield Sql(f"SELECT id, bits, receipt {those}", since_ms, until_ms)
+    receipts = yield Sql(
+        f"SELECT id, data FROM ciphermq_outbox_receipt WHERE id IN (SELECT receipt {those})",
+        *(since_ms, until_ms),
+    )
+    queues = {}
+    for receipt_id, data in receipts:
+        with suppress(ReceiptInvalid):
+            if (said := parse_receipt(data).record).receiver == to:
+                queues[receipt_id] = said.queue
+    for base, bits, receipt_id in outcomes:
+        if receipt_id in queues:
+            done[base, queues[receipt_id]] |= int.from_bytes(bits, "little")
+    return until_ms + 1
+
+
+def _add_kept(
+    rows: list[_KeptRow], bases: list[bytes], done: _Done, to: str, now_ms: int
+) -> Operation[int]:
+    """Add the rows with these ids that went to `to`. Returns how many messages have expired."""
+    found = yield Sql(
+        "SELECT DISTINCT k.seq, added, k.id, route, expires_ms, receivers, routing_key"
+        f" FROM {kept_payloads.TABLE} k JOIN ciphermq_outbox_route r ON r.id = k.route"
+        " WHERE k.id = ANY ($1::bytea[])",
+        bases,
+    )
+    expired = 0
+    for seq, added, base, route, expires_ms, receivers, queue in found:
+        bits = done.get((base, queue or to), 0) if to in receivers.split(",") else 0
+        if 0 < expires_ms <= now_ms:
+            expired += bits.bit_count()
+        elif bits:
+            rows.append(_KeptRow(base[:6], added, seq, base, route, bits))
+    return expired
+
+
+def _restore(rows: Sequence[_KeptRow], latest_ms: int, now_ms: int) -> Operation[int]:
+    """Make these rows wait, and return how many of their messages do."""
+    yield Sql(LOCK)
+    yield from kept_payloads.restore_keys(now_ms)
+    found = yield Sql(
+        "SELECT id, route, unsettled FROM ciphermq_outbox_waiting WHERE id = ANY ($1::bytea[])",
+        [row.base for row in rows],
+    )
+    # After an earlier `resend`, these wait already.
+    waiting: defaultdict[tuple[bytes, int], Bitmap] = defaultdict(int)
+    for base, route, unsettled in found:
+        waiting[base, route] |= int.from_bytes(unsettled, "little")
+    count = 0
+    for row in rows:
+        bits = row.bits & ~waiting[row.base, row.route]
+        if not bits or (yield from kept_payloads.restore(row.seq, bits, latest_ms)):
+            count += row.bits.bit_count()
+    return count

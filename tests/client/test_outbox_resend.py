@@ -1,0 +1,265 @@
+"""Payloads that are kept after their receipts, and `resend` for a receiver that has lost them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from ciphermq import Client, Inbox, PostgresOutbox, Receipts, connect
+from ciphermq._common.clock import now_ms
+from ciphermq.cli.main import run
+from ciphermq.client.identity import outbox_holds
+from ciphermq.client.outbox import lost_messages
+from ciphermq.errors import StoreError, UsageError
+from ciphermq.protocol import ids
+from support.broker import TIMEOUT, Broker
+from support.clients import Join
+from support.databases import Database, url_of
+from support.deployment import Deployment
+from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox, until
+from support.passing_days import Calendar, calendar
+from support.postgres import PASSWORD
+from support.released import environment
+from support.scheduled import schedule
+
+__all__ = ["calendar", "make_outbox"]
+
+KEEP = Receipts(resend_after=3600, keep_payloads=True)
+EVER = datetime(2000, 1, 1, tzinfo=UTC)
+
+
+@pytest.fixture
+def inbox(tmp_path: Path) -> Iterator[Inbox]:
+    with Inbox(tmp_path / "inbox.db") as inbox:
+        yield inbox
+
+
+@pytest.fixture
+def restored(tmp_path: Path) -> Iterator[Inbox]:
+    """An Inbox that knows no message."""
+    with Inbox(tmp_path / "restored.db") as inbox:
+        yield inbox
+
+
+async def handled(
+    sender: Client, stored: AnyOutbox, receiver: Client, inbox: Inbox, queue: str | None = None
+) -> Worker:
+    async with Worker(receiver, inbox, queue) as worker, sender.relay(stored.outbox) as relay:
+        await relay.drained(TIMEOUT)
+    return worker
+
+
+def resend(stored: AnyOutbox, to: str = "bob", since: datetime = EVER) -> tuple[int, int, int]:
+    found = stored.outbox.resend(to=to, since=since)
+    return found.messages, found.expired, found.missing
+
+
+async def test_what_was_done_since_then_comes_again_in_order(
+    calendar: Calendar,
+    alice: Client,
+    bob: Client,
+    inbox: Inbox,
+    restored: Inbox,
+    make_outbox: MakeOutbox,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(lost_messages, "_READ_TOGETHER", 3)
+    monkeypatch.setattr(lost_messages, "_RESENT_TOGETHER", 2)
+    stored = make_outbox(receipts=KEEP)
+    stored.add(b"before")
+    await handled(alice, stored, bob, inbox)
+    calendar.wait(0.1)
+    since = datetime.fromtimestamp(now_ms() / 1000, UTC)
+    stored.add_many([b"1", b"bad", b"2"])
+    stored.add(b"expires", ttl=3600)
+    for number in range(3, 9):
+        stored.add(b"%d" % number)
+    first = await handled(alice, stored, bob, inbox)
+    calendar.wait(0.1)
+    assert resend(stored, since=since) == resend(stored, since=since) == (8, 1, 0)
+    assert stored.outbox.promised == 8
+    second = await handled(alice, stored, bob, restored)
+    assert second.handled == [each for each in first.handled if each[1] != b"expires"]
+    assert second.places.items() <= first.places.items()
+    assert resend(stored) == (9, 1, 0)
+    assert (await handled(alice, stored, bob, restored)).payloads == [b"before"]
+    calendar.wait(8)
+    await handled(alice, stored, bob, restored)
+    assert (resend(stored), stored.sql("SELECT 1 FROM @kept")) == ((0, 0, 0), [])
+
+
+async def test_only_the_named_receiver_gets_its_messages_again(
+    deployment: Deployment,
+    alice: Client,
+    bob: Client,
+    join: Join,
+    inbox: Inbox,
+    restored: Inbox,
+    tmp_path: Path,
+    make_outbox: MakeOutbox,
+) -> None:
+    deployment.add("carol")
+    carol = await join("carol")
+    await carol.register_key()
+    await bob.declare_queue("work")
+    stored = make_outbox(receipts=KEEP)
+    both, work = stored.add(b"both", ["bob", "carol"]), stored.add(b"work", queue="work")
+    with Inbox(tmp_path / "carol.db") as carols:
+        async with Worker(carol, carols), Worker(bob, inbox, "work"):
+            await handled(alice, stored, bob, inbox)
+    assert resend(stored) == (2, 0, 0)
+    assert stored.outbox.state(both).owing == ("bob",)
+    async with Worker(bob, restored, "work") as worker:
+        assert (await handled(alice, stored, bob, restored)).handled == [(both, b"both")]
+    assert worker.handled == [(work, b"work")]
+
+
+@pytest.mark.parametrize("first", ["failed", "rejected"])
+async def test_a_late_done_keeps_its_payload_too(
+    alice: Client, bob: Client, inbox: Inbox, restored: Inbox, make_outbox: MakeOutbox, first: str
+) -> None:
+    once = Receipts(resend_after=0.02, max_attempts=1, keep_payloads=True)
+    stored = make_outbox(receipts=once if first == "failed" else KEEP)
+    sent = stored.add(b"x")
+    async with alice.relay(stored.outbox):
+        if first == "rejected":
+            async with bob.receiver(inbox=inbox) as receiver:
+                (await receiver.next()).reject()
+        await until(lambda: stored.outbox.state(sent).status == first)
+        assert resend(stored) == (0, 0, 0)
+        async with Worker(bob, inbox, "dead.bob" if first == "rejected" else None):
+            await until(lambda: stored.outbox.state(sent).status == "done")
+    assert resend(stored) == (1, 0, 0)
+    again = await handled(alice, make_outbox(receipts=KEEP), bob, restored)
+    assert again.handled == [(sent, b"x")]
+
+
+async def test_a_replayed_receipt_doesnt_settle_a_resent_message(
+    alice: Client, bob: Client, inbox: Inbox, make_outbox: MakeOutbox
+) -> None:
+    stored = make_outbox(receipts=KEEP)
+    sent = stored.add(b"x")
+    await handled(alice, stored, bob, inbox)
+    (receipt,) = stored.outbox.state(sent).receipts
+    resend(stored)
+    queue = ids.receipt_queue("alice", stored.sql("SELECT token FROM @relay")[0][0])
+    async with alice.relay(stored.outbox) as relay:
+        await until(lambda: relay.confirmed)
+        for data in (receipt, b"no receipt"):
+            await bob.sender("alice", queue=queue).send(data)
+        await until(lambda: relay.ignored_receipts)
+    assert stored.outbox.state(sent).status == "sent"
+
+
+async def test_payloads_are_not_kept_by_default_and_the_command_says_so(
+    alice: Client,
+    bob: Client,
+    inbox: Inbox,
+    make_outbox: MakeOutbox,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    stored = make_outbox(receipts=True)
+    words = ["outbox", "resend", str(stored.where), "--to", "bob", "--since", "1h ago", "--json"]
+    for box, kept in ((stored, 0), (make_outbox(receipts=KEEP), 2)):
+        box.add_many([b"1", b"2"])
+        await handled(alice, box, bob, inbox)
+        assert await asyncio.to_thread(run, words) != 0
+        said = capsys.readouterr()
+        assert json.loads(said.out) == {"messages": kept, "expired": 0, "missing": 2}
+        assert "keep_payloads" in said.err
+
+
+def test_wrong_arguments_are_named(make_outbox: MakeOutbox) -> None:
+    outbox = make_outbox(receipts=KEEP).outbox
+    for since in ("yesterday", None, datetime.now(UTC) + timedelta(hours=1)):
+        with pytest.raises(UsageError, match="since"):
+            outbox.resend(to="bob", since=since)
+    with pytest.raises(UsageError):
+        outbox.resend(to=["bob"], since=EVER)
+    with pytest.raises(UsageError, match="keep_payloads"):
+        Receipts(keep_payloads="false")
+
+
+async def test_kept_rows_outlive_their_sealing_key(
+    alice: Client, bob: Client, join: Join, inbox: Inbox, restored: Inbox, make_outbox: MakeOutbox
+) -> None:
+    stored = make_outbox(receipts=KEEP)
+    sent = [stored.add(b"x") for _ in range(40)]
+    await handled(alice, stored, bob, inbox)
+    await alice.rotate_key()
+    await handled(alice, stored, bob, inbox)
+    assert alice.identity.keys.prune(2 * now_ms())
+    assert resend(stored) == (40, 0, 0)
+    bob = await join("bob")  # the other has cached the former key
+    assert (await handled(alice, stored, bob, restored)).handled == [(it, b"x") for it in sent]
+
+
+RELEASED_RELAY = """
+import sys, ciphermq
+from ciphermq.client.outbox import row_reader
+row_reader.UNUSED_KEY_KEPT = 0  # as if a week had passed
+url, identity, where = sys.argv[1:]
+kind = ciphermq.PostgresOutbox if "://" in where else ciphermq.Outbox
+with ciphermq.sync.connect(url, identity=identity) as client:
+    client.drain(kind(where, identity=identity, receipts=True), limit=60)
+"""
+
+
+async def test_a_released_relay_takes_no_key_from_kept_rows(
+    deployment: Deployment,
+    broker: Broker,
+    bob: Client,
+    inbox: Inbox,
+    restored: Inbox,
+    make_outbox: MakeOutbox,
+    release_b3: Path,
+) -> None:
+    path = schedule(deployment.identity("alice"))
+
+    async def released_relay() -> None:
+        words = "-c", RELEASED_RELAY, broker.url, path, stored.where
+        old = await asyncio.create_subprocess_exec(
+            sys.executable, *words, env=environment(release_b3)
+        )
+        assert await old.wait() == 0
+
+    async with connect(broker.url, identity=path) as alice:
+        stored = make_outbox(alice.identity, receipts=KEEP)
+        sent = stored.add(b"x")
+        for _ in range(2):
+            await handled(alice, stored, bob, inbox)
+        await released_relay()
+        assert stored.sql("SELECT 1 FROM @key") == []
+        holds = outbox_holds.outbox_holds(alice.identity.keys)
+        assert ["kept payloads" in reason for _, reason in holds].count(True) == 1
+    assert resend(stored) == (1, 0, 0)
+    async with Worker(bob, restored) as worker:
+        await released_relay()
+    assert worker.handled == [(sent, b"x")]
+
+
+async def test_a_role_that_may_create_nothing_needs_the_tables_only_to_keep_payloads(
+    alice: Client, bob: Client, database: Database
+) -> None:
+    role = f"role_{secrets.token_hex(6)}"
+    database.execute(
+        f"{PostgresOutbox.schema_sql()} DROP TABLE ciphermq_outbox_kept, ciphermq_outbox_kept_key;"
+        f" CREATE ROLE {role} LOGIN PASSWORD $${PASSWORD}$$;"
+        " REVOKE CREATE ON SCHEMA public FROM PUBLIC;"
+        f" GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}"
+    )
+    url = url_of(database.name, database.server.port, user=role)
+    with ExitStack() as stack:
+        stored = AnyOutbox(stack, url, alice.identity)
+        stored.add(b"x")
+        assert await alice.drain(stored.outbox) == 1
+        with pytest.raises(StoreError, match="ciphermq_outbox_kept"):
+            await alice.drain(AnyOutbox(stack, url, alice.identity, receipts=KEEP).outbox)

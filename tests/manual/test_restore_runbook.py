@@ -1,0 +1,181 @@
+"""The runbook "Restore a service's database" runs as written, on three services in a row."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shlex
+import shutil
+import sqlite3
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+
+from ciphermq import Receipts, Service
+from ciphermq.cli.main import run
+from ciphermq.client.outbox import postgres_tables
+from ciphermq.testing import TemporaryBroker
+from support import runbooks
+from support.broker import TIMEOUT
+from support.failover import Server
+from support.postgres import required_binaries
+
+pytestmark = pytest.mark.slow
+
+PAGE = "restore-a-service-database"
+NAMES = ("shop", "billing", "stock")
+
+
+def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 3 * TIMEOUT
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+class Services:
+    """`shop` sends to `billing`, whose handler sends to `stock`."""
+
+    def __init__(self, broker: TemporaryBroker, folder: Path, server: Server | None) -> None:
+        self._broker, self._folder, self._server = broker, folder, server
+        self._running: dict[str, ExitStack] = {}
+        self.where = {name: str(folder / f"{name}.db") for name in NAMES}
+        if server is not None:
+            for name in NAMES:
+                server.sql(f"CREATE DATABASE {name}")
+                self.where[name] = server.url(name)
+        self.shop = self._service("shop")
+
+    def _service(self, name: str) -> Service:
+        receipts = Receipts(keep_payloads=True, max_attempts=None)
+        identity = self._broker.identity(name)
+        service = Service(name, database=self.where[name], identity=identity, receipts=receipts)
+
+        @service.on_start
+        def tables(db: Any) -> None:
+            db.execute("CREATE TABLE IF NOT EXISTS effects (what text)")
+
+        @service.handler(senders=list(NAMES))
+        def record(what: str, db: Any) -> None:
+            db.execute(f"INSERT INTO effects VALUES ('{what}')")
+            if name == "billing":
+                service.send(db, what, to="stock")
+
+        return service
+
+    def start(self, name: str) -> None:
+        stack = self._running[name] = ExitStack()
+        stack.enter_context(running(self._service(name)))
+
+    def stop(self, *names: str) -> None:
+        for name in names or list(self._running):
+            self._running.pop(name).close()
+
+    def send(self, *orders: str) -> list[str]:
+        with self.shop.transaction() as db:
+            return [self.shop.send(db, order, to="billing") for order in orders]
+
+    def done(self, sent: list[str]) -> None:
+        until(lambda: {self.shop.state(each).status for each in sent} == {"done"})
+
+    def effects(self, name: str) -> str:
+        connect = sqlite3.connect if self._server is None else psycopg.connect
+        with closing(connect(self.where[name])) as db:
+            return "".join(sorted(row[0] for row in db.execute("SELECT what FROM effects")))
+
+    def back_up(self, name: str) -> None:
+        self.time = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
+        if self._server is not None:
+            shutil.copy(self._server.dump(name), self._folder / f"{name}.dump")
+            return
+        with closing(sqlite3.connect(self.where[name])) as db:
+            db.execute("VACUUM INTO ?", [str(self._folder / f"{name}.dump")])
+
+    def do(self, command: str) -> None:
+        command = re.sub(
+            r"postgresql://db.example.org/(\w+)", lambda it: self.where[it[1]], command
+        )
+        match shlex.split(command.replace("TIME", self.time)):
+            case ["ciphermq", *words]:
+                assert run(words) == 0
+            case ["pg_restore", *_, file, copy] if self._server is None:
+                for suffix in ("-wal", "-shm"):
+                    Path(file + suffix).unlink(missing_ok=True)
+                shutil.copy(self._folder / copy, file)
+            case ["pg_restore", *words]:
+                program = required_binaries() / "pg_restore"
+                subprocess.run([program, *words], cwd=self._folder, check=True)
+            case _:
+                pytest.fail(command)
+
+
+@contextmanager
+def running(service: Service) -> Iterator[None]:
+    with ThreadPoolExecutor(1) as thread:
+        ended = thread.submit(asyncio.run, service.run())
+        try:
+            until(lambda: service.why_not_ready() is None or ended.done())
+            yield
+        finally:
+            service.stop()
+            ended.result()
+
+
+@pytest.fixture(params=["sqlite", "postgres"])
+def services(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Services]:
+    monkeypatch.setattr(postgres_tables, "OUTBOX_LEASE", 2.0)  # a backup has the relay's lease
+    with ExitStack() as stack:
+        server = stack.enter_context(Server()) if request.param == "postgres" else None
+        broker = stack.enter_context(TemporaryBroker())
+        monkeypatch.setenv("CIPHERMQ_URL", broker.url)
+        made = Services(broker, tmp_path, server)
+        stack.callback(made.stop)
+        for name in reversed(NAMES):
+            made.start(name)
+        yield made
+
+
+def test_both_databases_are_restored(
+    services: Services, capsys: pytest.CaptureFixture[str]
+) -> None:
+    restore, resend, status = runbooks.commands(PAGE, without="The sender's database")
+    sent = services.send("a")
+    services.done(sent)
+    services.back_up("billing")
+    sent += services.send("b", "c")
+    services.done(sent)
+    until(lambda: services.effects("stock") == "abc")
+
+    services.stop("billing")
+    services.do(restore)
+    services.start("billing")
+    assert services.effects("billing") == "a"
+    services.do(resend)
+    assert "3 messages" in capsys.readouterr().out
+    until(lambda: services.do(status) or "billing" not in capsys.readouterr().out)
+    assert services.effects("billing") == "abc"
+    until(lambda: services.effects("stock") == "abbcc")  # as the page warns
+
+    services.stop("shop")
+    waiting = services.send("d")
+    services.back_up("shop")
+    services.start("shop")
+    later = services.send("e")
+    services.done(waiting + later)
+    services.stop("shop")
+    (restore,) = runbooks.commands(PAGE, without="The receiver's database")
+    services.do(restore)
+    services.start("shop")
+    services.done(waiting + services.send("f"))
+    assert services.effects("billing") == "abcdef"
+    assert services.shop.state(later[0]).status == "unknown"
