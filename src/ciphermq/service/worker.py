@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -13,7 +12,8 @@ from ciphermq.client import sync
 from ciphermq.client.client import Client
 from ciphermq.client.receiving.gaps import MessageGap
 from ciphermq.client.receiving.receiver import Receiver
-from ciphermq.errors import AccessRefused, PreconditionFailed, Refused, Unfinished
+from ciphermq.errors import AccessRefused, Refused, Unfinished
+from ciphermq.service import topology
 from ciphermq.service.borrowed_loop import BorrowedLoop
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handler_calls import Attempts
@@ -105,7 +105,10 @@ class QueueWorker:
             await asyncio.wait((task,), timeout=_LAST_ACKS)
 
     async def _receive(self, client: Client) -> None:
-        await self._declare(client)
+        async with topology.declared(client, self.handler):
+            await self._consume(client)
+
+    async def _consume(self, client: Client) -> None:
         self._receiving, loop = True, BorrowedLoop()
         try:
             if not is_async(self.handler.function):
@@ -119,18 +122,6 @@ class QueueWorker:
     def _receive_blocking(self, client: sync.Client) -> None:
         with self._database.inbox() as inbox:
             self._run_receiver(client, inbox, self._attempts.call)
-
-    async def _declare(self, client: Client) -> None:
-        handler = self.handler
-        if handler.queue != client.name and not handler.is_group:
-            # The queue may exist, with other properties or another owner. If the service may not
-            # use it, the receiver says so.
-            with suppress(PreconditionFailed, AccessRefused):
-                await client.declare_queue(handler.queue)
-        # Only a group's owner may bind its queue.
-        may_bind = not handler.is_group or handler.queue.startswith(f"{client.name}/")
-        if handler.binding is not None and may_bind:
-            await client.bind(handler.binding[0], handler.queue, handler.binding[1])
 
     def _run_receiver(self, client: Client | sync.Client, inbox: Any, call: Any) -> Any:
         """Returns what the receiver's `run` does: for an async client, a coroutine."""
