@@ -680,6 +680,7 @@ class Client(Administration):
         `unsubscribe`. The inbox queue also gets messages that are sent to this client directly,
         which `Message.exchange` tells apart. While this client reads several subscriptions of one
         queue, each gets the messages of its own binding, and all other messages go to any of them.
+        Until the receiver is closed, the client restores the binding if anybody else removes it.
 
         Args:
             exchange: The exchange.

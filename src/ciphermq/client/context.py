@@ -19,6 +19,7 @@ from ciphermq.client.connection.alerts import ClientAlerts
 from ciphermq.client.connection.audit_witness import AuditWitness
 from ciphermq.client.connection.broker_connection import BrokerConnection, open_connection
 from ciphermq.client.connection.crl_updates import CrlUpdates
+from ciphermq.client.connection.kept_topology import KeptTopology
 from ciphermq.client.connection.reconnect import ReconnectingConnection
 from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.client.connection.store_changes import StoreChanges
@@ -76,6 +77,7 @@ class ClientContext:
         repeat = partial(self._repeat, limit=timeouts.request)
         self.registration = KeyRegistration(identity, repeat, self._note_registered)
         self.store = StoreChanges(self.register_key, lambda: self.connection.current)
+        self.topology = KeptTopology(self.store, self.register_key, lambda: self.connection.current)
         self.consumers: dict[Callable[[float], Awaitable[None]], None] = {}
         """Each stops a running consumer within the given seconds; `close` calls those left."""
         self.on_settled: Callable[..., None] | None = None
@@ -110,6 +112,7 @@ class ClientContext:
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self.witness.close)
             stack.push_async_callback(self.store.close)
+            stack.push_async_callback(self.topology.close)
             stack.push_async_callback(self.connection.close)
             stack.push_async_callback(self.maintenance.close)
             await asyncio.gather(*(stop(limit) for stop in self.consumers))
@@ -194,6 +197,7 @@ class ClientContext:
             await self.crls.compare(connection)
             await self.alerts.report(connection)
             await self.store.compare(connection)
+            await self.topology.compare(connection)
         except BaseException:
             connection.close()
             raise

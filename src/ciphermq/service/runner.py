@@ -16,6 +16,7 @@ from ciphermq.client.connecting import ConnectContext
 from ciphermq.client.outbox.monitoring import RelayMonitor
 from ciphermq.client.outbox.relay import Relay
 from ciphermq.client.receiving.handling import check_result
+from ciphermq.service import topology
 from ciphermq.service.attempt_counts import CrashIsolation
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handler_calls import Attempts
@@ -65,6 +66,7 @@ class ServiceRunner:
         self._on_start = on_start
         self._connect = connect
         self._monitor: RelayMonitor | None = None
+        self._client: Client | None = None
         self._stack = AsyncExitStack()
         self._ending = asyncio.Event()
         self._error: BaseException | None = None
@@ -85,7 +87,8 @@ class ServiceRunner:
             return "the database is not open"
         waiting = (each.handler.queue for each in self._workers if not each.ready)
         reasons = (f"the service doesn't consume from {queue}" for queue in waiting)
-        return self._monitor.why_not_ready() or next(reasons, None)
+        unbound = self._client and topology.why_unbound(self._client)
+        return self._monitor.why_not_ready() or next(reasons, None) or unbound
 
     async def metrics_page(self) -> bytes:
         """See `Service.metrics`."""
@@ -123,7 +126,7 @@ class ServiceRunner:
         self._ending.set()
 
     async def _supervise(self) -> None:
-        client = await self._start()
+        client = self._client = await self._start()
         announced = False
         while True:
             for worker in self._workers:
@@ -131,7 +134,8 @@ class ServiceRunner:
             if not announced and self.why_not_ready() is None:
                 announced = True
                 _log.info("the service is ready", service=client.name, queues=self.queues)
-                advice = self._spawn(keep_advising(client, self.database, self.queues))
+                handlers = [each.handler for each in self._workers]
+                advice = self._spawn(keep_advising(client, self.database, handlers))
                 self._stack.push_async_callback(_cancel, advice)
             await asyncio.sleep(_HUNG_POLL if announced else _STARTING_POLL)
 

@@ -36,6 +36,7 @@ from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.encoding import encode
 from ciphermq.service.handlers import SERVICE_MAX_SIZE, SERVICE_TIMEOUT, HandlerDefinition
 from ciphermq.service.metrics import ServiceMetrics
+from ciphermq.service.mistakes import NeverRunHint, needing_senders
 from ciphermq.service.runner import ServiceRunner
 from ciphermq.service.sqlite import SqliteDatabase
 from ciphermq.service.unawaited import requiring_await, watched
@@ -93,9 +94,11 @@ class Service:
         self._handlers: dict[str, HandlerDefinition] = {}
         self._on_start: list[Callable[[Any], Any]] = []
         self._runner: ServiceRunner | None = None
+        self._hint = NeverRunHint(self.name)
 
     # --- defining -------------------------------------------------------------------------------
 
+    @needing_senders
     def handler(
         self,
         *,
@@ -158,6 +161,7 @@ class Service:
                         f"the queue {new.queue!r} has the handler `{first.name}` already: take a "
                         "tagged union in one handler, or give this one another `queue`"
                     )
+            self._hint.expect_run(function)
             return function
 
         return register
@@ -464,6 +468,7 @@ class Service:
     ) -> Iterator[ServiceRunner]:
         """Make a runner, whose database is the service's in the block. `options`: of `connect`."""
         self._check_not_running()
+        self._hint.note_run()
         database = self._database_at(
             self._where if where is None else where, identity or self._identity
         )
@@ -549,7 +554,10 @@ def _sqlite_file(where: object) -> Path | None:
 def _identity_of(name: str, who: Identity | str | Path | None) -> Identity:
     identity = who if isinstance(who, Identity) else load_identity(who or name, None)
     if identity.name != name:
-        raise UsageError(f"the service {name!r} can't use the identity of {identity.name!r}")
+        raise UsageError(
+            f"the service {name!r} can't use the identity of {identity.name!r}: a service has the "
+            "name of its identity, so change one of the two"
+        )
     return identity
 
 

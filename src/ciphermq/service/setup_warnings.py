@@ -14,8 +14,13 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.client import Client
 from ciphermq.client.database.operations import query
 from ciphermq.errors import CipherMQError
+from ciphermq.service import topology
 from ciphermq.service.database import ServiceDatabase
+from ciphermq.service.handlers import HandlerDefinition
 
+_FIRST_INTERVAL: Final = 1.0
+"""Whoever has just started a service is reading its log."""
+_GROWTH: Final = 1.25
 _LONGEST_INTERVAL: Final = 60.0
 _REPEAT_AFTER: Final = 3600.0
 
@@ -33,12 +38,19 @@ _OTHER_CONSUMER: Final = (
     "the queue has another consumer: unless that uses the same SQLite file, a message can have its "
     "effect twice. Replicas need PostgreSQL"
 )
+_NO_HANDLER: Final = (
+    "messages wait in the service's inbox, which has no handler: decorate a function with "
+    "`@service.handler(senders=[...])`, or have their sender name the handler's `queue`"
+)
 
 _log = get_logger("client")
 
 
-async def keep_advising(client: Client, database: ServiceDatabase, queues: Sequence[str]) -> None:
-    """Look for both mistakes until cancelled."""
+async def keep_advising(
+    client: Client, database: ServiceDatabase, handlers: Sequence[HandlerDefinition]
+) -> None:
+    """Look for these mistakes until cancelled."""
+    queues, interval = [each.queue for each in handlers], _FIRST_INTERVAL
     quiet_until: dict[tuple[str, ...], float] = {}
 
     def warn(text: str, **names: str) -> None:
@@ -47,6 +59,8 @@ async def keep_advising(client: Client, database: ServiceDatabase, queues: Seque
             quiet_until[key] = now + _REPEAT_AFTER
             _log.warning(text, **names)
 
+    with suppress(CipherMQError):
+        await topology.check_bindings(client, handlers)
     while True:
         with suppress(CipherMQError):  # the relay and the receivers log their errors
             for (peer,) in await in_thread(database.read, query(_SILENT_PEERS)):
@@ -55,4 +69,10 @@ async def keep_advising(client: Client, database: ServiceDatabase, queues: Seque
             with suppress(CipherMQError):
                 if (await client.queue_info(queue))["consumers"] > 1:
                     warn(_OTHER_CONSUMER, queue=queue)
-        await asyncio.sleep(min(to_seconds(database.receipts.resend_after), _LONGEST_INTERVAL))
+        if client.name not in queues:
+            with suppress(CipherMQError):
+                inbox = await client.queue_info(client.name)
+                if inbox["messages_ready"] and not inbox["consumers"]:
+                    warn(_NO_HANDLER, queue=client.name)
+        await asyncio.sleep(interval := min(interval, to_seconds(database.receipts.resend_after)))
+        interval = min(interval * _GROWTH, _LONGEST_INTERVAL)

@@ -125,7 +125,11 @@ def unbind(
     key: KeyOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Undo a `bind` with the same key."""
+    """Undo a `bind` with the same key.
+
+    A running service or subscriber restores its own binding within seconds. To end its
+    subscription, stop it first, or take away its right to the exchange.
+    """
     from ciphermq.protocol.cmq2 import frames
 
     binding = {"exchange": exchange, "queue": queue, "routing_key": key}

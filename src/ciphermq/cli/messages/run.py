@@ -6,7 +6,7 @@ import os
 import sys
 from importlib import import_module
 from pathlib import Path
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -60,21 +60,28 @@ def run(
     except typer.Abort:
         raise
     except Exception as error:
-        frames, is_ours = _application_frames(error), isinstance(error, CipherMQError)
-        if frames is not None or not is_ours:
+        frames = _application_frames(error)
+        if not isinstance(error, CipherMQError):
             traceback.print_exception(type(error), error, frames or error.__traceback__)
-        if is_ours:
-            raise
-        raise typer.Exit(OTHER) from None
+            raise typer.Exit(OTHER) from None
+        if frames is not None:  # the error's own line follows, and our frames would only hide it
+            theirs = (each for each in traceback.walk_tb(frames) if _is_applications(each[0]))
+            lines = traceback.StackSummary.extract(theirs).format()
+            sys.stderr.writelines(["Traceback (most recent call last):\n", *lines])
+        raise
 
 
 def _application_frames(error: Exception) -> TracebackType | None:
     """The traceback from the application's first frame on; None if it has no such frame."""
-    ours = {"ciphermq", "uvloop", *sys.stdlib_module_names}
     frames = error.__traceback__
-    while frames and frames.tb_frame.f_globals.get("__name__", "").partition(".")[0] in ours:
+    while frames and not _is_applications(frames.tb_frame):
         frames = frames.tb_next
     return frames
+
+
+def _is_applications(frame: FrameType) -> bool:
+    package = frame.f_globals.get("__name__", "").partition(".")[0]
+    return package not in ("ciphermq", "uvloop") and package not in sys.stdlib_module_names
 
 
 def _load(target: str) -> Service:
@@ -90,13 +97,22 @@ def _load(target: str) -> Service:
         )
     sys.path.insert(0, str(directory))
     try:
-        found = getattr(import_module(module), name, None)
+        loaded = import_module(module)
     except ModuleNotFoundError as error:
         if not f"{module}.".startswith(f"{error.name}."):
             raise
-        raise UsageError(f"no module {module!r} is installed or in {directory}") from None
-    if not isinstance(found, Service):
-        raise UsageError(f"the module {module!r} has no `ciphermq.Service` named {name!r}")
+        parent, _, last = module.rpartition(".")
+        remedy = "run this in the module's directory, or give the file's path"
+        if isinstance(getattr(sys.modules.get(parent), last, None), Service):
+            remedy = f"write {parent}:{last}"
+        raise UsageError(f"no module {module!r} is installed or in {directory}: {remedy}") from None
+    if not isinstance(found := getattr(loaded, name, None), Service):
+        names = [each for each, value in vars(loaded).items() if type(value) is Service]
+        remedy = " or ".join(f"write {target.partition(':')[0]}:{each}" for each in names)
+        raise UsageError(
+            f"the module {module!r} has no `ciphermq.Service` named {name!r}: "
+            + (remedy or f"define `{name} = ciphermq.Service(...)` at its top level")
+        )
     return found
 
 

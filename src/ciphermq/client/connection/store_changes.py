@@ -37,7 +37,7 @@ _MAX_ID: Final = 64
 _log = get_logger("client.connection")
 
 
-class _Declaration(NamedTuple):
+class Declaration(NamedTuple):
     """What a request has made or changed."""
 
     kind: type[frames.Request]
@@ -45,8 +45,12 @@ class _Declaration(NamedTuple):
     exchange: str | None = None
     routing_key: str | None = None
 
+    def has(self, names: dict[str, str]) -> bool:
+        """Whether its members have these values."""
+        return all(getattr(self, member) == name for member, name in names.items())
 
-_KEY_RECORD: Final = _Declaration(frames.KeyPut)
+
+_KEY_RECORD: Final = Declaration(frames.KeyPut)
 
 
 class StoreChanges:
@@ -63,10 +67,12 @@ class StoreChanges:
         self._store_id = ""
         self.has_registered = False
         """Whether this client has registered its key record."""
-        self._made: dict[_Declaration, dict[str, Any]] = {}
+        self._made: dict[Declaration, dict[str, Any]] = {}
         """The members of each request, in the order in which they succeeded."""
-        self._pending: dict[_Declaration, None] = {}
+        self._pending: dict[Declaration, None] = {}
         self._retrying: asyncio.Task[None] | None = None
+        self._removing: list[dict[str, str]] = []
+        """The names in each DELETE and UNBIND that is in flight."""
 
     # --- what the client declares ---------------------------------------------------------------
 
@@ -74,9 +80,9 @@ class StoreChanges:
         """Remember a DECLARE, UPDATE or BIND that has succeeded."""
         if kind is frames.Declare:
             queue, exchange = (members.get(each, {}).get("name") for each in ("queue", "exchange"))
-            what = _Declaration(kind, queue, exchange)
+            what = Declaration(kind, queue, exchange)
         else:
-            what = _Declaration(kind, *map(members.get, ("queue", "exchange", "routing_key")))
+            what = Declaration(kind, *map(members.get, ("queue", "exchange", "routing_key")))
         if kind is frames.Update and what in self._made:
             members["properties"] = self._made[what]["properties"] | members["properties"]
         self._made[what] = members
@@ -87,15 +93,26 @@ class StoreChanges:
     def removing(self, **names: str) -> Iterator[None]:
         """Wrap a DELETE or an UNBIND. What has these names is forgotten, unless it is refused."""
         stays = False
+        self._removing.append(names)
         try:
             yield
         except Refused as error:
             stays = not isinstance(error, NotFound)
             raise
         finally:
+            self._removing.remove(names)
             for what in [] if stays else list(self._made):
-                if all(getattr(what, member) == name for member, name in names.items()):
+                if what.has(names):
                     del self._made[what]
+
+    @property
+    def made(self) -> list[Declaration]:
+        """What the client has declared and not removed, oldest first."""
+        return list(self._made)
+
+    def wants(self, what: Declaration) -> bool:
+        """Whether the client has declared this, and has not begun to remove it."""
+        return what in self._made and not any(map(what.has, self._removing))
 
     # --- a new connection -----------------------------------------------------------------------
 
@@ -134,7 +151,7 @@ class StoreChanges:
         pending = self._pending  # a further loss replaces it
         for what in list(pending):
             try:
-                await self._repeat(connection, what)
+                await self.repeat(connection, what)
             except (Unavailable, TokenAway):
                 continue
             except TransportError:
@@ -148,13 +165,17 @@ class StoreChanges:
                 )
             pending.pop(what, None)
 
-    async def _repeat(self, connection: BrokerConnection, what: _Declaration) -> None:
+    async def repeat(self, connection: BrokerConnection, what: Declaration) -> bool:
+        """Send a request again if the client still `wants` it, and return whether it does."""
         if what is _KEY_RECORD:
             await self._register(connection)
-        elif (members := self._made.get(what)) is not None:
+        elif not self.wants(what):
+            return False
+        else:
             if what.kind is frames.Update and not connection.hello.takes_updates:
                 raise Unavailable("this server is too old")  # it would end the connection
-            await connection.request(what.kind, **members)
+            await connection.request(what.kind, **self._made[what])
+        return True
 
     async def close(self) -> None:
         """Stop retrying."""

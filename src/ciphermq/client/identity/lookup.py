@@ -13,6 +13,7 @@ from ciphermq.errors import (
     IdentityNotFound,
     UsageError,
 )
+from ciphermq.protocol import ids
 
 
 def user_directory() -> Path:
@@ -46,7 +47,15 @@ def find(selector: str | None, home: Path) -> Path:
         f"no identity {selector!r}: looked in {looked}. "
         + (f"Those here are {names}. " if names else "")
         + "If it is in another deployment, use --home DIR or set CIPHERMQ_HOME"
+        + _how_to_make(selector, home)
     )
+
+
+def _how_to_make(selector: str, home: Path) -> str:
+    if not ids.is_client_id(selector):
+        return ""
+    first = "" if home.is_dir() else "`ciphermq init` and then "
+    return f". To make it, run {first}`ciphermq identity add {selector}`"
 
 
 def find_for_client(selector: str | None, home: Path) -> Path:

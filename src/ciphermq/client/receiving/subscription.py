@@ -109,6 +109,7 @@ class Subscription:
             on_ending=self.feed.on_ending,
         )
         self.feed.counts = self.counts
+        self._context.topology.keep(self, self.queue, route)
 
     def start(self) -> None:
         """Begin to consume. Idempotent."""
@@ -271,6 +272,7 @@ class Subscription:
 
     async def close(self) -> None:
         """Return unsettled messages."""
+        self._context.topology.release(self)
         self.stopping = True
         self.wake()
         if self.started:

@@ -58,8 +58,8 @@ def _exchanges(context: ServerContext) -> Iterable[Listed]:
         yield Listed(spec.name, exchange_resource(spec), row.copy)
 
 
-def _bindings(context: ServerContext) -> Iterable[Listed]:
-    for binding in context.engine.bindings():
+def _bindings(context: ServerContext, prefix: str = "") -> Iterable[Listed]:
+    for binding in [each for each in context.engine.bindings() if each.queue.startswith(prefix)]:
         row = partial(msgspec.to_builtins, binding)
         yield Listed(binding.queue, context.queue(binding.queue), row)
 
@@ -100,6 +100,8 @@ async def list_rows(context: ServerContext, client: str, frame: List) -> list[Ro
     if frame.what == "queues" and frame.exact:
         # Receivers ask this often, so it must not take longer with more queues.
         items = _listed(context, filter(None, [context.engine.queue(frame.prefix)]))
+    elif frame.what == "bindings":  # each subscriber asks this often
+        items = _bindings(context, frame.prefix)
     else:
         payloads = await context.engine.payloads(frame.prefix) if frame.what == "queues" else []
         items = chain(source(context), _listed(context, payloads))
