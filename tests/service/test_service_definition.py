@@ -83,6 +83,7 @@ class Revealed(pydantic.BaseModel):
         ),
         (Positive, Positive(1), b'{"id": 0}'),
         (Urgent, Urgent(isUrgent=True), b"[]"),
+        (list[Urgent], [Urgent(isUrgent=True)], b"{}"),
         (Revealed, Revealed(pin="1234"), b"{}"),
         (list[Packed | None], [Packed(parcelCount=1), None], b"{}"),
     ],
@@ -113,7 +114,6 @@ class Varied(pydantic.BaseModel):
         ({"doses": [Paid(float("-inf"))]}, "infinity"),
         (Varied(urgent=True, extra="s3cret"), "aliases"),
         ([Varied(urgent=True)], "aliases"),
-        ([Urgent(isUrgent=True)], "aliases"),
     ],
     ids=lambda each: type(each).__name__,
 )

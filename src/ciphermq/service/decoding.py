@@ -1,105 +1,108 @@
-"""Makes a handler's argument from a payload, as the handler's annotation asks."""
+"""Makes a handler's argument from a payload, as the handler's annotation asks.
+
+`send` writes text and bytes as they are, and marks everything else as JSON. So where an annotation
+takes both, the message's content type says which of the two to try first.
+"""
 
 from __future__ import annotations
 
-import dataclasses
+import codecs
 import typing
-from collections.abc import Callable, Iterator
-from operator import attrgetter
-from types import UnionType
+from collections.abc import Callable
+from contextlib import suppress
+from types import NoneType
 from typing import Any
 
 import msgspec
 
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import UsageError
+from ciphermq.service.typed import pydantic_parts
+from ciphermq.service.typed.misfits import Misfit, misfit_of
+from ciphermq.service.typed.reading import BINARY, reader_for, uses_pydantic
+from ciphermq.service.typed.shapes import Kind, Shape, shape_of
 
 Decoder = Callable[[Message], Any]
 
 
 def decoder_for(annotation: Any) -> Decoder:
-    """The function that makes a handler's argument. Its errors may quote the payload.
+    """The function that makes a handler's argument. Give its errors to `describe_invalid`.
 
-    Raises `UsageError` for a type that no payload could fit.
+    Raises `UsageError` for a type that no payload could fit, or that can't be validated.
     """
-    if annotation is Message:
-        return lambda message: message
-    if annotation is bytes or annotation is str:
-        return attrgetter("payload" if annotation is bytes else "text")
+    shape = shape_of(annotation)
     try:
-        parse = _json_parser(annotation)
-    except (TypeError, NameError, RuntimeError) as error:
-        reason = str(error).partition("\n")[0]
-        raise UsageError(
-            f"JSON can't be decoded as {annotation!r} ({reason}): annotate the payload with bytes, "
-            "str, Message, or a dataclass, msgspec or pydantic type"
-        ) from None
-    return lambda message: parse(message.payload)
+        decode = _decoder(shape)
+    except TypeError as error:
+        raise UsageError(f"a payload can't be decoded as {shape.name}: {error}") from None
+
+    def decode_or_explain(message: Message) -> Any:
+        try:
+            return decode(message)
+        except Exception as error:  # noqa: BLE001 - a validator may raise anything
+            (misfit := misfit_of(error, shape)).expected = shape.name
+            raise misfit  # noqa: B904 - it has its cause
+
+    return decode_or_explain
 
 
-def _json_parser(annotation: Any) -> Callable[[bytes], Any]:
-    parts = list(_parts(annotation, set()))
-    unions = [records for part in parts if len(records := _records_in_union(part)) > 1]
-    for records in unions:
-        _check_tagged(records)
-    # msgspec would skip pydantic's validators, and has unions only of its own structs.
-    if unions or any(map(_is_of_pydantic, parts)):
-        from pydantic import TypeAdapter
+def describe_invalid(error: Exception) -> dict[str, str]:
+    """The log's fields for a decoder's error: `expected`, `problem`, and `field` if it has one.
 
-        adapter = TypeAdapter(annotation)
-        adapter.rebuild()  # raises for a name that is not defined
-        return adapter.validate_json
-    msgspec.json.schema(annotation)  # a decoder refuses an unknown class only at the first message
-    return msgspec.json.Decoder(annotation).decode
+    They have only names from the handler's own code. The error's traceback may quote the payload.
+    """
+    if not isinstance(error, Misfit):
+        return {"problem": type(error).__name__}
+    found = {"expected": error.expected, "field": error.field, "problem": error.problem}
+    return {name: text for name, text in found.items() if text}
 
 
-def _parts(annotation: Any, seen: set[int]) -> Iterator[Any]:
-    """The annotation, its arguments, and the types of a dataclass's fields, at any depth."""
-    yield annotation
-    inner = typing.get_args(annotation)
-    if id(annotation) not in seen:
-        if hasattr(annotation, "__value__"):  # made by a `type` statement
-            seen.add(id(annotation))
-            inner += (annotation.__value__,)
-        elif isinstance(annotation, type) and dataclasses.is_dataclass(annotation):
-            seen.add(id(annotation))
-            inner += tuple(typing.get_type_hints(annotation, include_extras=True).values())
-    for each in inner:
-        yield from _parts(each, seen)
+def _decoder(shape: Shape) -> Decoder:
+    if [each.bare.cls for each in shape.members if each.bare.cls is not NoneType] == [Message]:
+        return lambda message: message
+    if shape.annotation is str or shape.annotation is bytes:
+        return lambda message: message.text if shape.cls is str else message.payload
+    read_json = reader_for(shape)
+    if (read_raw := _raw_reader(shape, read_json)) is None:
+        return lambda message: read_json(message.payload.removeprefix(codecs.BOM_UTF8))
+
+    def decode(message: Message) -> Any:
+        first, second = (read_json, read_raw) if _is_json(message) else (read_raw, read_json)
+        try:
+            return first(message.payload)
+        except ValueError:
+            with suppress(ValueError):
+                return second(message.payload)
+            raise
+
+    return decode
 
 
-def _is_of_pydantic(part: Any) -> bool:
-    kind = part if isinstance(part, type) else type(part)
-    is_theirs = kind.__module__.startswith(("pydantic", "annotated_types"))
-    return is_theirs or hasattr(kind, "__pydantic_validator__")
+def _raw_reader(shape: Shape, read_json: Callable[[bytes], Any]) -> Callable[[bytes], Any] | None:
+    """Reads a payload that is the text or the bytes themselves. None if the shape takes neither."""
+    takes_text = any(_is_text(each.bare) for each in shape.members)
+    takes_bytes = any(_is_subclass(each.bare, BINARY) for each in shape.members)
+    if takes_text and takes_bytes:
+        raise TypeError("nothing tells text from bytes, so take one of them")
+    if takes_text:
+        return lambda payload: read_json(msgspec.json.encode(payload.decode()))
+    if takes_bytes and uses_pydantic(shape) and not shape.has_record:
+        return pydantic_parts.adapter_for(shape.annotation).validate_python
+    return (lambda payload: read_json(msgspec.json.encode(payload))) if takes_bytes else None
 
 
-def _records_in_union(part: Any) -> list[Any]:
-    members = typing.get_args(part) if typing.get_origin(part) in (typing.Union, UnionType) else ()
-    classes = (each for each in members if isinstance(each, type))
-    return [it for it in classes if dataclasses.is_dataclass(it) or hasattr(it, "model_fields")]
+def _is_text(shape: Shape) -> bool:
+    if typing.get_origin(shape.annotation) is typing.Literal:
+        return any(isinstance(each, str) for each in typing.get_args(shape.annotation))
+    if shape.kind is Kind.VALUE and uses_pydantic(shape) and not _is_subclass(shape, (str,)):
+        return pydantic_parts.is_text(shape)
+    return _is_subclass(shape, (str,))
 
 
-def _check_tagged(records: list[Any]) -> None:
-    """Without a tag, `Cancelled(id=1)` could arrive as `Placed(id=1)`."""
-    tags = [_literal_fields(each) for each in records]
-    for name in set(tags[0]).intersection(*tags):
-        values = [value for each in tags for value in each[name]]
-        if len(values) == len(set(values)):
-            return
-    raise UsageError(
-        f"nothing tells {' from '.join(each.__name__ for each in records)} in JSON: give each the "
-        'same field with another value, such as `kind: Literal["placed"] = "placed"`'
-    )
+def _is_subclass(shape: Shape, classes: tuple[type, ...]) -> bool:
+    return shape.cls is not None and issubclass(shape.cls, classes)
 
 
-def _literal_fields(record: Any) -> dict[str, tuple[object, ...]]:
-    if hasattr(record, "model_fields"):
-        types = {name: field.annotation for name, field in record.model_fields.items()}
-    else:
-        types = typing.get_type_hints(record)
-    return {
-        name: typing.get_args(kind)
-        for name, kind in types.items()
-        if typing.get_origin(kind) is typing.Literal
-    }
+def _is_json(message: Message) -> bool:
+    media_type = (message.content_type or "").partition(";")[0].strip().lower()
+    return media_type == "application/json" or media_type.endswith("+json")

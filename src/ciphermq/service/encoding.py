@@ -1,21 +1,37 @@
-"""Makes the payload for a value that a service sends, and refuses one that would arrive changed."""
+"""Makes the payload for a value that a service sends, and refuses one that would arrive changed.
+
+The check is to read the JSON as a handler would, and to compare. A list or a dict has no annotation
+to go by, so each object in it is checked as its own class.
+"""
 
 from __future__ import annotations
 
-import dataclasses
 import math
-from collections import Counter
-from collections.abc import Iterable, Mapping
+import typing
+from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
 
 from ciphermq.errors import UsageError
 from ciphermq.protocol.message import Payload
+from ciphermq.service.typed import records
+from ciphermq.service.typed.comparing import SCALARS, class_shape, difference
+from ciphermq.service.typed.misfits import Ambiguous, Misfit, misfit_of
+from ciphermq.service.typed.reading import reader_for
+from ciphermq.service.typed.shapes import Kind, Shape
+from ciphermq.service.typed.unions import TAG_REMEDY
+from ciphermq.service.typed.writing import parts_of, write, write_part
 
 _JSON: Final = "application/json"
 _MASK: Final = b'"**********"'
 """What pydantic writes for a secret."""
+
+_REMEDY: Final = (
+    "give each field a value of its annotated type, and check the class's aliases, serialisers, "
+    "validators and `__post_init__`: they run again when it arrives. Or send a dict"
+)
 
 
 class _NotPreserved(Exception):
@@ -28,8 +44,9 @@ def encode(value: object) -> tuple[Payload, str | None]:
         return value, None
     name = type(value).__name__
     try:
-        data = _dump(value)
-        _check(value, _marks(data), data)
+        data = write(value)
+        _check_replacements(value, data)
+        _check_read_back(value, data)
     except _NotPreserved as error:
         raise UsageError(f"this {name} would not arrive as it is: {error}") from None
     except (TypeError, ValueError, RecursionError, msgspec.EncodeError) as error:
@@ -40,99 +57,88 @@ def encode(value: object) -> tuple[Payload, str | None]:
     return data, _JSON
 
 
-def _dump(value: Any) -> bytes:
-    if _is_pydantic(value):
-        write = value.__pydantic_serializer__.to_json
-        # pydantic's warnings quote values.
-        return bytes(write(value, by_alias=True, round_trip=True, warnings=False))
-    return _dump_part(value)
+def _check_replacements(value: Any, data: bytes) -> None:
+    """Refuse what is written as `null` or as asterisks, even in a field of type `Any`."""
+    if b"null" not in data and _MASK not in data:
+        return
+    if class_shape(value.__class__).is_pydantic_class:
+        value = value.__pydantic_serializer__.to_python(value, round_trip=True, warnings=False)
+    _find_replaced(value, has_null=b"null" in data, has_mask=_MASK in data)
 
 
-def _dump_part(value: object) -> bytes:
-    """The JSON of a value inside another. msgspec writes each dataclass itself, without aliases."""
-    return msgspec.json.encode(value, enc_hook=_dump_model)
-
-
-def _dump_model(value: object) -> msgspec.Raw:
-    if not _is_pydantic(value):
-        raise TypeError(f"JSON has no {type(value).__name__}")
-    return msgspec.Raw(_dump(value))
-
-
-def _is_pydantic(value: object) -> bool:
-    return hasattr(type(value), "__pydantic_validator__") and (
-        hasattr(value, "model_dump") or dataclasses.is_dataclass(value)
-    )
-
-
-def _marks(data: bytes) -> set[bytes]:
-    """Which replacements for a value this JSON has."""
-    return {each for each in (b"null", _MASK) if each in data}
-
-
-def _check(value: Any, marks: set[bytes], data: bytes | None = None) -> None:
-    """Raise `_NotPreserved` for a part of `value` that JSON has changed.
-
-    `marks`: those of the JSON around it. `data`: its own JSON, if it is the outermost value.
-    """
+def _find_replaced(value: Any, *, has_null: bool, has_mask: bool) -> None:
     if isinstance(value, float):
-        if not math.isfinite(value) and b"null" in marks:
+        if has_null and not math.isfinite(value):
             raise _NotPreserved("JSON has no NaN and no infinity")
-    elif _is_pydantic(value):
-        own = data or _dump_part(value)
-        _check(fields := _fields(value), _marks(own))
-        _check_read_back(value, fields, own)
+    elif class_shape(value.__class__).is_pydantic_class:
+        _check_replacements(value, write_part(value))  # it may have its own way to write them
     elif hasattr(value, "get_secret_value"):
-        if _MASK in marks:
+        if has_mask:
             raise _NotPreserved(
                 f"pydantic writes a {type(value).__name__} as asterisks. Give the field a "
                 "`field_serializer` that returns `get_secret_value()`"
             )
     else:
-        for part in _parts(value):
-            if not isinstance(part, str | int):
-                _check(part, marks)
+        for part in parts_of(value):
+            if part is not None and not isinstance(part, str | int):
+                _find_replaced(part, has_null=has_null, has_mask=has_mask)
 
 
-def _parts(value: Any) -> Iterable[object]:
-    if isinstance(value, list | tuple | set | frozenset):
-        return value
-    if isinstance(value, Mapping):
-        return value.values()
-    if isinstance(value, msgspec.Struct):
-        return msgspec.structs.astuple(value)
-    if dataclasses.is_dataclass(value):
-        return [getattr(value, each.name, None) for each in dataclasses.fields(value)]
-    return ()
-
-
-def _fields(model: Any) -> object:
-    return model.__pydantic_serializer__.to_python(model, round_trip=True, warnings=False)
-
-
-def _check_read_back(model: Any, fields: object, data: bytes) -> None:
-    """Aliases, serialisers and validators can make a model read another value than it wrote."""
+def _check_read_back(value: Any, data: bytes | None = None) -> None:
+    """`data`: the value's JSON, if it is the whole payload."""
+    shape = class_shape(value.__class__)
+    # A time or an enum inside a dict arrives as JSON has it.
+    is_named = shape.kind is Kind.RECORD or (data is not None and shape.kind is Kind.VALUE)
+    if not is_named or (read := _reader(shape)) is None:
+        for part in parts_of(value):
+            if type(part) not in SCALARS:
+                _check_read_back(part)
+        return
     try:
-        again = model.__pydantic_validator__.validate_json(data)
-        # A field of type `Any` comes back as JSON has it: a UUID as text, say.
-        is_same = _fields(again) == fields or _content(again) == _content(model)
-    except Exception:  # noqa: BLE001 - a validator may raise anything, and may quote the value
-        is_same = False
-    if not is_same:
-        raise _NotPreserved(
-            f"{type(model).__name__} reads other values from its own JSON. Check its aliases, "
-            'serialisers and validators, or send `model_dump(mode="json")`'
-        )
+        found = difference(value, read(value, data or write_part(value)), shape)
+    except Misfit as misfit:
+        found = misfit
+    if found is not None:
+        remedy = TAG_REMEDY if isinstance(found, Ambiguous) else _REMEDY
+        raise _NotPreserved(f"{found}. To send it, {remedy}")
 
 
-def _content(model: object) -> object:
-    return _unordered(msgspec.json.decode(_dump(model)))
+@lru_cache(maxsize=1024)
+def _reader(shape: Shape) -> Callable[[Any, bytes], Any] | None:
+    """Makes a value again from its JSON. None if no handler can name the class."""
+    try:
+        if getattr(shape.cls, "__parameters__", ()) and not shape.is_pydantic_class:
+            return _generic_reader(shape)
+        read = reader_for(shape)
+    except TypeError:
+        return None
+    return lambda _, data: read(data)
 
 
-def _unordered(value: object) -> object:
-    """Decoded JSON without the order of its arrays, in which equal sets can differ."""
-    if isinstance(value, dict):
-        return frozenset((key, _unordered(each)) for key, each in value.items())
-    if isinstance(value, list):
-        return frozenset(Counter(map(_unordered, value)).items())
-    return value
+def _generic_reader(shape: Shape) -> Callable[[Any, bytes], Any]:
+    """A `Box` doesn't say which `Box[T]` its handler names, so what `T` holds is checked alone."""
+    readers = {
+        field.name: None if _has_type_variable(part) else reader_for(part)
+        for field, part in zip(shape.fields, shape.parts, strict=True)
+    }
+
+    def read(value: Any, _: bytes) -> Any:
+        values = {name: getattr(value, name, msgspec.UNSET) for name in readers}
+        for name, read_field in readers.items():
+            try:
+                if read_field is None:
+                    _check_read_back(values[name])
+                elif values[name] is not msgspec.UNSET:
+                    values[name] = read_field(write_part(values[name]))
+            except Misfit as misfit:
+                raise misfit.inside(shape, name) from None
+        try:
+            return records.build(shape.cls, values)
+        except Exception as error:  # noqa: BLE001 - `__post_init__` may raise anything
+            raise misfit_of(error, shape) from None
+
+    return read
+
+
+def _has_type_variable(shape: Shape) -> bool:
+    return any(isinstance(each.annotation, typing.TypeVar) for each in shape.walk())

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import inspect
 import typing
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
-from types import SimpleNamespace
 from typing import Any, Final
 
 from ciphermq._common import arguments, limits
 from ciphermq.client.receiving.acceptance import Acceptance
 from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
+from ciphermq.service import signatures
 from ciphermq.service.decoding import Decoder, decoder_for
+from ciphermq.service.typed.shapes import evaluate
 
 SERVICE_TIMEOUT: Final = 60.0  # limit
 """How long a call of a service's handler may take, by default."""
@@ -72,11 +71,7 @@ def define(
     max_size: object,
 ) -> HandlerDefinition:
     """Check the arguments of `Service.handler`. Raises `UsageError`."""
-    takes_message = accepts(function, 3) and (
-        not accepts(function, 2) or _name_of_parameter(function, 2) == "message"
-    )
-    if not (takes_message or accepts(function, 2)) or _name_of_parameter(function, 1) == "message":
-        raise UsageError("its parameters must be (payload, db) or (payload, db, message)")
+    takes_message = _takes_message(function)
     arguments.callback("key", key)
     if key is not None and (is_async(key) or not accepts(key, 1)):
         raise arguments.wrong("key", "a plain function that takes the payload", key)
@@ -102,9 +97,20 @@ def define(
     return definition
 
 
-def _name_of_parameter(function: Callable[..., Any], index: int) -> str | None:
-    names = list(inspect.signature(function).parameters)
-    return names[index] if index < len(names) else None
+def _takes_message(function: Callable[..., Any]) -> bool:
+    counts = _argument_counts(function, (2, 3))
+    names = [each.name for each in signatures.parameters(function)] if counts else []
+    if not counts or names[1:2] == ["message"]:
+        raise UsageError("its parameters must be (payload, db) or (payload, db, message)")
+    if len(counts) == 1:
+        return counts == [3]
+    if len(names) < 3 or names[2] == "message":
+        return len(names) > 2
+    # A decorator that takes any arguments may pass the message on, or supply something else.
+    third = signatures.parameters(function)[2]
+    is_needed = third.default is third.empty and third.kind is third.POSITIONAL_OR_KEYWORD
+    is_untyped = third.annotation in (third.empty, Any, "Any")
+    return is_needed and (is_untyped or "Message" in str(third.annotation))
 
 
 def _queue(inbox: str, queue: object, group: object) -> str:
@@ -127,17 +133,15 @@ def _binding(exchange: object, routing_key: object) -> tuple[str, str] | None:
 
 
 def _payload_type(function: Callable[..., Any]) -> Any:
-    first = next(iter(inspect.signature(function).parameters.values()))
+    first = signatures.first_parameter(function)
     if first.annotation is first.empty:
         raise UsageError(
             f"its parameter `{first.name}` needs an annotation: bytes, str, Message, or a type to "
-            "decode JSON as"
+            "decode JSON as. A decorator keeps the annotation only with `functools.wraps`"
         )
     # Only this annotation is evaluated: that of `db` may be imported for type checkers alone.
-    holder = SimpleNamespace(__annotations__={"payload": first.annotation})
-    names = getattr(inspect.unwrap(_body(function)), "__globals__", {})
     try:
-        return typing.get_type_hints(holder, names, include_extras=True)["payload"]
+        return evaluate(first.annotation, signatures.global_names(function))
     except (NameError, AttributeError, SyntaxError, TypeError) as error:
         raise UsageError(
             f"the annotation of `{first.name}` can't be evaluated ({error}): define or import the "
@@ -145,31 +149,25 @@ def _payload_type(function: Callable[..., Any]) -> Any:
         ) from None
 
 
-def _body(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The function that a partial or a callable object runs."""
-    if isinstance(function, partial):
-        return _body(function.func)
-    return function if inspect.isroutine(function) else type(function).__call__
-
-
 def accepts(function: Callable[..., Any], count: int) -> bool:
     """Whether it takes that many arguments. Raises `UsageError` if a call would not run it."""
+    return bool(_argument_counts(function, (count,)))
+
+
+def _argument_counts(function: Callable[..., Any], wanted: tuple[int, ...]) -> list[int]:
     if not callable(typing.cast("object", function)):
         raise arguments.wrong("function", "a function", function)
-    if inspect.isgeneratorfunction(_body(function)) or inspect.isasyncgenfunction(_body(function)):
+    if signatures.is_generator(function):
         raise UsageError("it can't `yield`: its body would never run")
     try:
-        inspect.signature(function).bind(*[None] * count)
-    except TypeError:
-        return False
+        return [count for count in wanted if signatures.takes(function, count)]
     except ValueError:  # some built-in functions have no signature, and only suit as a key
-        return count == 1
-    return True
+        return [count for count in wanted if count == 1]
 
 
 def is_async(function: Callable[..., Any]) -> bool:
-    """Whether it is defined with `async def`."""
-    return inspect.iscoroutinefunction(_body(function))
+    """Whether a call must be awaited."""
+    return signatures.is_async(function)
 
 
 def name_of(function: object) -> str:

@@ -1,0 +1,113 @@
+"""What a function takes and whether it is async, seen through its decorators.
+
+A decorator's wrapper decides where it names its parameters. Where it takes `*args`, the function
+inside decides.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from functools import partial
+from inspect import Parameter
+from types import MethodType
+from typing import Any, Final, TypeAlias
+
+Function: TypeAlias = Callable[..., Any]
+
+_RUNS_COROUTINES: Final = frozenset(
+    {"run", "run_until_complete", "run_coroutine_threadsafe", "async_to_sync"}
+)
+"""Names by which a plain wrapper shows that it runs the coroutine itself, and doesn't return it."""
+
+
+def takes(function: Function, count: int) -> bool:
+    """Whether it can be called with that many arguments. `ValueError`: it has no signature."""
+    for depth, layer in enumerate(_layers(function)):
+        signature = _signature(layer)
+        is_open = _is_open(signature)
+        # A wrapper with `*args` may supply further arguments of the function inside.
+        bind = signature.bind_partial if depth else signature.bind
+        try:
+            bind(*[None] * count)
+        except TypeError:
+            return False
+        if not is_open:
+            break
+    return True
+
+
+def parameters(function: Function) -> list[Parameter]:
+    """The parameters that a caller's arguments reach."""
+    signatures = [_signature(each) for each in _layers(function)]
+    deciding = next((each for each in signatures if not _is_open(each)), signatures[-1])
+    return list(deciding.parameters.values())
+
+
+def first_parameter(function: Function) -> Parameter:
+    """The parameter of the innermost function that gets a caller's first argument."""
+    first, inner = parameters(function)[0], _signature(_layers(function)[-1]).parameters
+    return inner.get(first.name) or next(iter(inner.values()), first)
+
+
+def global_names(function: Function) -> dict[str, Any]:
+    """The names that its annotations can use."""
+    return getattr(inspect.unwrap(_body(_layers(function)[-1])), "__globals__", {})
+
+
+def is_async(function: Function) -> bool:
+    """Whether a call returns a coroutine: it is an `async def`, or passes on the result of one."""
+    for body in map(_body, _layers(function)):
+        if inspect.iscoroutinefunction(body):
+            return True
+        if _RUNS_COROUTINES.intersection(getattr(getattr(body, "__code__", 0), "co_names", ())):
+            return False
+    return False
+
+
+def is_generator(function: Function) -> bool:
+    """Whether it has a `yield`."""
+    body = _body(function)
+    return inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body)
+
+
+def _layers(function: Function) -> list[Function]:
+    """The function, and those that its decorators have wrapped, from the outside in."""
+    if isinstance(function, partial):
+        inner = _layers(function.func)[1:]
+        return [function, *(partial(it, *function.args, **function.keywords) for it in inner)]
+    if isinstance(function, MethodType):
+        inner = _layers(function.__func__)[1:]
+        return [function, *(MethodType(each, function.__self__) for each in inner)]
+    if hasattr(function, "__signature__"):  # a decorator has said what it takes
+        return [function]
+    if hasattr(function, "__wrapped__"):
+        return [function, *_layers(function.__wrapped__)]
+    if inspect.isfunction(call := type(function).__call__):
+        return _layers(MethodType(call, function))
+    return [function]
+
+
+def _body(function: Function) -> Function:
+    """The function that a partial or a callable object runs."""
+    if isinstance(function, partial):
+        return _body(function.func)
+    return function if inspect.isroutine(function) else type(function).__call__
+
+
+def _signature(layer: Function) -> inspect.Signature:
+    options: dict[str, Any] = {}
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        # An annotation may name what is imported only for type checkers.
+        options["annotation_format"] = Format.FORWARDREF
+    try:
+        return inspect.signature(layer, follow_wrapped=False, **options)
+    except ValueError:  # a wrapper in C, such as that of `functools.cache`
+        return inspect.signature(layer, **options)
+
+
+def _is_open(signature: inspect.Signature) -> bool:
+    return any(each.kind is each.VAR_POSITIONAL for each in signature.parameters.values())

@@ -1,0 +1,13 @@
+"""Typed payloads: how a value becomes JSON, and how an annotation makes it a value again.
+
+`service.encoding` and `service.decoding` are the entry points. Each module here has one rule:
+
+- `records`, `shapes`: what a class or an annotation consists of.
+- `writing`: pydantic writes its own classes, and msgspec writes everything else.
+- `reading`: each part is read by the library that wrote it.
+- `pydantic_parts`: what pydantic reads is validated as strictly as the rest.
+- `unions`: a tag decides between classes. Without one, a single class must fit.
+- `comparing`: what counts as the same value.
+- `misfits`: an error names only what is in the application's code.
+- `documents`: splits JSON into parts without changing their text.
+"""

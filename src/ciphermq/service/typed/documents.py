@@ -1,0 +1,50 @@
+"""Splits JSON into its parts. A part keeps its text, so that no number loses a digit."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+Parts: TypeAlias = dict[str, bytes] | list[bytes] | None
+Path: TypeAlias = tuple[str | int, ...]
+
+_SHALLOW: Final = msgspec.json.Decoder(dict[str, msgspec.Raw] | list[msgspec.Raw])
+
+
+def split(data: bytes) -> Parts:
+    """The members of an object, the items of an array, or None for any other value."""
+    try:
+        found: Any = _SHALLOW.decode(data)
+        text: Any = bytes
+    except msgspec.ValidationError:
+        return None
+    except msgspec.DecodeError:
+        # A pydantic model can be set to write these two, which msgspec doesn't parse.
+        if b"NaN" not in data and b"Infinity" not in data:
+            raise
+        found, text = json.loads(data), lambda part: json.dumps(part).encode()
+    if isinstance(found, dict):
+        return {key: text(part) for key, part in found.items()}
+    return [text(part) for part in found] if isinstance(found, list) else None
+
+
+def join(parts: Mapping[str, bytes] | list[bytes]) -> bytes:
+    """The reverse of `split`."""
+    if isinstance(parts, list):
+        return b"[%b]" % b",".join(parts)
+    return msgspec.json.encode({key: msgspec.Raw(part) for key, part in parts.items()})
+
+
+def find(parts: Parts, paths: Iterable[Path]) -> bytes | None:
+    """The part at the first of these paths that exists."""
+    for first, *rest in paths:
+        try:
+            part: bytes = parts[first]  # type: ignore[index]
+        except (LookupError, TypeError):
+            continue
+        if (found := find(split(part), [tuple(rest)]) if rest else part) is not None:
+            return found
+    return None

@@ -1,0 +1,189 @@
+"""Lets pydantic read a part, and closes the two gaps in its validation.
+
+pydantic accepts some types that no JSON can fit, and it takes the first class of a union that fits.
+Importing pydantic is slow, so only the functions that need it do so.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import cache, partial
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from ciphermq.service.typed import records
+from ciphermq.service.typed.misfits import Ambiguous, Misfit, misfit_of
+from ciphermq.service.typed.shapes import Kind, Shape, shape_of
+from ciphermq.service.typed.unions import Choices, Union
+
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
+
+_REMEDY: Final = "Use bytes, str, Message, or a dataclass, msgspec or pydantic type"
+
+_NOT_IN_JSON: Final = ("is-instance", "is-subclass", "callable", "generator")
+_TRANSPARENT: Final = (
+    *("definitions", "model", "model-fields", "model-field", "function-after", "list"),
+    *("dataclass", "dataclass-args", "dataclass-field"),
+)
+"""Schemas that pass their input on unchanged, and need it."""
+
+
+def reader(shape: Shape) -> Callable[[bytes], Any]:
+    """The function that reads JSON as this shape. Raises `TypeError` if there can be none."""
+    for each in shape.walk():
+        if each.is_pydantic_class and records.pydantic_config(each.cls).get("table"):
+            raise TypeError(
+                f"SQLModel doesn't validate {each.name}, since it has `table=True`: take a class "
+                "without a table, and make the row from it in the handler"
+            )
+    adapter = adapter_for(_without_field_options(shape))
+    if _needs_object(adapter.core_schema):
+        raise TypeError(f"{shape.name} needs an object that JSON doesn't have. {_REMEDY}")
+    if not (guard := _UnionGuard(shape)).is_needed:
+        return adapter.validate_json
+
+    def read(data: bytes) -> Any:
+        value = adapter.validate_json(data)
+        guard.check(shape, data, {})
+        return value
+
+    return read
+
+
+def adapter_for(annotation: Any) -> TypeAdapter[Any]:
+    """Raises `TypeError` for a type that pydantic doesn't know, or that is not fully defined."""
+    import pydantic
+
+    try:
+        adapter = pydantic.TypeAdapter(annotation)
+        adapter.rebuild()  # raises for a name that is not defined
+    except pydantic.PydanticSchemaGenerationError:
+        raise TypeError(f"JSON has no {shape_of(annotation).name}. {_REMEDY}") from None
+    except (pydantic.PydanticUserError, NameError, RuntimeError) as error:
+        raise TypeError(str(error).partition("\n")[0]) from None
+    return adapter
+
+
+def checker(metadata: tuple[Any, ...]) -> Callable[[Any], Any] | None:
+    """The function that applies this metadata to a value; None if it needs the JSON itself."""
+    import annotated_types
+    import pydantic
+
+    checking = (
+        annotated_types.BaseMetadata,
+        annotated_types.GroupedMetadata,
+        pydantic.AfterValidator,
+    )
+    # These have nothing to add once msgspec has read the value.
+    choosing = (pydantic.Strict, pydantic.Discriminator, pydantic.Tag)
+    writing = (pydantic.PlainSerializer, pydantic.WrapSerializer, pydantic.WithJsonSchema)
+    items = [it for each in metadata for it in _unpacked(each)]
+    if any(callable(each) for each in _discriminators(metadata)):
+        return None
+    items = [each for each in items if not isinstance(each, choosing + writing)]
+    checks = [each for each in items if isinstance(each, checking)]
+    if any(hasattr(each, "__get_pydantic_core_schema__") for each in items if each not in checks):
+        return None
+    return adapter_for(Annotated[Any, *checks] if checks else Any).validate_python
+
+
+def is_text(shape: Shape) -> bool:
+    """Whether this type of pydantic is a kind of text, as `EmailStr` and `AnyUrl` are."""
+    import pydantic
+
+    try:
+        return adapter_for(shape.annotation).json_schema().get("type") == "string"
+    except pydantic.PydanticUserError:
+        return False
+
+
+def _without_field_options(shape: Shape) -> Any:
+    """The annotation without aliases and defaults, of which pydantic warns outside of a class."""
+    if not shape.metadata or _discriminators(shape.metadata):
+        return shape.annotation
+    items = [it for each in shape.metadata for it in _unpacked(each)]
+    return Annotated[shape.parts[0].annotation, *items] if items else shape.parts[0].annotation
+
+
+def _unpacked(item: Any) -> list[Any]:
+    return list(item.metadata) if records.is_field_info(item) else [item]
+
+
+def _needs_object(schema: Any) -> bool:
+    if schema["type"] not in _TRANSPARENT or schema.get("custom_init"):
+        return schema["type"] in _NOT_IN_JSON
+    fields = [] if schema["type"] == "dataclass" else schema.get("fields", [])  # only their names
+    inner = [schema[key] for key in ("schema", "items_schema") if key in schema]
+    inner += fields.values() if isinstance(fields, dict) else fields
+    # pydantic reads `Iterable` in a model's field well enough: it only validates late.
+    return any(_needs_object(each) for each in inner if each["type"] != "generator")
+
+
+class _UnionGuard:
+    """Applies the rule of `unions` to the unions inside what pydantic has read."""
+
+    def __init__(self, root: Shape) -> None:
+        shapes = list(root.walk())
+        self._unions = {
+            each: Union(each.members, is_read_by_pydantic=True)
+            for each in shapes
+            if each.kind is Kind.UNION and sum(it.has_record for it in each.members) > 1
+        }
+        self.is_needed = bool(self._unions)
+        self._leading = {it for it in shapes if self._unions and self._unions.keys() & it.walk()}
+        self._adapter = cache(_member_adapter)
+
+    def check(self, shape: Shape, data: bytes, choices: Choices) -> None:
+        """Raise `Ambiguous` if a part of this JSON fits several classes."""
+        if shape not in self._leading:
+            return
+        try:
+            for name, part, text in self._parts(shape, data, choices):
+                try:
+                    self.check(part, text, choices)
+                except Ambiguous as error:
+                    raise (error.inside(shape, name) if name else error) from None
+        except Ambiguous:
+            raise
+        except ValueError:
+            pass  # a validator has made something else of this JSON before pydantic read it
+
+    def _parts(
+        self, shape: Shape, data: bytes, choices: Choices
+    ) -> Iterator[tuple[str | None, Shape, bytes]]:
+        if shape.kind is Kind.WRAPPER and not _discriminators(shape.metadata):
+            yield None, shape.parts[0], data
+        elif (bare := shape.bare).kind is not Kind.UNION:
+            yield from ((field and field.name, *rest) for field, *rest in bare.pair(data))  # type: ignore[misc]
+        elif bare not in self._unions:
+            yield from ((None, each, data) for each in bare.members)
+        else:
+            try:
+                chosen = self._unions[bare].choose(data, partial(self._try, data), choices)
+            except Ambiguous:
+                if not _discriminators(shape.metadata):
+                    raise
+            else:
+                yield None, chosen, data
+
+    def _try(self, data: bytes, member: Shape) -> Any:
+        try:
+            return self._adapter(member).validate_json(b"[%b]" % data)[0]
+        except Exception as error:  # noqa: BLE001 - a validator may raise anything
+            raise Misfit(misfit_of(error, member).problem) from None
+
+
+def _member_adapter(member: Shape) -> TypeAdapter[Any]:
+    import pydantic
+
+    # A class takes no settings from an adapter, but the tuple around it does.
+    config = pydantic.ConfigDict(arbitrary_types_allowed=True)
+    return pydantic.TypeAdapter(tuple[member.annotation], config=config)  # type: ignore[name-defined]
+
+
+def _discriminators(metadata: tuple[Any, ...]) -> list[Any]:
+    """The field names and functions by which the application tells pydantic how to choose."""
+    found = (
+        getattr(it, "discriminator", None) for each in metadata for it in (each, *_unpacked(each))
+    )
+    return [getattr(each, "discriminator", each) for each in found if each is not None]

@@ -1,0 +1,264 @@
+"""Makes the function that reads JSON as a shape. Each part is read by the library that wrote it.
+
+The libraries spell values differently: bytes are base64 for msgspec and text for pydantic. So
+pydantic reads its own classes and types, and msgspec reads whatever it can read whole. What mixes
+the two is split here, and put together again from its parts.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import typing
+from collections import defaultdict
+from collections.abc import Callable, Sized
+from typing import Annotated, Any, Final, TypeAlias
+
+import msgspec
+
+from ciphermq.service.typed import documents, misfits, pydantic_parts, records
+from ciphermq.service.typed.misfits import Misfit, misfit_of
+from ciphermq.service.typed.shapes import Kind, Shape, shape_of
+from ciphermq.service.typed.unions import Choices, Union
+
+BINARY: Final = (bytes, bytearray, memoryview)
+
+_Read: TypeAlias = Callable[[bytes, Choices], Any]
+
+
+def reader_for(shape: Shape) -> Callable[[bytes], Any]:
+    """The function that reads JSON as this shape, or raises `Misfit`.
+
+    Raises `TypeError`, with the reason, for a shape that can't be read or can't be validated.
+    """
+    read = _Readers().of(shape)
+    return lambda data: read(data, {})
+
+
+def uses_pydantic(shape: Shape) -> bool:
+    """Whether the shape has a class, a type or a constraint of pydantic at any depth."""
+    return any(_is_of_pydantic(it) for each in shape.walk() for it in (each.cls, *each.metadata))
+
+
+class _Readers:
+    """The readers of one annotation's shapes."""
+
+    def __init__(self) -> None:
+        self._made: dict[tuple[Shape, bool], _Read] = {}
+
+    def of(self, shape: Shape, *, is_lax: bool = False) -> _Read:
+        """`is_lax`: it takes `"1"` for 1. That never applies to the fields of another class."""
+        key = (shape, is_lax := is_lax and not shape.has_record)
+        if key in self._made:
+            return self._made[key]
+        made: _Read
+
+        def read(data: bytes, choices: Choices) -> Any:
+            try:
+                return made(data, choices)
+            except Misfit:
+                raise
+            except Exception as error:  # noqa: BLE001 - a validator may raise anything
+                raise misfit_of(error, shape)  # noqa: B904 - it has its cause
+
+        self._made[key] = read  # first, since the shape may be a part of itself
+        made = self._make(shape, is_lax)
+        return read
+
+    def _make(self, shape: Shape, is_lax: bool) -> _Read:
+        if (decode := _msgspec_decoder(shape, is_lax)) is not None:
+            return lambda data, _: decode(data)
+        match shape.kind:
+            case Kind.WRAPPER:
+                return self._wrapper(shape, is_lax)
+            case Kind.UNION:
+                return self._union(shape)
+            case Kind.ITEMS | Kind.TUPLE:
+                return self._items(shape)
+            case Kind.MAPPING:
+                return self._mapping(shape)
+            case Kind.RECORD if not _is_for_pydantic(shape):
+                return self._record(shape)
+            case Kind.ANY:  # a type variable, whose bound msgspec can't read
+                return self.of(shape_of(getattr(shape.annotation, "__bound__", None) or Any))
+        for base in (str, bytes):
+            if shape.cls and issubclass(shape.cls, base) and not uses_pydantic(shape):
+                return _then(self.of(shape_of(base)), shape.cls)
+        return _by_pydantic(shape)
+
+    def _wrapper(self, shape: Shape, is_lax: bool) -> _Read:
+        checks: list[Callable[[Any], Any]] = []
+        if limits := [each for each in shape.metadata if isinstance(each, msgspec.Meta)]:
+            checks.append(_limit_check(shape.bare, limits))
+        if not any(map(_is_of_pydantic, shape.metadata)):
+            return _then(self.of(shape.parts[0], is_lax=is_lax), *checks)
+        # Without a class or bytes inside, pydantic reads what msgspec writes.
+        is_simple = not any(it.kind is Kind.RECORD or it.cls in BINARY for it in shape.walk())
+        if is_simple or (check := pydantic_parts.checker(shape.metadata)) is None:
+            _check_no_base64(shape)
+            return _then(_by_pydantic(shape), *checks)
+        return _then(self.of(shape.parts[0]), *checks, check)
+
+    def _union(self, shape: Shape) -> _Read:
+        (union := Union(members := _own_members(shape))).check_distinct()
+        readers = {each: self.of(each) for each in members}
+
+        def read(data: bytes, choices: Choices) -> Any:
+            member = union.choose(data, lambda each: readers[each](data, choices), choices)
+            return readers[member](data, choices)
+
+        return read
+
+    def _items(self, shape: Shape) -> _Read:
+        readers = [self.of(each) for each in shape.parts]
+
+        def read(data: bytes, choices: Choices) -> Any:
+            items = _split(data, list)
+            fitted = readers * len(items) if shape.kind is Kind.ITEMS else readers
+            if len(fitted) != len(items):
+                raise Misfit(misfits.WRONG_LENGTH)
+            return shape.cls([it(item, choices) for it, item in zip(fitted, items, strict=True)])
+
+        return read
+
+    def _mapping(self, shape: Shape) -> _Read:
+        # JSON's keys are text, so a library converts them only as the keys of an object.
+        numbered = shape_of(dict[shape.parts[0].annotation, int])  # type: ignore[name-defined]
+        read_keys = _msgspec_decoder(numbered) or pydantic_parts.reader(numbered)
+        read_value = self.of(shape.parts[1])
+        factory = (shape.parts[1].bare.cls,) if shape.cls is defaultdict else ()
+
+        def read(data: bytes, choices: Choices) -> Any:
+            texts = list((members := _split(data, dict)).values())
+            keys = read_keys(msgspec.json.encode({key: at for at, key in enumerate(members)}))
+            return shape.cls(
+                *factory, {key: read_value(texts[at], choices) for key, at in keys.items()}
+            )
+
+        return read
+
+    def _record(self, shape: Shape) -> _Read:
+        cls, fields = shape.cls, list(zip(shape.fields, shape.parts, strict=True))
+        if (tag := records.struct_tag(cls)) is not None:
+            fields.insert(0, (tag, shape_of(tag.annotation)))
+        # Senders rely on a dataclass with such parts converting values as pydantic does.
+        is_lax = dataclasses.is_dataclass(cls)
+        readers = [(field, self.of(part, is_lax=is_lax)) for field, part in fields]
+        is_closed = issubclass(cls, msgspec.Struct) and cls.__struct_config__.forbid_unknown_fields
+        container = list if records.is_array(cls) else dict
+
+        def read(data: bytes, choices: Choices) -> Any:
+            parts, values = _split(data, container), {}
+            for field, read_field in readers:
+                try:
+                    if (text := documents.find(parts, field.paths)) is not None:
+                        values[field.name] = read_field(text, choices)
+                    elif field.is_required:
+                        raise Misfit(misfits.MISSING)
+                except Misfit as misfit:
+                    misfit.inside(shape, field.name)
+                    raise
+            if is_closed and len(parts) > len(values):
+                raise Misfit(misfits.UNKNOWN_FIELD)
+            if tag is not None:
+                values.pop(tag.name, None)
+            return records.build(cls, values)
+
+        return read
+
+
+def _msgspec_decoder(shape: Shape, is_lax: bool = False) -> Callable[[bytes], Any] | None:
+    """None if msgspec can't read the whole shape, or would skip pydantic's validators."""
+    if uses_pydantic(shape):
+        return None
+    annotation = Any if shape.annotation is object else shape.annotation
+    try:
+        msgspec.json.schema(annotation)  # a decoder refuses an unknown class only at a message
+        return msgspec.json.Decoder(annotation, strict=not is_lax).decode
+    except (TypeError, ValueError, NameError, RuntimeError):
+        return None
+
+
+def _by_pydantic(shape: Shape) -> _Read:
+    read = pydantic_parts.reader(shape)
+    return lambda data, _: read(data)
+
+
+def _check_no_base64(shape: Shape) -> None:
+    """pydantic would take the base64 that msgspec writes for the bytes themselves."""
+    below = set(shape.walk(into_pydantic=False)) - {each.bare for each in shape.members}
+    if any(each.cls in BINARY for each in below):
+        raise TypeError(
+            f"pydantic would read {shape.name} for the validator or discriminator on it, and "
+            "change the bytes inside: put them into a pydantic model"
+        )
+
+
+def _is_of_pydantic(part: object) -> bool:
+    cls = part if isinstance(part, type) else type(part)
+    hooks = ("__pydantic_validator__", "__get_pydantic_core_schema__")
+    is_theirs = cls.__module__.startswith(("pydantic", "annotated_types"))
+    return is_theirs or any(hasattr(cls, each) for each in hooks)
+
+
+def _is_for_pydantic(record: Shape) -> bool:
+    """Whether the class is pydantic's, or has features that only pydantic applies."""
+    cls = record.cls
+    if record.is_pydantic_class or records.pydantic_config(cls):
+        return True
+    if any(hasattr(it, "decorator_info") for base in cls.__mro__ for it in vars(base).values()):
+        return True
+    types = typing.get_type_hints(cls) if dataclasses.is_dataclass(cls) else {}
+    only_for_init = [name for name, it in types.items() if isinstance(it, dataclasses.InitVar)]
+    for name in only_for_init:
+        if not hasattr(cls, name) and not uses_pydantic(record):
+            raise TypeError(f"{record.name} has the `InitVar` `{name}`, which is never sent")
+    return bool(only_for_init)
+
+
+def _own_members(union: Shape) -> list[Shape]:
+    """The members, with those of aliases. A union with constraints stays one, to keep them."""
+    found = []
+    for part in union.parts:
+        inner = part
+        while inner.kind is Kind.WRAPPER and not inner.metadata:
+            inner = inner.parts[0]
+        found += _own_members(inner) if inner.kind is Kind.UNION else [part]
+    return found
+
+
+def _limit_check(shape: Shape, limits: list[msgspec.Meta]) -> Callable[[Any], Any]:
+    """Applies `msgspec.Meta` to a value that msgspec has not read whole."""
+    is_container = shape.kind in (Kind.ITEMS, Kind.TUPLE, Kind.MAPPING)
+    if not is_container and _msgspec_decoder(shape) is None:
+        if any(_constrains(each) for each in limits):
+            raise TypeError(f"`msgspec.Meta` can't constrain {shape.name}")
+        return lambda value: value
+    limited: Any = Annotated[list[Any] if is_container else shape.annotation, *limits]
+    msgspec.json.Decoder(limited)  # raises for a limit that doesn't suit the type
+
+    def check(value: Sized) -> object:
+        msgspec.convert([None] * len(value) if is_container else value, limited)
+        return value
+
+    return check
+
+
+def _constrains(meta: msgspec.Meta) -> bool:
+    names = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
+    return any(getattr(meta, name) is not None for name in names)
+
+
+def _then(read: _Read, *steps: Callable[[Any], Any]) -> _Read:
+    def read_and_apply(data: bytes, choices: Choices) -> Any:
+        value = read(data, choices)
+        for step in steps:
+            value = step(value)
+        return value
+
+    return read_and_apply if steps else read
+
+
+def _split(data: bytes, container: type) -> Any:
+    if not isinstance(parts := documents.split(data), container):
+        raise Misfit(misfits.WRONG_TYPE)
+    return parts

@@ -1,0 +1,188 @@
+"""Takes an annotation apart into a graph of `Shape`s, which the other modules walk."""
+
+from __future__ import annotations
+
+import collections
+import enum
+import sys
+import typing
+from collections import abc
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from functools import cached_property
+from types import NoneType, SimpleNamespace, UnionType
+from typing import Any, Final
+
+import msgspec
+
+from ciphermq.service.typed import documents, records
+from ciphermq.service.typed.records import Field
+
+
+class Kind(enum.Enum):
+    """What an annotation is, and what its `Shape.parts` are."""
+
+    ANY = "`Any`, `object` or a type variable; no parts"
+    VALUE = "a number, a time, an enum or anything else without parts"
+    WRAPPER = "`Annotated`, `NewType`, `Final` or an alias; the type inside"
+    UNION = "its members"
+    ITEMS = "a list, a set or a tuple of any length; the type of its items"
+    TUPLE = "a tuple of a fixed length; the type of each item"
+    MAPPING = "the types of its keys and of its values"
+    RECORD = "a class with fields; the type of each field"
+
+
+_ITEMS: Final[dict[Any, type]] = {
+    **{cls: cls for cls in (list, set, frozenset, tuple, collections.deque)},
+    **dict.fromkeys((abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable), list),
+    **dict.fromkeys((abc.Set, abc.MutableSet), set),
+}
+_MAPPINGS: Final[dict[Any, type]] = {
+    **{cls: cls for cls in (dict, collections.OrderedDict, collections.defaultdict)},
+    **dict.fromkeys((abc.Mapping, abc.MutableMapping), dict),
+}
+_QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
+
+
+@dataclass(eq=False, repr=False)
+class Shape:
+    """An annotation and its parts. A recursive type is one of its own parts, at some depth."""
+
+    annotation: Any
+    kind: Kind = Kind.VALUE
+    cls: Any = None
+    """The class of its values, if there is just one."""
+    parts: list[Shape] = field(default_factory=list)
+    fields: list[Field] = field(default_factory=list)
+    """The fields of a record, in the order of `parts`."""
+    metadata: tuple[Any, ...] = ()
+    """What `Annotated` adds."""
+
+    @cached_property
+    def bare(self) -> Shape:
+        """The shape without its wrappers."""
+        return self.parts[0].bare if self.kind is Kind.WRAPPER else self
+
+    @cached_property
+    def members(self) -> list[Shape]:
+        """The members of a union, with those of unions in it. Any other shape is its own member."""
+        if self.bare.kind is not Kind.UNION:
+            return [self]
+        return [member for part in self.bare.parts for member in part.members]
+
+    @cached_property
+    def has_record(self) -> bool:
+        """Whether it is a class with fields, or has one at any depth."""
+        return any(each.kind is Kind.RECORD for each in self.walk())
+
+    @cached_property
+    def is_pydantic_class(self) -> bool:
+        """Whether it is a model or a dataclass of pydantic."""
+        return self.kind is Kind.RECORD and records.is_pydantic(self.cls)
+
+    @cached_property
+    def name(self) -> str:
+        """The annotation in short, for errors and the log."""
+        if self.kind is Kind.UNION:
+            return " | ".join(each.name for each in self.parts)
+        if self.kind is Kind.WRAPPER and not _is_alias(self.annotation):
+            return self.parts[0].name
+        name = "None" if self.cls is NoneType else getattr(self.annotation, "__name__", None)
+        if self.kind in (Kind.ITEMS, Kind.TUPLE, Kind.MAPPING) and typing.get_args(self.annotation):
+            return f"{name}[{', '.join(each.name for each in self.parts)}]"
+        return name or repr(self.annotation)
+
+    def walk(self, *, into_pydantic: bool = True) -> Iterator[Shape]:
+        """This shape and its parts at any depth, each once."""
+        seen, waiting = {self}, [self]
+        while waiting:
+            yield (shape := waiting.pop())
+            if into_pydantic or not shape.is_pydantic_class:
+                waiting += (new := [each for each in shape.parts if each not in seen])
+                seen.update(new)
+
+    def pair(self, data: bytes) -> Iterator[tuple[Field | None, Shape, bytes]]:
+        """Each part of this JSON for which the shape has a type, with its field if it has one."""
+        if self.kind is Kind.RECORD and records.is_root_model(self.cls):
+            yield None, self.parts[0], data
+            return
+        found = documents.split(data)
+        if self.kind is Kind.RECORD:
+            for each, part in zip(self.fields, self.parts, strict=True):
+                if (text := documents.find(found, each.paths)) is not None:
+                    yield each, part, text
+        elif self.kind is Kind.MAPPING and isinstance(found, dict):
+            yield from ((None, self.parts[1], text) for text in found.values())
+        elif self.kind in (Kind.ITEMS, Kind.TUPLE) and isinstance(found, list):
+            parts = self.parts * len(found) if self.kind is Kind.ITEMS else self.parts
+            yield from ((None, part, text) for part, text in zip(parts, found, strict=False))
+
+
+def shape_of(annotation: Any) -> Shape:
+    """The shape of an annotation. What can't be evaluated is a `VALUE`, for a library to judge."""
+    return _shape(annotation, [])
+
+
+def evaluate(annotation: Any, names: dict[str, Any]) -> Any:
+    """The annotation with the objects that its strings and forward references name."""
+    holder = SimpleNamespace(__annotations__={"it": annotation})
+    return typing.get_type_hints(holder, names, include_extras=True)["it"]
+
+
+def _shape(annotation: Any, named: list[Shape]) -> Shape:
+    """`named`: the records and aliases so far, which can refer to themselves."""
+    annotation = NoneType if annotation is None else annotation
+    origin = typing.get_origin(annotation) or annotation
+    shape = Shape(annotation, cls=origin if isinstance(origin, type) else None)
+    if records.is_record(origin) or _is_alias(origin):
+        for known in named:
+            if known.annotation == annotation:
+                return known
+        named.append(shape)
+    try:
+        shape.kind, inner = _take_apart(shape, origin, typing.get_args(annotation))
+    except (NameError, AttributeError, SyntaxError, TypeError):
+        return shape
+    shape.parts = [_shape(each, named) for each in inner]
+    return shape
+
+
+def _take_apart(shape: Shape, origin: Any, args: tuple[Any, ...]) -> tuple[Kind, abc.Sequence[Any]]:
+    if origin is Any or origin is object or isinstance(origin, typing.TypeVar):
+        return Kind.ANY, ()
+    if origin is typing.Annotated:
+        shape.cls, shape.metadata = None, args[1:]
+        return Kind.WRAPPER, args[:1]
+    if origin is typing.Union or origin is UnionType:
+        shape.cls = None
+        return Kind.UNION, [each for each in args if each is not msgspec.UnsetType]
+    if records.is_record(origin):
+        shape.fields = records.fields_of(shape.annotation)
+        return Kind.RECORD, [each.annotation for each in shape.fields]
+    if origin is tuple and args and args[-1] is not ...:
+        return Kind.TUPLE, args
+    if shape.cls in _ITEMS:
+        shape.cls = _ITEMS[origin]
+        return Kind.ITEMS, args[:1] or [Any]
+    if shape.cls in _MAPPINGS:
+        shape.cls = _MAPPINGS[origin]
+        return Kind.MAPPING, args if len(args) == 2 else [Any, Any]
+    inside = _wrapped(origin, args)
+    return (Kind.VALUE, ()) if inside is None else (Kind.WRAPPER, [inside])
+
+
+def _wrapped(origin: Any, args: tuple[Any, ...]) -> Any:
+    if _is_alias(origin):
+        names = vars(sys.modules.get(origin.__module__, typing))
+        arguments = dict(zip(origin.__type_params__, args, strict=False))
+        return records.substitute(evaluate(origin.__value__, names), arguments)
+    if origin is typing.LiteralString:
+        return str
+    if getattr(origin, "_name", None) in _QUALIFIERS:
+        return args[0] if args else Any
+    return getattr(origin, "__supertype__", None)
+
+
+def _is_alias(annotation: Any) -> bool:
+    """Whether a `type` statement, or its backport, has made it."""
+    return type(typing.get_origin(annotation) or annotation).__name__ == "TypeAliasType"

@@ -1,0 +1,218 @@
+"""Chooses the member of a union: by the tag, or else the only class that the JSON fits.
+
+A class doesn't fit if it would drop fields that another one takes. A member without any class, such
+as `dict`, takes only what no class fits.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import hashlib
+import itertools
+import typing
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import msgspec
+
+from ciphermq.service.typed import documents, misfits, records
+from ciphermq.service.typed.comparing import difference
+from ciphermq.service.typed.documents import Path
+from ciphermq.service.typed.misfits import Ambiguous, Misfit
+from ciphermq.service.typed.shapes import Kind, Shape
+
+Choices: TypeAlias = dict[tuple[object, bytes], Shape | tuple[str, str]]
+"""The choices so far in one payload. Without them, nested trials would take exponential time."""
+
+TAG_REMEDY: Final = (
+    "give each class the same field with another value, such as "
+    '`kind: Literal["placed"] = "placed"`'
+)
+
+
+class _Tag(NamedTuple):
+    paths: tuple[Path, ...]
+    values: list[object]
+
+
+class Union:
+    """The members of a union, and the field that tells its classes apart."""
+
+    def __init__(self, members: list[Shape], *, is_read_by_pydantic: bool = False) -> None:
+        self._members = members
+        classes = [each for each in members if each.bare.kind is Kind.RECORD]
+        self._tag_name, self._tags = _common_tag(classes) if len(classes) > 1 else ("", {})
+        if is_read_by_pydantic and not all(
+            records.is_in_init(each.bare.cls, self._tag_name) for each in self._tags
+        ):
+            self._tags = {}
+
+    def check_distinct(self) -> None:
+        """Raise `TypeError` for classes that need a tag, so that no message has to show it."""
+        named = [it for it in self._members if it.annotation is it.cls and _needs_tag(it)]
+        if len(named) > 1 and not _common_tag(named)[1]:
+            raise _indistinct(named, TAG_REMEDY)
+        with_classes = [each for each in self._members if each.has_record]
+        for one, other in itertools.permutations(with_classes, 2):
+            if not _always_fits(one, other, set()) or records.is_typed_dict(one.bare.cls or object):
+                continue
+            if one not in self._tags:
+                raise _indistinct([one, other], TAG_REMEDY)
+            raise _indistinct(
+                [one, other],
+                f"remove `init=False` from `{one.name}.{self._tag_name}`, since such a field with "
+                "a default is not sent",
+            )
+
+    def choose(self, data: bytes, read: Callable[[Shape], Any], choices: Choices) -> Shape:
+        """The member that this JSON is for. `read` tries a member. Raises `Misfit`."""
+        members, has_tag = self._by_tag(data)
+        if len(members) == 1:
+            return members[0]
+        key = (self, hashlib.blake2b(data).digest())
+        if key not in choices:
+            try:
+                choices[key] = self._by_trial(members, data, read, has_tag)
+            except Ambiguous:
+                raise
+            except Misfit as misfit:
+                choices[key] = (misfit.problem, misfit.field)
+        if isinstance(choice := choices[key], Shape):
+            return choice
+        raise Misfit(*choice)
+
+    def _by_tag(self, data: bytes) -> tuple[list[Shape], bool]:
+        """The members that the tag leaves, and whether the JSON has a tag."""
+        is_null = data.strip() == b"null"
+        members = [it for it in self._members if (it.bare.cls is type(None)) == is_null]
+        if is_null or not self._tags:
+            return members or self._members, False
+        parts, has_tag = documents.split(data), False
+        for member, tag in self._tags.items():
+            if (text := documents.find(parts, tag.paths)) is not None:
+                has_tag, value = True, msgspec.json.decode(text)
+                if any(_is_same_tag(value, each) for each in tag.values):
+                    return [member], True
+        if has_tag and not (members := [each for each in members if each not in self._tags]):
+            raise self._tag_misfit(misfits.UNKNOWN_TAG)
+        return members, has_tag
+
+    def _by_trial(
+        self, members: list[Shape], data: bytes, read: Callable[[Shape], Any], has_tag: bool
+    ) -> Shape:
+        values, failures = {}, []
+        for member in members:
+            try:
+                values[member] = read(member)
+            except Ambiguous:
+                raise
+            except Misfit as misfit:
+                failures.append(misfit)
+        if not values:
+            if self._tags and isinstance(documents.split(data), dict):
+                raise self._tag_misfit(misfits.UNKNOWN_TAG if has_tag else "missing tag")
+            named = (each for each in failures if each.field or each.problem != misfits.WRONG_TYPE)
+            raise next(named, failures[0])
+        first, *others = best = _best(values, data)
+        # An empty list fits a list of any class, and is the same value for each.
+        if any(difference(values[first], values[each], first) is not None for each in others):
+            problem = f"fits {' and '.join(each.name for each in best)}"
+            raise Ambiguous(f"{problem}, and has no `{self._tag_name}`" if self._tags else problem)
+        return first
+
+    def _tag_misfit(self, problem: str) -> Misfit:
+        return Misfit(problem, f"{'|'.join(each.name for each in self._tags)}.{self._tag_name}")
+
+
+def _best(values: dict[Shape, Any], data: bytes) -> list[Shape]:
+    """Of the members that have read the JSON, those that no other one fits better."""
+    if len(values) == 1:
+        return list(values)
+    if dropped := {each: set(_dropped(each, data)) for each in values if each.has_record}:
+        return [it for it in dropped if not any(other < dropped[it] for other in dropped.values())]
+    # Text that looks like a UUID is text for `UUID | str`.
+    with suppress(msgspec.DecodeError):
+        plain = msgspec.json.decode(data)
+        unchanged = [each for each, value in values.items() if value == plain]
+        return sorted(unchanged, key=lambda it: type(values[it]) is not type(plain)) or list(values)
+    return list(values)
+
+
+def _dropped(shape: Shape, data: bytes, place: Path = ()) -> Iterator[Path]:
+    """The fields of this JSON that the shape has no use for."""
+    members = [each.bare for each in shape.members if each.has_record]
+    if len(members) != 1:
+        return
+    if (shape := members[0]).kind is Kind.RECORD and not records.is_root_model(shape.cls):
+        known = {path[0] for field in shape.fields for path in field.paths}
+        if isinstance(parts := documents.split(data), dict):
+            yield from ((*place, key) for key in parts if key not in known)
+    for index, (field, part, text) in enumerate(shape.pair(data)):
+        yield from _dropped(part, text, (*place, index if field is None else field.name))
+
+
+def _needs_tag(shape: Shape) -> bool:
+    return shape.kind is Kind.RECORD and (
+        shape.is_pydantic_class
+        or dataclasses.is_dataclass(shape.cls)
+        or (issubclass(shape.cls, msgspec.Struct) and not records.is_array(shape.cls))
+    )
+
+
+def _indistinct(members: list[Shape], remedy: str) -> TypeError:
+    return TypeError(f"nothing tells {' from '.join(it.name for it in members)} in JSON: {remedy}")
+
+
+def _always_fits(sent: Shape, other: Shape, assumed: set[tuple[Shape, Shape]]) -> bool:
+    """Whether `other` has a like type for each part that is sent, and needs no more."""
+    sent, other = sent.bare, other.bare
+    if sent.annotation == other.annotation or (sent, other) in assumed:
+        return True
+    assumed.add((sent, other))
+    if sent.kind is not other.kind or sent.kind is Kind.VALUE:
+        return False
+    if sent.kind is not Kind.RECORD:
+        pairs = list(zip(sent.parts, other.parts, strict=False))
+        return len(sent.parts) == len(other.parts) and all(
+            _always_fits(*it, assumed) for it in pairs
+        )
+    written = {
+        field.paths[0]: part
+        for field, part in zip(sent.fields, sent.parts, strict=True)
+        if records.is_written(sent.cls, field.name)
+    }
+    known = {
+        at: part for it, part in zip(other.fields, other.parts, strict=True) for at in it.paths
+    }
+    return (
+        records.struct_tag(sent.cls) == records.struct_tag(other.cls)
+        and all(written.keys() & it.paths for it in other.fields if it.is_required)
+        and all(at in known and _always_fits(it, known[at], assumed) for at, it in written.items())
+    )
+
+
+def _common_tag(classes: list[Shape]) -> tuple[str, dict[Shape, _Tag]]:
+    """The first `Literal` field that all these classes have, each with values of its own."""
+    literals = {each: dict(_literal_fields(each.bare)) for each in classes}
+    for name in literals[classes[0]]:
+        tags = {each: found[name] for each, found in literals.items() if name in found}
+        values = [(type(value), value) for tag in tags.values() for value in tag.values]
+        if len(tags) == len(classes) and len(values) == len(set(values)):
+            return name, tags
+    return "", {}
+
+
+def _literal_fields(record: Shape) -> Iterator[tuple[str, _Tag]]:
+    if (tag := records.struct_tag(record.cls)) is not None:
+        yield tag.name, _Tag(tag.paths, list(typing.get_args(tag.annotation)))
+    for field, part in zip(record.fields, record.parts, strict=True):
+        if typing.get_origin(literal := part.bare.annotation) is typing.Literal:
+            values = typing.get_args(literal)
+            plain = [each.value if isinstance(each, enum.Enum) else each for each in values]
+            yield field.name, _Tag(field.paths, plain)
+
+
+def _is_same_tag(found: object, tag: object) -> bool:
+    return found == tag and isinstance(found, bool) == isinstance(tag, bool)

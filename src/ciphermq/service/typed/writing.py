@@ -1,0 +1,143 @@
+"""Writes a value's JSON: pydantic writes its own classes, and msgspec writes everything else.
+
+Running services and stored messages have this spelling, so it can't change.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from ciphermq.service.typed import documents, records
+from ciphermq.service.typed.comparing import SCALARS, class_shape, difference
+
+_COLLECTIONS: Final = (list, tuple, set, frozenset)
+
+
+def write(value: Any) -> bytes:
+    """The JSON of a value. Raises `TypeError`, `ValueError` or `RecursionError` if it has none."""
+    if class_shape(value.__class__).is_pydantic_class:
+        return _with_computed_fields(value, _by_pydantic(value))
+    return write_part(value)
+
+
+def write_part(value: Any) -> bytes:
+    """The JSON of a value that is inside something that msgspec writes."""
+    return _ENCODER.encode(_prepared(value))
+
+
+def parts_of(value: Any) -> Iterable[Any]:
+    """The values directly inside a container or a class with fields."""
+    if isinstance(value, _COLLECTIONS):
+        return value
+    if isinstance(value, Mapping):
+        return value.values()
+    return [getattr(value, name, None) for name in records.field_names(value.__class__)]
+
+
+def _by_pydantic(value: Any, *, round_trip: bool = True) -> bytes:
+    # pydantic's warnings quote values.
+    to_json = value.__pydantic_serializer__.to_json
+    return bytes(to_json(value, by_alias=True, round_trip=round_trip, warnings=False))
+
+
+def _write_model(value: Any) -> msgspec.Raw:
+    if not records.is_pydantic(type(value)):
+        raise TypeError(f"JSON has no {type(value).__name__}")
+    return msgspec.Raw(write(value))
+
+
+_ENCODER: Final = msgspec.json.Encoder(enc_hook=_write_model)
+
+
+def _prepared(value: Any) -> Any:
+    """The value with JSON in place of pydantic's dataclasses, for which msgspec calls no hook."""
+    if class_shape(value.__class__).is_pydantic_class:
+        return msgspec.Raw(_write_dataclass(value)) if _is_dataclass(value) else value
+    parts = parts_of(value)
+    if SCALARS.issuperset(map(type, parts)):
+        return value
+    new = [each if type(each) in SCALARS else _prepared(each) for each in parts]
+    if all(after is before for after, before in zip(new, parts, strict=True)):
+        return value
+    if isinstance(value, _COLLECTIONS):
+        return new
+    if isinstance(value, Mapping):
+        return dict(zip(value, new, strict=True))
+    replaced = copy.copy(value)
+    assign: Callable[..., None] = object.__setattr__
+    if isinstance(value, msgspec.Struct):
+        assign = msgspec.structs.force_setattr
+    for name, after, before in zip(records.field_names(value.__class__), new, parts, strict=True):
+        if after is not before:
+            assign(replaced, name, after)
+    return replaced
+
+
+def _is_dataclass(value: object) -> bool:
+    return hasattr(value, "__dataclass_fields__")
+
+
+def _write_dataclass(value: Any) -> bytes:
+    """Receivers know a nested pydantic dataclass as msgspec writes it, if its class reads that."""
+    with suppress(TypeError):
+        if _is_read_back(value, data := _ENCODER.encode(value)):
+            return _with_computed_fields(value, data)
+    return write(value)
+
+
+def _is_read_back(value: Any, data: bytes) -> bool:
+    try:
+        again = value.__pydantic_validator__.validate_json(data)
+        return difference(value, again, class_shape(value.__class__)) is None
+    except Exception:  # noqa: BLE001 - a validator may raise anything
+        return False
+
+
+def _with_computed_fields(value: Any, data: bytes) -> bytes:
+    """Add computed fields, for receivers with classes of their own, if they do no harm."""
+    try:
+        complete = _by_pydantic(value, round_trip=False)
+        merged = _merge(value, data, complete, ignores_extra=True)
+    except ValueError:  # a property has raised
+        return data
+    return merged if merged is data or _is_read_back(value, merged) else data
+
+
+def _merge(value: Any, data: bytes, complete: bytes, *, ignores_extra: bool) -> bytes:
+    """`data` with the computed fields of `complete`, for each class that ignores extra fields."""
+    if data == complete:
+        return data
+    cls = type(value)
+    if records.is_root_model(cls):
+        return _merge(value.root, data, complete, ignores_extra=ignores_extra)
+    # A plain dataclass has the settings of the model around it.
+    if (config := records.pydantic_config(cls)) or records.is_pydantic(cls):
+        ignores_extra = config.get("extra") in (None, "ignore")
+    ours, theirs = documents.split(data), documents.split(complete)
+    if isinstance(ours, list) and isinstance(theirs, list) and isinstance(value, Iterable):
+        items = zip(value, ours, theirs, strict=True)
+        return documents.join([_merge(*each, ignores_extra=ignores_extra) for each in items])
+    if not (isinstance(ours, dict) and isinstance(theirs, dict)):
+        return data
+    values = _by_key(value, ours)
+    for key, text in theirs.items():
+        if key in ours:
+            ours[key] = _merge(values.get(key), ours[key], text, ignores_extra=ignores_extra)
+        elif ignores_extra and key not in values and records.is_record(cls):
+            ours[key] = text
+    return documents.join(ours)
+
+
+def _by_key(value: Any, keys: Iterable[str]) -> dict[str, Any]:
+    """The parts of a value by their keys in JSON."""
+    if isinstance(value, Mapping):
+        return dict(zip(keys, value.values(), strict=False))
+    found = dict(zip(records.field_names(value.__class__), parts_of(value), strict=False))
+    infos = getattr(type(value), "__pydantic_fields__", {})
+    aliases = {it.serialization_alias: name for name, it in infos.items() if it.serialization_alias}
+    return found | {alias: found.get(name) for alias, name in aliases.items()}

@@ -1,0 +1,58 @@
+"""Generated classes and values arrive equal, also beside the first release that had services."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+
+from support import generated_payloads
+from support.generated_payloads import case, outcome, sent
+from support.released import RELEASE_B3, environment, source_of
+from support.soak import sized
+
+SEEDS = range(sized(200, soak=3000))
+
+# A union that can't tell its classes apart gave the first of them, which was sometimes right.
+RIGHT_BY_LUCK = {"untagged union", "tag with init=False"}
+
+
+@pytest.fixture(scope="module")
+def cases():
+    """Each case with its payload."""
+    return [(it := case(seed), sent(it.value)) for seed in SEEDS]
+
+
+def test_a_value_arrives_equal_or_is_refused_beforehand(cases):
+    counts = Counter()
+    for it, payload in cases:
+        counts[found := outcome(it, payload)] += 1
+        allowed = {"arrived", "refused", "undefined"} if it.hazards else {"arrived"}
+        if "untagged union" in it.hazards and isinstance(it.value, list | tuple | dict):
+            allowed.add("rejected")  # `send` doesn't know the handler's `list[A] | list[B]`
+        assert found in allowed, it.source
+    assert min(counts["arrived"], counts["refused"], counts["undefined"]) >= 5
+
+
+def test_old_and_new_services_read_each_other(cases, tmp_path_factory):
+    answers = subprocess.check_output(
+        [sys.executable, "-W", "ignore", generated_payloads.__file__],
+        input=json.dumps([[seed, payload] for seed, (_, payload) in enumerate(cases)]),
+        env=environment(source_of(RELEASE_B3, tmp_path_factory)),
+        text=True,
+    )
+    worked = 0
+    for (it, ours), (theirs, old_to_old, new_to_old) in zip(
+        cases, json.loads(answers), strict=True
+    ):
+        if ours is not None and theirs is not None:
+            assert ours.replace(',"total":120', "") == theirs, it.source
+        if old_to_old == "arrived" and not it.hazards & RIGHT_BY_LUCK:
+            worked += 1
+            assert (outcome(it, ours), outcome(it, theirs), new_to_old) == ("arrived",) * 3, (
+                it.source
+            )
+    assert worked > len(cases) // 5
