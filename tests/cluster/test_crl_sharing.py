@@ -220,7 +220,7 @@ async def test_the_revocations_of_a_postdated_crl_count_at_the_other(fleet: Flee
     valid = other.status()
     fleet.revoke_alice()
     one.give(fleet.deployment.authority.issue_crl(now_ms=now_ms() + DAY_MS))
-    await until(lambda: other.server._tls.verifier().revocation_lists[0].postdated)
+    await until(lambda: other.server._tls.verifier().revocation_lists[0].set_aside)
     with pytest.raises(CipherMQError):
         await (await other.client("alice")).ask(Ping)
     assert await (await other.client("bob")).ask(Ping) is None
@@ -233,11 +233,32 @@ async def test_the_revocations_count_that_a_server_with_a_fast_clock_shares(flee
     await fleet.until_stored(fleet.deployment.authority.revocation_list())
     fleet.revoke_alice()
     await fleet.store(fleet.deployment.authority.issue_crl(now_ms=now_ms() + DAY_MS).der)
-    await until(lambda: server.server._tls.verifier().revocation_lists[0].postdated)
+    await until(lambda: server.server._tls.verifier().revocation_lists[0].set_aside)
     with pytest.raises(CipherMQError):
         await (await server.client("alice")).ask(Ping)
     assert await (await server.client("bob")).ask(Ping) is None
     assert server.status() == valid
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["the later revokes", "the earlier revokes"])
+async def test_of_two_crls_with_one_number_the_revocations_of_both_are_shared(
+    fleet: Fleet, order: int
+) -> None:
+    """A CA that was restored from a backup issues a number again."""
+    ca = fleet.deployment.authority
+    backup, (alice,) = (ca.path / "crl.pem").read_bytes(), ca.issued_to("alice")
+    servers, serials = [fleet.add(), fleet.add()], [1, alice.certificate.serial_number]
+    for server, serial, age_ms in zip(servers, serials[::order], (2000, 0), strict=True):
+        (ca.path / "crl.pem").write_bytes(backup)
+        server.give(ca.issue_crl(now_ms=now_ms() + 10_000 - age_ms, revoke=[serial]))
+        await server.start()
+    servers.append(await fleet.add().start())
+
+    def in_use() -> set[tuple[bytes, frozenset[int]]]:
+        crls = (each.server._tls.verifier().revocation_lists[0] for each in servers)
+        return {(crl.der, crl.serials) for crl in crls}
+
+    await until(lambda: in_use() == {(ca.revocation_list().der, frozenset(serials))})
 
 
 async def test_a_server_that_leaves_the_database_keeps_the_newer_crl(fleet: Fleet) -> None:

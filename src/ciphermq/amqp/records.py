@@ -194,7 +194,7 @@ def export_records(identity: Identity, folder: Path) -> list[Path]:
     if crls := [*_crls_of_others(identity, folder / CRL_FILE), *identity.crl_ders]:
         found[CRL_FILE] = b"".join(pem.block("X509 CRL", der) for der in crls)
     postdated = _crls_of_others(identity, folder / _POSTDATED_FILE)
-    postdated += [crl.postdated.der for crl in identity.verifier.revocation_lists if crl.postdated]
+    postdated += [each.der for crl in identity.verifier.revocation_lists for each in crl.set_aside]
     if postdated:
         found[_POSTDATED_FILE] = b"".join(pem.block("X509 CRL", der) for der in postdated)
     written = []

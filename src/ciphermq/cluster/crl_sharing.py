@@ -5,8 +5,8 @@ one. It overwrites an older one, and anything that is not a CRL of that CA. So t
 carries CRLs and decides nothing: a row that was damaged, deleted or restored from a backup is
 repaired at the next comparison.
 
-A CRL that is dated in the future has a second row, so that it doesn't displace the valid one. Only
-its revocations count.
+A CRL that is set aside, mostly for a date in the future, has a second row, so that it doesn't
+displace the valid one.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.cluster.catalog.crls import PostgresCrls
+from ciphermq.crypto.pki import crl_merge
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import CatalogError, ReceiverFault, RevocationListStale
 from ciphermq.server.tls_reload import TlsReloader
@@ -58,7 +59,7 @@ class SharedCrls:
         self._now_ms = now_ms
         self._changed = changed
         self._rows: dict[x509.Certificate, _CheckedRow] = {}
-        self._postdated: dict[x509.Certificate, _CheckedRow] = {}
+        self._set_aside: dict[x509.Certificate, _CheckedRow] = {}
         self._failing = False
 
     async def watch(self) -> None:
@@ -74,8 +75,8 @@ class SharedCrls:
         try:
             await self._tls.cache_crls()  # also while the database is down
             await self._read()
-            newer = [row.crl for row in self._rows.values() if row.crl and self._current(row.crl)]
-            if await self._tls.adopt([*newer, *self._with_postdated()]):
+            rows = [*self._rows.values(), *self._set_aside.values()]
+            if await self._tls.adopt(row.crl for row in rows if row.crl):
                 await self._changed()
             await self._write()
         except Exception as error:  # noqa: BLE001  (whatever it is, the CRLs in use work)
@@ -94,50 +95,37 @@ class SharedCrls:
     async def _read(self) -> None:
         cas = self._tls.verifier().authorities
         rows = {each: self._rows.get(each, _CheckedRow(b"", None)) for each in cas}
-        postdated = {each: self._postdated.get(each, _CheckedRow(b"", None)) for each in cas}
+        aside = {each: self._set_aside.get(each, _CheckedRow(b"", None)) for each in cas}
         places = [(_row_key(ca), rows, ca) for ca in cas]
-        places += [(_postdated_key(ca), postdated, ca) for ca in cas]
+        places += [(_set_aside_key(ca), aside, ca) for ca in cas]
         found = await self._table.changed({key: known[ca].digest for key, known, ca in places})
         for key, known, ca in places:
             if (stored := found.get(key)) is not None:
                 crl = await in_thread(_verified, stored.der, [ca]) if stored.der else None
                 known[ca] = _CheckedRow(stored.digest, crl)
-        self._rows, self._postdated = rows, postdated
+        self._rows, self._set_aside = rows, aside
 
-    def _with_postdated(self) -> list[RevocationList]:
-        """Return the CRLs in use, with the revocations of the database's postdated ones.
-
-        A server whose clock is ahead stores such a CRL in the row of the valid one.
-        """
-        found = [row.crl for row in self._postdated.values() if row.crl]
-        now_ms = self._now_ms()
-        found += [
-            row.crl for row in self._rows.values() if row.crl and row.crl.is_postdated(now_ms)
-        ]
-        return [
-            own.with_revocations_of(crl)
-            for own in self._tls.verifier().revocation_lists
-            for crl in found
-            if crl.issuer == own.issuer
-        ]
-
-    async def _write_postdated(self, crl: RevocationList) -> None:
-        row = self._postdated.get(crl.issuer)
+    async def _write_set_aside(self, crl: RevocationList) -> None:
+        row = self._set_aside.get(crl.issuer)
         if row is not None and (row.crl is None or row.crl.number < crl.number):
-            await self._table.replace(_postdated_key(crl.issuer), row.digest, crl.der)
+            await self._table.replace(_set_aside_key(crl.issuer), row.digest, crl.der)
 
     async def _write(self) -> None:
         for own in self._tls.verifier().revocation_lists:
-            if own.postdated is not None:
-                await self._write_postdated(own.postdated)
+            if own.set_aside:
+                await self._write_set_aside(own.set_aside[0])
             row = self._rows.get(own.issuer)
-            if row is None or not self._current(own):
-                continue
-            # An expired CRL is replaced, since no server adopts it. One with a date in the future
-            # stays: this machine's clock may be wrong.
-            there = row.crl
-            if there is None or there.number < own.number or there.next_update_ms < self._now_ms():
+            if row is not None and self._current(own) and self._replaces(own, row.crl):
                 await self._table.replace(_row_key(own.issuer), row.digest, own.der)
+
+    def _replaces(self, own: RevocationList, there: RevocationList | None) -> bool:
+        """Whether the CRL in use belongs into a row that holds `there`."""
+        if there is None:
+            return True
+        now_ms = self._now_ms()
+        if there.is_postdated(now_ms) and there.number >= own.number:
+            return False  # this machine's clock may be wrong
+        return crl_merge.merge((), [there, own], now_ms)[0].der != there.der
 
     def _current(self, crl: RevocationList) -> bool:
         try:
@@ -153,7 +141,7 @@ def _row_key(ca: x509.Certificate) -> bytes:
     return sha256(ca.subject.public_bytes() + key).digest()
 
 
-def _postdated_key(ca: x509.Certificate) -> bytes:
+def _set_aside_key(ca: x509.Certificate) -> bytes:
     return sha256(b"postdated" + _row_key(ca)).digest()
 
 

@@ -7,7 +7,7 @@ directory, beside the list of names.
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -44,18 +44,24 @@ def crl_cache_path(settings: ServerSettings, config: Path | None, *, shared: boo
     return path if settings.tls.crl_path is not None and (shared or exists) else None
 
 
-def use_cached_crls(verifier: ChainVerifier, cache: Path, copies: Sequence[Path]) -> None:
-    """Use the cached CRLs if they are newer, even expired ones, or the others are postdated.
+def use_cached_crls(
+    verifier: ChainVerifier, cache: Path, copies: Sequence[Path], now: int | None = None
+) -> None:
+    """Merge the cached CRLs, which have been in use, with those of `verifier`."""
+    now = now_ms() if now is None else now
+    verifier.resume(_read([cache, *filter(os.path.exists, copies)], verifier), now)
+    aside = filter(os.path.exists, map(postdated_path, [cache, *copies]))
+    verifier.merge(_read(aside, verifier), now)
 
-    Older CRLs would accept clients again that were revoked since.
-    """
-    for path in [cache, *filter(os.path.exists, copies)]:
+
+def _read(paths: Iterable[Path], verifier: ChainVerifier) -> list[RevocationList]:
+    found = []
+    for path in paths:
         try:
-            for crl in crl_file.read(path, verifier.authorities):
-                if not verifier.use_newer([crl]):
-                    verifier.fall_back(crl, now_ms())
+            found += crl_file.read(path, verifier.authorities)
         except IdentityError as error:
             _log.error("the cached CRLs can't be read", reason=str(error))
+    return found
 
 
 def write_copy(copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
@@ -73,25 +79,15 @@ def write_copy(copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
             return
 
 
-def write_postdated(cache: Path, copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
-    """Store the postdated CRLs whose revocations `crls` include. Raises `IdentityError`."""
-    if postdated := [crl.postdated for crl in crls if crl.postdated]:
-        write_copy([postdated_path(path) for path in copies], postdated)
-        crl_file.write(postdated_path(cache), postdated)
-
-
-def use_postdated(verifier: ChainVerifier, cache: Path, copies: Sequence[Path]) -> None:
-    """Count the revocations that `write_postdated` has stored, unless a later CRL is in use."""
-    for path in filter(os.path.exists, map(postdated_path, [cache, *copies])):
-        try:
-            for crl in crl_file.read(path, verifier.authorities):
-                verifier.add_revocations(crl)
-        except IdentityError as error:
-            _log.error("the cached CRLs can't be read", reason=str(error))
+def write_set_aside(cache: Path, copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
+    """Store the CRLs that are set aside with `crls`. Raises `IdentityError`."""
+    if aside := [each for crl in crls for each in crl.set_aside]:
+        write_copy([postdated_path(path) for path in copies], aside)
+        crl_file.write(postdated_path(cache), aside)
 
 
 def postdated_path(cache: Path) -> Path:
-    """The file for the CRLs that are dated in the future."""
+    """The file for the CRLs that are set aside, mostly for a date in the future."""
     # A file of its own, since earlier releases would use such a CRL in place of the valid one.
     return cache.with_name(cache.name + ".postdated")
 
@@ -99,16 +95,15 @@ def postdated_path(cache: Path) -> Path:
 def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> None:
     """Replace the CRLs in the file `target` with the broker's cached ones, where those are newer.
 
-    Postdated CRLs whose revocations still count go into `postdated_path(target)`.
+    CRLs that are set aside go into `postdated_path(target)`.
     Raises `IdentityError` or `OSError`.
     """
     if (cache := crl_cache_path(settings, config, shared=False)) is None:
         return
     verifier = ChainVerifier(pem.blocks("CERTIFICATE", settings.tls.ca_cert_path.read_bytes()))
-    verifier.use_newer(crl_file.read(target, verifier.authorities))
+    verifier.merge((), now_ms(), used=crl_file.read(target, verifier.authorities))
     before = verifier.revocation_lists
     use_cached_crls(verifier, cache, copy_paths(settings, config))
     if verifier.revocation_lists is not before:
         crl_file.write(target, verifier.revocation_lists)
-    use_postdated(verifier, cache, copy_paths(settings, config))
-    write_postdated(target, (), verifier.revocation_lists)
+    write_set_aside(target, (), verifier.revocation_lists)

@@ -2,8 +2,7 @@
 
 A broker that was restored from a backup has an old CRL, and admits clients that were revoked since.
 Other clients have the newer one. Any of them may forward it, since it needs no trust: a CRL
-counts only if one of the broker's CAs has signed it, it is current, and its number is higher. Of
-one that is dated in the future, only the revocations count.
+counts only if one of the broker's CAs has signed it, and `crl_merge` decides what follows from it.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from pathlib import Path
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.crypto.pki.crl import RevocationList
-from ciphermq.errors import BadRequest, ClockWrong, ReceiverFault
+from ciphermq.errors import BadRequest, ReceiverFault
 from ciphermq.protocol.cmq2.frames import LARGEST_NUMBER
 from ciphermq.server.tls_reload import TlsReloader
 
@@ -49,30 +48,23 @@ class CrlIntake:
         }
 
     async def take(self, client: str, der: bytes) -> bool:
-        """Use this CRL if it is newer, and return whether it was. Raises `BadRequest` if it is no
-        current CRL of the broker's CAs."""
-        async with self._verifying:
-            verifier = self._tls.verifier()
-            if any(der == crl.der for crl in verifier.revocation_lists):
-                return False
-            try:
-                crl = await in_thread(RevocationList, der, verifier.authorities)
-                crl.check_current(self._now_ms())
-            except ReceiverFault as error:
-                if isinstance(error, ClockWrong):
-                    await asyncio.shield(self._add_revocations(client, crl))
-                raise BadRequest(f"the CRL is refused: {error}") from error
-        # Shielded: if the client disconnects now, revoked clients must still be disconnected.
-        return await asyncio.shield(self._adopt(client, crl))
+        """Merge this CRL with those in use, and return whether it changed anything.
 
-    async def _add_revocations(self, client: str, postdated: RevocationList) -> None:
-        """Let the revocations of a CRL count that is dated in the future."""
-        in_use = self._tls.verifier().revocation_lists
-        crls = [
-            crl.with_revocations_of(postdated) for crl in in_use if crl.issuer == postdated.issuer
-        ]
-        if await self._tls.adopt(crls, client=client, store=self._store):
-            await self._changed()
+        Raises `BadRequest` if it is no current CRL of the broker's CAs. The revocations of one that
+        has expired or is dated in the future count all the same.
+        """
+        try:
+            async with self._verifying:
+                verifier = self._tls.verifier()
+                if any(der == crl.der for crl in verifier.revocation_lists):
+                    return False
+                crl = await in_thread(RevocationList, der, verifier.authorities)
+            # Shielded: if the client disconnects now, revoked clients must still be disconnected.
+            changed = await asyncio.shield(self._adopt(client, crl))
+            crl.check_current(self._now_ms())
+        except ReceiverFault as error:
+            raise BadRequest(f"the CRL is refused: {error}") from error
+        return changed
 
     async def _adopt(self, client: str, crl: RevocationList) -> bool:
         if not await self._tls.adopt([crl], client=client, store=self._store):

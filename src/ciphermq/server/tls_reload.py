@@ -25,26 +25,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from ciphermq._common import limits
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
 from ciphermq._common.clock import SteadyClock
 from ciphermq._common.telemetry import Counters, get_logger
-from ciphermq.crypto.pki import crl_file, dates, names, pem
+from ciphermq.crypto.pki import crl_file, crl_merge, dates, names
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.tls import ignore_dates
 from ciphermq.crypto.pki.verify import ChainVerifier
-from ciphermq.errors import (
-    CipherMQError,
-    ClockWrong,
-    IdentityError,
-    ReceiverFault,
-)
-from ciphermq.server.crl_cache import (
-    CRL_CACHE,
-    use_cached_crls,
-    use_postdated,
-    write_copy,
-    write_postdated,
-)
+from ciphermq.errors import CipherMQError, IdentityError
+from ciphermq.server.crl_cache import CRL_CACHE, use_cached_crls, write_copy, write_set_aside
 from ciphermq.server.reloader import Reloader, Stamp, stamp
 from ciphermq.server.settings import TlsSection
 from ciphermq.server.tls_state import (
@@ -99,12 +89,14 @@ class TlsReloader(Reloader):
         self._cache = cache
         self._copies = copies
         self._on_disk: tuple[RevocationList, ...] = ()
+        self._upcoming: list[RevocationList] = []
+        """Adopted CRLs whose date is minutes away. Each run of a CA's timer brings such a CRL
+        while the CA's clock is a little too far ahead, and the next run finds it valid."""
         self._cache_failure: str | None = None
         self._changing = asyncio.Lock()
         if cache is not None:
             state = state._replace(verifier=state.verifier.copy())
-            use_cached_crls(state.verifier, cache, copies)
-            use_postdated(state.verifier, cache, copies)
+            use_cached_crls(state.verifier, cache, copies, now_ms())
         self.current = self.previous = state
         self.counters = Counters("tls_reloads", "tls_reloads_failed", "clients_shut_out")
 
@@ -142,7 +134,7 @@ class TlsReloader(Reloader):
     async def adopt(
         self, crls: Iterable[RevocationList], *, client: str = "", store: Path | None = None
     ) -> bool:
-        """Use those of `crls` that are newer than the ones in use; return whether any were.
+        """Merge `crls` with the ones in use; return whether anything has changed.
 
         `client`: who sent them; empty: another server. `store`: the file that caches them, if there
         is none yet.
@@ -150,7 +142,11 @@ class TlsReloader(Reloader):
         async with self._changing:
             verifier = self.current.verifier
             of_files = verifier.copy() if self._of_files is verifier else self._of_files
-            if not verifier.use_newer(crls):
+            now_ms, crls = self._now_ms(), [*self._upcoming, *crls]
+            self._upcoming = crl_merge.without_redundant(
+                crl for crl in crls if 0 < crl.this_update_ms - now_ms <= limits.CLOCK_SKEW * 1000
+            )
+            if not verifier.merge(crls, now_ms):
                 return False
             self._of_files, self._cache = of_files, self._cache or store
         number = verifier.crl_number
@@ -184,8 +180,8 @@ class TlsReloader(Reloader):
             return state
         write_copy(self._copies, crls)
         try:
+            write_set_aside(self._cache, self._copies, crls)  # first: it may be the former one
             crl_file.write(self._cache, crls)
-            write_postdated(self._cache, self._copies, crls)
             self._on_disk = crls
             if state.in_context != crls and self._stamps() == stamps:
                 context = make_context(state.files, self._cache, self._tls_1_2)
@@ -212,7 +208,7 @@ class TlsReloader(Reloader):
         same = stamps == self._seen and not requested
         # Files that were refused are tried again: permissions, clock or disk may have been
         # repaired.
-        if same and self._refused is None and not self._is_behind_files():
+        if same and self._refused is None and not self._has_due_crl():
             return False
         self._seen = stamps
         try:
@@ -233,13 +229,10 @@ class TlsReloader(Reloader):
         self._log_reload(new)
         return True
 
-    def _is_behind_files(self) -> bool:
-        """Whether a CRL in `crl_path` is valid by now that was postdated at the server's start."""
-        in_use = {crl.issuer: crl.number for crl in self.current.verifier.revocation_lists}
-        return any(
-            crl.number > in_use.get(crl.issuer, crl.number) and not crl.is_postdated(self._now_ms())
-            for crl in self._of_files.revocation_lists
-        )
+    def _has_due_crl(self) -> bool:
+        """Whether the time has come for a CRL that is in `crl_path` or set aside."""
+        in_use = self.current.verifier.revocation_lists
+        return crl_merge.merge(in_use, self._of_files.revocation_lists, self._now_ms()) != in_use
 
     def _refuse(self, reason: str) -> None:
         self._refused = reason
@@ -251,49 +244,33 @@ class TlsReloader(Reloader):
         self._audit.note("new certificate files refused", reason=reason)
 
     async def _use_newer_crls(self) -> bool:
-        """Use newer CRLs of the present CAs; return whether there were any."""
+        """Merge the file's CRLs of the present CAs; return whether anything has changed."""
         verifier = self.current.verifier
-        newer = await asyncio.to_thread(self._newer_crls, verifier)
-        before = verifier.revocation_lists
-        for crl in newer:
-            if crl.is_postdated(self._now_ms()):
-                verifier.add_revocations(crl)
-                await asyncio.to_thread(self._keep_for_restart, before)
-            else:
-                verifier.use(crl)
-        if changed := verifier.revocation_lists is not before:
+        found = await asyncio.to_thread(self._crls_in_file, verifier)
+        changed = verifier.merge(found, self._now_ms())
+        await asyncio.to_thread(self._keep_for_restart, verifier, found)
+        if changed:
             number = verifier.crl_number
             _log.warning("the newer CRL is used anyway", number=number)
             self._audit.note("new revocation list", revocation_list=number)
         return changed
 
-    def _keep_for_restart(self, crls: Iterable[RevocationList]) -> None:
-        """Cache the valid CRLs, since `crl_path` has a postdated one in their place."""
-        if self._cache is None and self._renewed is not None:
-            with suppress(IdentityError):
-                crl_file.write(self._renewed.with_name(CRL_CACHE), crls)
-
-    def _newer_crls(self, verifier: ChainVerifier) -> list[RevocationList]:
-        """Return the CRLs in the file that `verifier` can use and doesn't use yet."""
+    def _crls_in_file(self, verifier: ChainVerifier) -> list[RevocationList]:
         path = self._files.crl_path
         try:
-            ders = pem.blocks("X509 CRL", path.read_bytes()) if path is not None else ()
-        except (OSError, IdentityError):
+            return crl_file.read(path, verifier.authorities) if path is not None else []
+        except IdentityError:
             return []  # this error was logged with the others
-        in_use = {crl.issuer: crl for crl in verifier.revocation_lists}
-        found = []
-        for der in ders:
-            try:
-                crl = RevocationList(der, verifier.authorities)
-                with suppress(ClockWrong):  # the revocations of a postdated CRL count
-                    crl.check_current(self._now_ms())
-            except ReceiverFault:
-                continue  # expired, or not signed by these CAs
-            before = in_use.get(crl.issuer)
-            if before is None or (crl.number >= before.number and crl.der != before.der):
-                in_use[crl.issuer] = crl
-                found.append(crl)
-        return found
+
+    def _keep_for_restart(self, verifier: ChainVerifier, in_file: Sequence[RevocationList]) -> None:
+        """Without a cache, store the CRLs in use if `crl_path` alone would not give them again."""
+        crls = verifier.revocation_lists
+        if self._cache is not None or self._renewed is None:
+            return
+        if any(crl.set_aside for crl in crls) or _waiting(in_file, verifier):
+            with suppress(IdentityError):
+                write_set_aside(cache := self._renewed.with_name(CRL_CACHE), (), crls)
+                crl_file.write(cache, crls)
 
     async def _changed_meanwhile(self, stamps: _Stamps) -> bool:
         """Whether the files were replaced while they were read; if so, schedule another check."""
@@ -306,18 +283,18 @@ class TlsReloader(Reloader):
     def _load(self, stamps: _Stamps) -> tuple[TlsState, ChainVerifier]:
         """Return the new state, and a verifier with only the CRLs of `crl_path`."""
         new = load(self._files, tls_1_2=self._tls_1_2, renewed=self._renewed)
-        of_files = new.verifier
-        if self._cache is not None:
-            # A file that is only behind other servers' CRLs must not hold up a new certificate.
-            new = new._replace(verifier=of_files.copy())
-            in_use = [crl.der for crl in self.current.verifier.revocation_lists]
-            new.verifier.use_newer(crl_file.signed_by(in_use, of_files.authorities))
-        new.check_dates(self._files.cert_path, self._now_ms())
+        of_files, now_ms = new.verifier, self._now_ms()
+        # A file that is only behind other servers' CRLs must not hold up a new certificate.
+        if self._cache is None:
+            new.check_dates(self._files.cert_path, now_ms)
+        new = new._replace(verifier=of_files.copy())
+        new.verifier.resume(self.current.verifier.revocation_lists, now_ms)
+        new.check_dates(self._files.cert_path, now_ms)
+        for crl in _waiting(of_files.revocation_lists, new.verifier):
+            crl.check_current(now_ms, skew=0)
         # An older CRL would accept clients again that were revoked since.
-        of_files.check_not_older(self._of_files)
-        for crl in self.current.verifier.revocation_lists:
-            if crl.postdated is not None:
-                new.verifier.add_revocations(crl.postdated)
+        of_files.check_not_older(self._of_files if self._cache else self.current.verifier)
+        self._keep_for_restart(new.verifier, of_files.revocation_lists)
         return self._with_crls_cached(new, stamps), of_files
 
     def _log_reload(self, new: TlsState) -> None:
@@ -337,3 +314,12 @@ class TlsReloader(Reloader):
         paths = (files.cert_path, files.key_path, files.ca_cert_path, files.crl_path)
         in_use = certificate_in_use(files, self._renewed)  # changes with the clock too
         return tuple(stamp(path) for path in (*paths, self._renewed, in_use))
+
+
+def _waiting(crls: Iterable[RevocationList], verifier: ChainVerifier) -> list[RevocationList]:
+    """Return those of `crls` that `verifier` has merged, and doesn't use because of their dates."""
+    return [
+        crl
+        for crl in crls
+        if crl.der != (own := verifier.crl_of(crl.issuer)).der and crl.number >= own.number
+    ]

@@ -2,12 +2,13 @@
 
 A service over ZeroMQ may wait for requests for weeks. If its CRL expires meanwhile, no client
 can connect, so no request would make it read the next CRL. So the context checks the file every
-few seconds while a service uses it, and when a session begins. It ignores older CRLs, and those
-not signed by one of its CAs.
+few seconds while a service uses it, and when a session begins. It ignores CRLs that none of its CAs
+has signed, and `crl_merge` decides about the others.
 """
 
 from __future__ import annotations
 
+import os
 import ssl
 import tempfile
 import time
@@ -19,7 +20,7 @@ from cryptography import x509
 
 from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
-from ciphermq.crypto.pki import crl_file, names, pem
+from ciphermq.crypto.pki import crl_merge, names, pem
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import CipherMQError, RevocationListStale
 
@@ -30,7 +31,7 @@ _log = get_logger("zmq")
 
 
 class _CheckedSession(ssl.SSLObject):
-    """Also refuses a peer on a CRL that is dated in the future, which OpenSSL passes over."""
+    """Also refuses a peer on a CRL that OpenSSL passes over: it chooses one CRL, by its dates."""
 
     def do_handshake(self) -> None:
         super().do_handshake()
@@ -48,23 +49,23 @@ class CrlReloadingContext(ssl.SSLContext):
     sslobject_class = _CheckedSession
 
     _path: Path
-    _postdated_path: Path | None
-    _postdated: list[RevocationList]
-    _postdated_seen: tuple[int, int, int]
+    _aside_path: Path | None
+    _in_files: dict[Path, tuple[tuple[int, int, int], list[RevocationList]]]
+    """Each file's stamp and CRLs when it was last read."""
     _authorities: Sequence[x509.Certificate]
-    _crls: dict[x509.Certificate, RevocationList]
-    _seen: tuple[int, int, int]
+    _crls: tuple[RevocationList, ...]
+    _loaded: set[bytes]
+    """The CRLs in use that OpenSSL has."""
     _next_look: float
     _next_warning: float
 
-    def follow(self, path: Path, authority: Path, postdated: Path | None = None) -> None:
+    def follow(self, path: Path, authority: Path, set_aside: Path | None = None) -> None:
         """Load newer CRLs from `path`, of the CAs in `authority`. The caller has read both
         files already, and logged warnings."""
         self._path = path
         self._authorities = x509.load_pem_x509_certificates(authority.read_bytes())
-        self._crls = {}
-        self._postdated_path, self._postdated = postdated, []
-        self._seen = self._postdated_seen = (0, 0, 0)
+        self._aside_path, self._in_files = set_aside, {}
+        self._crls, self._loaded = (), set()
         self._next_warning = time.monotonic() + limits.DAY
         self.look()
 
@@ -83,21 +84,23 @@ class CrlReloadingContext(ssl.SSLContext):
         """Load new CRLs from the file; once a day, warn of those that expire soon."""
         now = time.monotonic()
         self._next_look = now + limits.TRUST_POLL
+        found = self._read(self._path)
+        # The first CRLs are in use whatever their dates, since the caller has loaded them.
+        used = self._crls or found
+        if self._aside_path is not None and os.path.exists(self._aside_path):  # noqa: PTH110
+            found = found + self._read(self._aside_path)
+        self._crls = crl_merge.merge(used, found, clock.now_ms())
         try:
-            before, self._seen = self._seen, _stamp(self._path)
-            if self._seen != before:
-                self._take(self._path.read_bytes())
-        except (OSError, CipherMQError) as error:
+            self._load()
+        except OSError as error:
             _log.warning(f"{self._path} was not loaded, and the old CRL stays in use: {error}")
-        self._read_postdated()
         if now >= self._next_warning:
             self._next_warning = now + limits.DAY
             self._warn()
 
     def is_revoked(self, peer: bytes) -> bool:
-        """Whether a CRL that is dated in the future, or was when it came, lists this peer."""
-        crls = [crl for crl in self._crls.values() if crl.is_postdated(clock.now_ms())]
-        if not (crls := crls + self._postdated):
+        """Whether a CRL whose revocations count lists this peer."""
+        if not (crls := [crl for crl in self._crls if crl.serials]):
             return False
         try:
             certificate = names.load(peer)
@@ -108,38 +111,42 @@ class CrlReloadingContext(ssl.SSLContext):
             for crl in crls
         )
 
-    def _read_postdated(self) -> None:
-        path = self._postdated_path
+    def _read(self, path: Path) -> list[RevocationList]:
+        """Return the file's CRLs, which are parsed only when it has changed."""
+        seen, crls = self._in_files.get(path, (None, []))
         try:
-            if path is not None and path.exists() and (now := _stamp(path)) != self._postdated_seen:
-                self._postdated_seen = now
-                self._postdated += crl_file.read(path, self._authorities)
+            if (stamp := _stamp(path)) != seen:
+                self._in_files[path] = stamp, crls  # a damaged file is reported once
+                crls = self._parse(path)
+                self._in_files[path] = stamp, crls
         except (OSError, CipherMQError) as error:
-            _log.warning(f"{path} was not loaded: {error}")
+            _log.warning(f"{path} was not loaded, and the old CRL stays in use: {error}")
+        return crls
 
-    def _take(self, text: bytes) -> None:
-        fresh = []
-        for der in pem.blocks("X509 CRL", text):
+    def _parse(self, path: Path) -> list[RevocationList]:
+        found = []
+        for der in pem.blocks("X509 CRL", path.read_bytes()):
             try:
-                new = RevocationList(der, self._authorities)
+                found.append(RevocationList(der, self._authorities))
             except RevocationListStale as error:
-                _log.warning(f"a CRL in {self._path} will not be replaced automatically: {error}")
-                continue
-            old = self._crls.get(new.issuer)
-            if old is None or new.number > old.number:
-                self._crls[new.issuer] = new
-                fresh.append(pem.block("X509 CRL", der))
-        if fresh:
+                _log.warning(f"a CRL in {path} will not be replaced automatically: {error}")
+        return found
+
+    def _load(self) -> None:
+        """Give OpenSSL the CRLs in use that it lacks."""
+        in_use = {crl.der for crl in self._crls}
+        if fresh := in_use - self._loaded:
             # Not the file itself: OpenSSL would trust a certificate in it. OpenSSL uses the newer
             # of two valid CRLs, so the old one may stay loaded.
             with tempfile.NamedTemporaryFile() as copy:
-                copy.write(b"".join(fresh))
+                copy.write(b"".join(pem.block("X509 CRL", der) for der in fresh))
                 copy.flush()
                 self.load_verify_locations(cafile=copy.name)
+            self._loaded = in_use
 
     def _warn(self) -> None:
         now_ms = clock.now_ms()
-        for crl in self._crls.values():
+        for crl in self._crls:
             if (said := crl.warning(now_ms)) is not None:
                 _log.warning(f"{said}. With an expired CRL no client can connect")
 
@@ -150,12 +157,12 @@ def _stamp(path: Path) -> tuple[int, int, int]:
 
 
 def follow_crls(
-    context: ssl.SSLContext, path: Path, authority: Path, postdated: Path | None = None
+    context: ssl.SSLContext, path: Path, authority: Path, set_aside: Path | None = None
 ) -> None:
     """Have `context`, which has read the CRLs in `path`, load newer ones from there.
 
-    `postdated`: a file that may appear, with CRLs of which only the revocations count.
+    `set_aside`: a file that may appear, with the CRLs that an identity has set aside.
     """
     context.__class__ = CrlReloadingContext
     assert isinstance(context, CrlReloadingContext)  # noqa: S101 - for the type checker
-    context.follow(path, authority, postdated)
+    context.follow(path, authority, set_aside)

@@ -259,8 +259,6 @@ def test_an_older_crl_does_not_replace_a_newer_one() -> None:
     judge.use_crl(odd.crl(ISSUER, number=5))
     with pytest.raises(RevocationListStale, match=r"CRL 4 .* 5"):
         judge.use_crl(odd.crl(ISSUER, number=4))
-    with pytest.raises(RevocationListStale, match=r"CRL 6 .* 9"):
-        judge.use_crl(odd.crl(ISSUER, number=6), lowest=9)
     assert judge.crl_number == 5
 
 

@@ -8,19 +8,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from ciphermq._common.clock import from_source, now_ms
+from ciphermq._common.clock import from_source
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.identity.identity import Identity
-from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import (
     CipherMQError,
-    ClockWrong,
     IdentityError,
     NotFound,
     ReceiverFault,
@@ -105,7 +102,7 @@ class CrlUpdates:
         """Give the broker each CRL that is newer than its HELLO said, as after a restore."""
         offered = connection.hello.takes_crls
         in_use = self._identity.verifier.revocation_lists
-        for crl in [*in_use, *(each.postdated for each in in_use if each.postdated)]:
+        for crl in [part for each in in_use for part in each.parts]:
             if crl.number <= offered.get(crl.issuer_id, crl.number):
                 continue
             try:
@@ -155,18 +152,13 @@ class CrlUpdates:
         )
 
     async def install_forwarded(self, der: bytes) -> None:
-        """Install a CRL that another client has forwarded, if it is newer and valid."""
+        """Install a CRL that another client has forwarded, if it is newer."""
         verifier = self._identity.verifier
         if any(der == crl.der for crl in verifier.revocation_lists):
             return
 
-        def install() -> bool:
-            with suppress(ClockWrong):  # the revocations of a postdated CRL count
-                RevocationList(der, verifier.authorities).check_current(now_ms())
-            return self._identity.install_crl(der)
-
         try:
-            if await self._update(install):
+            if await self._update(partial(self._identity.install_crl, der)):
                 _log.info(
                     "installed a CRL that came with a message",
                     client=self._identity.name,

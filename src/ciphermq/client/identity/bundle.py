@@ -27,7 +27,7 @@ from ciphermq.client.identity.directory import POSTDATED_CRL, IdentityDirectory
 from ciphermq.client.identity.group_files import GROUP_SUFFIX, GroupFiles
 from ciphermq.crypto.keystore import formats, passphrase
 from ciphermq.crypto.keystore.armour import armour, label_of, strip_armour
-from ciphermq.crypto.pki import crl_file, pem
+from ciphermq.crypto.pki import crl_file, crl_merge, pem
 from ciphermq.errors import IdentityError, PassphraseError
 from ciphermq.protocol import ids
 
@@ -103,13 +103,13 @@ def collect(directory: Path) -> dict[str, bytes]:
     parts = where.between_swaps(lambda: _of_mount(where)) if where.mounted else _parts(directory)
     # Earlier releases refuse this part, so an export has it only while it revokes something more.
     parts.pop(POSTDATED_CRL, None)
-    if postdated := [
+    aside = where.set_aside_crls()
+    if counting := [
         pem.block("X509 CRL", crl.der)
-        for crl in where.postdated_crls()
-        for valid in crl_file.signed_by(where.crls(), [crl.issuer])
-        if valid.with_revocations_of(crl) is not valid
+        for in_use in crl_file.signed_by(where.crls(), [each.issuer for each in aside])
+        for crl in crl_merge.revoking_more(in_use, aside)
     ]:
-        parts[POSTDATED_CRL] = b"".join(dict.fromkeys(postdated))
+        parts[POSTDATED_CRL] = b"".join(counting)
     return parts
 
 

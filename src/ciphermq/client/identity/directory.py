@@ -6,7 +6,7 @@ directory has the same layout, and holds only what has changed::
 
     identity.toml, ca.crt, key.pem, key.pass    only the mount's count
     cert.pem, tls-cert.pem      the newer one; the state's only for the mount's key, name and CAs
-    crl.pem                     the highest number of each of the mount's CAs
+    crl.pem                     both, merged, for each of the mount's CAs
     trust.json                  both; where they have different pins, the mount's
     sealing/, groups/           both
 
@@ -31,7 +31,7 @@ from ciphermq._common import clock, disk, limits, textfile
 from ciphermq.client.identity import files
 from ciphermq.client.identity.mounted_trust import MountedTrust
 from ciphermq.client.identity.trust import TrustFile
-from ciphermq.crypto.pki import certificate_file, crl_file, dates, names, pem
+from ciphermq.crypto.pki import certificate_file, crl_file, crl_merge, dates, names, pem
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
@@ -53,6 +53,7 @@ _GENERATION: Final = "..data"
 """Kubernetes' symbolic link to the present files of a volume. Each file is a link through it."""
 _MEMORY_FILES: Final = Path("/proc/self/fd")
 POSTDATED_CRL: Final = "postdated-crl.pem"
+"""The file of the CRLs that are set aside, mostly for a date in the future."""
 _FETCHED_CRL: Final = "this identity fetches the broker's when it next connects"
 _NEXT_CRL: Final = (
     "the broker sends the next one, after `ciphermq ca crl` has made it on the CA's machine"
@@ -242,51 +243,42 @@ class IdentityDirectory:
     # --- CRLs ---------------------------------------------------------------------------------
 
     def crls(self) -> tuple[bytes, ...]:
-        """The newest stored CRL of each CA, DER."""
-        own, stored = files.read_crls(self.path), self._crls_of_state()
-        if not stored or stored == own:
-            return own
-        authorities = self._authorities()
-        newest: dict[x509.Certificate, RevocationList] = {}
-        for der in (*own, *stored):
-            try:
-                crl = RevocationList(der, authorities)
-            except RevocationListStale:
-                if der in own:
-                    return own  # whoever uses it reports its fault
-                continue
-            first = newest.setdefault(crl.issuer, crl)
-            # Only the mount's CRL yields for its date. The state's has been in use, and a clock
-            # that is set back must not replace it with an older one.
-            yields = first.is_postdated(clock.now_ms()) and not crl.is_postdated(clock.now_ms())
-            if crl.number > first.number or yields:
-                newest[crl.issuer] = crl
-        return tuple(crl.der for crl in newest.values())
+        """The stored CRL to use of each CA, DER."""
+        own = files.read_crls(self.path)
+        return tuple(crl.der for crl in self._merged_with_state(own)) or own
 
-    def postdated_crls(self) -> list[RevocationList]:
-        """The CRLs that were set aside for a date in the future. Their revocations count."""
+    def _merged_with_state(self, own: tuple[bytes, ...]) -> tuple[RevocationList, ...]:
+        """A mount's CRLs `own`, merged with the state's; none where `own` alone count."""
+        stored = self._crls_of_state()
+        if not stored or stored == own:
+            return ()
+        authorities = self._authorities()
+        mounted = crl_file.signed_by(own, authorities)
+        if len(mounted) < len(own):
+            return ()  # whoever uses them reports the fault
+        return crl_merge.merge(crl_file.signed_by(stored, authorities), mounted, clock.now_ms())
+
+    def set_aside_crls(self) -> list[RevocationList]:
+        """The stored CRLs that are set aside. Some may be older than those in use by now."""
         found = []
         for path in dict.fromkeys((self.path / POSTDATED_CRL, self.state / POSTDATED_CRL)):
             found += crl_file.read(path, self._authorities()) if path.exists() else []
         if self.mounted:
-            mounted = crl_file.signed_by(files.read_crls(self.path), self._authorities())
-            found += [crl for crl in mounted if crl.is_postdated(clock.now_ms())]
+            merged = self._merged_with_state(files.read_crls(self.path))
+            found += [each for crl in merged for each in crl.set_aside]
         return found
-
-    def store_postdated_crl(self, crl: RevocationList) -> None:
-        """Store a verified CRL for its revocations alone. Raises as `locked` does."""
-        with self.locked():
-            _set_aside(self.state, crl, self._authorities())
 
     def store_due_crls(self) -> None:
         """Put the CRLs that were set aside into use once their date has come.
 
         The clock may have been behind when one came, and no broker may ever send it again.
         """
-        for crl in self.postdated_crls():
-            if not crl.is_postdated(clock.now_ms()) and all(
-                each.number < crl.number for each in crl_file.signed_by(self.crls(), [crl.issuer])
-            ):
+        if not (aside := self.set_aside_crls()):
+            return
+        stored = self.crls()
+        used = crl_file.signed_by(stored, self._authorities())
+        for crl in crl_merge.merge(used, aside, clock.now_ms()):
+            if crl.der not in stored:
                 with suppress(IdentityError, StoreError, RevocationListStale):
                     self.store_crl(crl)
 
@@ -297,7 +289,7 @@ class IdentityDirectory:
         return ()
 
     def store_crl(self, crl: RevocationList) -> None:
-        """Store a verified CRL.
+        """Store a verified CRL that is in use.
 
         Raises `RevocationListStale` if it is older than one seen before, and as `locked` does.
         """
@@ -312,6 +304,8 @@ class IdentityDirectory:
         """
         if self.mounted and self.crls() != self._crls_of_state():
             with suppress(IdentityError), self.locked():
+                for crl in self._merged_with_state(files.read_crls(self.path)):
+                    _set_aside(self.state, crl.set_aside)
                 text = _crl_text(self.crls())
                 disk.write_file(self.state / files.CRL, text, mode=disk.PUBLIC, replace=True)
 
@@ -420,36 +414,50 @@ class IdentityDirectory:
 
 
 def store_crl(path: Path, crl: RevocationList, trust: TrustFile | None = None) -> bool:
-    """Put a verified CRL into the directory `path`, whose lock the caller holds.
+    """Put a verified CRL that is in use, or the CA's newest, into the directory `path`, whose lock
+    the caller holds.
 
-    Returns False, and stores nothing, if a newer CRL is there. Raises `RevocationListStale` if it
-    is older than one that `trust` has seen, by default the trust file in `path`.
+    Returns False if a newer CRL stays there. Raises `RevocationListStale` if `crl` is older than
+    one that `trust` has seen, by default the trust file in `path`.
     """
-    trust = trust or TrustFile(path / files.TRUST)
-    trust.check_crl(crl)
-    # The trust file doesn't know a CRL that was copied here by hand and not loaded yet.
-    if files.has_newer_crl(path, crl):
-        return False
-    # In this order: with the number alone, every later start would refuse the CRL on disk as
-    # rolled back. A start notes a missing number.
-    files.write_crls(path, crl)
-    trust.note_crl(crl)
-    return True
+    return _store(path, crl, trust or TrustFile(path / files.TRUST), [crl], clock.now_ms())
 
 
 def import_crl(path: Path, crl: RevocationList, now_ms: int) -> None:
-    """Like `store_crl`, but a CRL that is dated in the future displaces no valid one."""
-    stored = crl_file.signed_by(files.read_crls(path), [crl.issuer])
-    if crl.is_postdated(now_ms) and any(not each.is_postdated(now_ms) for each in stored):
-        _set_aside(path, crl, [names.load(der) for der in files.read_ca_certificates(path)])
-    else:
-        store_crl(path, crl)
+    """Like `store_crl`, for a CRL that has just arrived: it may be set aside for its dates."""
+    _store(path, crl, TrustFile(path / files.TRUST), [], now_ms)
 
 
-def _set_aside(path: Path, crl: RevocationList, authorities: Sequence[x509.Certificate]) -> None:
-    found = [*crl_file.read(path / POSTDATED_CRL, authorities), crl]
-    newest = {each.issuer: each for each in sorted(found, key=lambda each: each.number)}
-    crl_file.write(path / POSTDATED_CRL, newest.values())
+def _store(
+    path: Path, crl: RevocationList, trust: TrustFile, used: list[RevocationList], now_ms: int
+) -> bool:
+    trust.check_crl(crl.latest)
+    lowest = trust.lowest_crl_number(crl.issuer_sha256)
+    # The trust file doesn't know a CRL that was copied here by hand and not loaded yet.
+    stored = files.crls_of(path, crl.issuer)
+    known = [each for each in (*stored, *crl.parts) if each.number >= lowest]
+    (merged,) = crl_merge.merge((each for each in used if each.number >= lowest), known, now_ms)
+    # A later CRL that revokes nothing more is kept for its date.
+    _set_aside(path, [*merged.set_aside, *(each for each in known if each.number > merged.number)])
+    if merged.der != crl.der and any(merged.der == each.der for each in stored):
+        return False
+    # In this order: with the number alone, every later start would refuse the CRL on disk as
+    # rolled back. A start notes a missing number.
+    files.write_crls(path, merged)
+    trust.note_crl(merged)
+    return True
+
+
+def _set_aside(path: Path, crls: Sequence[RevocationList]) -> None:
+    """Add CRLs of one CA to those that are set aside in the directory `path`."""
+    if not crls:
+        return
+    ders = files.read_crls(path, POSTDATED_CRL)
+    own = crl_file.signed_by(ders, [crls[0].issuer])
+    others = [der for der in ders if all(der != each.der for each in own)]
+    kept = (*others, *(each.der for each in crl_merge.without_redundant([*own, *crls])))
+    if kept != ders:
+        disk.write_file(path / POSTDATED_CRL, _crl_text(kept), mode=disk.PUBLIC, replace=True)
 
 
 def _is_mount(path: Path) -> bool:

@@ -31,7 +31,7 @@ from typing import Any, Final
 import msgspec
 from cryptography import x509
 
-from ciphermq._common import clock, disk, limits, textfile
+from ciphermq._common import disk, limits, textfile
 from ciphermq.client.identity import settings_text
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
 from ciphermq.crypto.keystore.pkcs11.pin import PROMPT, check_source
@@ -407,26 +407,20 @@ def read_ca_certificates(directory: Path) -> tuple[bytes, ...]:
     return found
 
 
-def read_crls(directory: Path) -> tuple[bytes, ...]:
-    """The CRLs in ``crl.pem``, DER; none when the file is missing."""
-    path = directory / CRL
+def read_crls(directory: Path, name: str = CRL) -> tuple[bytes, ...]:
+    """The CRLs in ``crl.pem``, or in the file `name`, DER; none when the file is missing."""
+    path = directory / name
     try:
         return pem.blocks("X509 CRL", path.read_bytes()) if path.exists() else ()
     except OSError as error:
         raise IdentityError(f"{path} can't be read: {error.strerror}") from error
 
 
-def has_newer_crl(directory: Path, crl: RevocationList) -> bool:
-    """Whether ``crl.pem`` has a later CRL of that CA, whose revocations `crl` could undo.
-
-    A damaged file doesn't count, nor does a CRL that is dated in the future.
-    """
+def crls_of(directory: Path, authority: x509.Certificate) -> list[RevocationList]:
+    """That CA's CRLs in ``crl.pem``; none if the file is damaged."""
     with suppress(IdentityError):
-        return any(
-            each.number > crl.number and not each.is_postdated(clock.now_ms())
-            for each in crl_file.signed_by(read_crls(directory), [crl.issuer])
-        )
-    return False
+        return crl_file.signed_by(read_crls(directory), [authority])
+    return []
 
 
 def write_crls(directory: Path, new: RevocationList) -> None:

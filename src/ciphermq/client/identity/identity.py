@@ -234,11 +234,19 @@ class Identity:
 
     def _new_verifier(self, authorities: tuple[bytes, ...]) -> ChainVerifier:
         verifier = ChainVerifier(authorities, dedicated=self.settings.dedicated_issuer)
-        for der in self.crl_ders:
+        for der in (stored := self.crl_ders):
             self.trust.note_crl(verifier.use_crl(der))
-        for crl in self.directory.postdated_crls():
-            verifier.add_revocations(crl)
+        self._merge_set_aside(verifier, (authorities, set(stored)))
         return verifier
+
+    def _merge_set_aside(
+        self, verifier: ChainVerifier, on_disk: tuple[tuple[bytes, ...], set[bytes]]
+    ) -> bool:
+        """Merge the stored CRLs that are set aside; return whether anything has changed."""
+        changed = verifier.merge(self.directory.set_aside_crls(), clock.now_ms())
+        if changed and {crl.der for crl in verifier.revocation_lists} != on_disk[1]:
+            self._outdated = on_disk  # one is due, and could not be stored
+        return changed
 
     def _whom_it_believes(self) -> tuple[tuple[bytes, ...], set[bytes]]:
         """The CAs and CRLs on disk."""
@@ -278,18 +286,17 @@ class Identity:
         self.directory.copy_mounted_crls()
         self.directory.store_due_crls()
         lists = {crl.der for crl in self.verifier.revocation_lists}
-        if self._whom_it_believes() not in ((self.ca_ders, lists), self._outdated):
+        if (on_disk := self._whom_it_believes()) not in ((self.ca_ders, lists), self._outdated):
             # A process that installs a CRL writes and uses it under this lock.
             with self.directory.locked_for_reading():
-                authorities, _ = self._whom_it_believes()
+                authorities, _ = on_disk = self._whom_it_believes()
                 verifier = self._new_verifier(authorities)
-                verifier.use_newer(self.verifier.revocation_lists)  # those that were not stored
+                # Some of those in use may not have been stored.
+                verifier.merge((), clock.now_ms(), used=self.verifier.revocation_lists)
                 self.verifier = verifier
                 self.ca_ders = authorities
             renewed = True
-        for crl in self.directory.postdated_crls():
-            renewed |= self.verifier.add_revocations(crl)
-        return renewed
+        return self._merge_set_aside(self.verifier, on_disk) or renewed
 
     def check(self, now_ms: int) -> int:
         """Check that this identity's certificate is valid.
@@ -386,10 +393,10 @@ class Identity:
         def make() -> ssl.SSLContext:
             # With a full disk, the stored CRL expires while a newer one is in use.
             crls = self.verifier.revocation_lists
-            differs = self._outdated or any(crl.postdated for crl in crls)
-            # OpenSSL can't join two CRLs. With the postdated one it refuses every server, and
-            # without it would accept a revoked one.
-            unstored = [(crl.postdated or crl).der for crl in crls] if differs else None
+            differs = self._outdated or any(crl.set_aside for crl in crls)
+            # OpenSSL can't join two CRLs. With a later one that is not valid it refuses every
+            # server, and without it would accept a revoked one.
+            unstored = [crl.latest.der for crl in crls] if differs else None
             with self.directory.crl_file(unstored) as revocations:
                 return tls.client_context(
                     certificate=self.directory.certificate_file(certificate),
@@ -529,7 +536,10 @@ class Identity:
             self.trust.trust(client, self._key_sha256, now_ms)
 
     def install_crl(self, der: bytes) -> bool:
-        """Use and store a newer CRL. If it is dated in the future, only its revocations count.
+        """Use and store a newer CRL.
+
+        A CRL that has expired, or is dated in the future, displaces no valid one: only its
+        revocations count. Of two CRLs with the same number, the revocations of both count.
 
         Args:
             der: The CRL, in DER.
@@ -542,25 +552,24 @@ class Identity:
             OSError: It can't be stored. It is in use all the same.
             StoreError: The trust file can't be used. It is in use all the same.
         """
-        crl = RevocationList(der, self.verifier.authorities)
-        now_ms, crls = clock.now_ms(), self.verifier.revocation_lists
-        if crl.is_postdated(now_ms) and any(
-            each.issuer == crl.issuer and each.number < crl.number and not each.is_postdated(now_ms)
-            for each in crls
-        ):
-            if revokes := self.verifier.add_revocations(crl):
-                self.directory.store_postdated_crl(crl)
-            return revokes
+        verifier = self.verifier
+        crl = RevocationList(der, verifier.authorities)
         # In use before it is stored: a revocation must hold even if another process has stored the
         # CRL already, or the disk is full.
-        newer = self.verifier.use_newer([crl])
+        newer = verifier.merge([crl], clock.now_ms())
         if der in self.crl_ders:
             return newer
+        verifier.check_number(crl)
+        merged = verifier.crl_of(crl.issuer)
+        if not newer and der != merged.der:
+            aside = (each.der for each in self.directory.set_aside_crls())
+            if der not in merged.ders or der in aside:
+                return False
         if newer:
             self._outdated = self._whom_it_believes()
         with self.directory.locked():
-            self.verifier.use_crl(der, lowest=crl.number)
-            stored = store_crl(self.state, crl, self.trust)
+            self.verifier.merge((), clock.now_ms(), used=[merged])  # `refresh` may have replaced it
+            stored = store_crl(self.state, merged, self.trust)
         self._outdated = None
         return newer or stored
 

@@ -11,7 +11,7 @@ from cryptography import x509
 
 from ciphermq._common.clock import now_ms
 from ciphermq.client.identity import files
-from ciphermq.crypto.pki import certificate_file, crl_file, dates, renewing
+from ciphermq.crypto.pki import certificate_file, crl_merge, dates, renewing
 from ciphermq.crypto.pki.authority import CaDirectory
 from ciphermq.crypto.pki.renewal_request import is_later
 
@@ -51,9 +51,12 @@ def update(directory: Path, authority: CaDirectory, *, doubts_clock: bool = Fals
                 # or a broker could have an older certificate brought back by agreeing with ours.
                 written += certificate_file.set_former(path, newest)
         stored = files.read_crls(directory) if found else ()
-        before = crl_file.signed_by(stored, [authority.certificate]) if doubts_clock else ()
-        is_new = found and crl.der not in stored and not files.has_newer_crl(directory, crl)
-        if is_new and all(crl.serials - each.serials for each in before):
+        before = files.crls_of(directory, authority.certificate)
+        # A mount gets one CRL, so the CA's must be all that a client would use.
+        is_new = (
+            found and crl.der not in stored and crl_merge.merge([crl], before, now_ms()) == (crl,)
+        )
+        if is_new and not (doubts_clock and any(crl.serials <= each.serials for each in before)):
             files.write_crls(directory, crl)
             written.append(directory / files.CRL)
     return written

@@ -66,30 +66,56 @@ class RevocationList:
         self.this_update_ms = dates.to_ms(this_update)
         self.next_update_ms = dates.to_ms(next_update)
 
-        self.postdated: RevocationList | None = None
-        """A later CRL that is dated in the future, and whose revocations are among `serials`."""
+        self.set_aside: tuple[RevocationList, ...] = ()
+        """Other CRLs of this CA whose revocations are among `serials`; see `crl_merge`."""
+        self._alone: RevocationList | None = None
+
+    @property
+    def parts(self) -> tuple[RevocationList, ...]:
+        """This CRL as its CA signed it, and those that are set aside."""
+        return (self._alone or self, *self.set_aside)
+
+    @property
+    def postdated(self) -> bool:
+        """Whether any CRL is set aside."""
+        return bool(self.set_aside)
+
+    @property
+    def ders(self) -> list[bytes]:
+        """The DER of each of `parts`."""
+        return [part.der for part in self.parts]
+
+    @property
+    def latest(self) -> RevocationList:
+        """The one of `parts` with the highest number."""
+        return max(self.parts, key=lambda part: part.number)
+
+    def joined(self, set_aside: Sequence[RevocationList]) -> RevocationList:
+        """This CRL, with the revocations of `set_aside` too. Only `crl_merge` calls this."""
+        if not set_aside:
+            return self
+        both = copy(self)
+        both.serials = self.serials.union(*(crl.serials for crl in set_aside))
+        both.set_aside, both._alone = tuple(set_aside), self  # noqa: SLF001
+        return both
 
     def is_postdated(self, now_ms: int) -> bool:
         """Whether its date is in the future. TLS allows no clock skew, so neither does this."""
         return now_ms < self.this_update_ms
 
-    def with_revocations_of(self, postdated: RevocationList) -> RevocationList:
-        """This CRL, for which the revocations of a later one count too."""
-        if postdated.number <= self.number or postdated.serials <= self.serials:
-            return self
-        both = copy(self)
-        both.serials, both.postdated = self.serials | postdated.serials, postdated
-        return both
+    def has_expired(self, now_ms: int) -> bool:
+        """Whether the date of its next update has passed."""
+        return now_ms > self.next_update_ms
 
-    def check_current(self, now_ms: int) -> None:
-        """Raise `RevocationListStale` if the CRL has expired, `ClockWrong` if its date is in the
-        future."""
+    def check_current(self, now_ms: int, *, skew: int = limits.CLOCK_SKEW) -> None:
+        """Raise `RevocationListStale` if the CRL has expired, `ClockWrong` if its date is more than
+        `skew` seconds in the future."""
         if now_ms > self.next_update_ms:
             then = _RENEWAL if self.grace_days is None else TIMER_STOPPED
             raise RevocationListStale(
                 f"CRL {self.number} expired on {dates.to_text(self.next_update_ms)}: {then}"
             )
-        if now_ms < self.this_update_ms - limits.CLOCK_SKEW * 1000:
+        if now_ms < self.this_update_ms - skew * 1000:
             raise ClockWrong(
                 f"CRL {self.number} is of {dates.to_text(self.this_update_ms)}, but "
                 f"this machine's clock says {dates.to_text(now_ms)}: set the clock. If it is "

@@ -11,7 +11,7 @@ each would need a CRL of its own.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from hashlib import sha256
@@ -24,7 +24,7 @@ from cryptography.x509 import verification
 
 from ciphermq._common import limits
 from ciphermq.crypto.keystore import signatures
-from ciphermq.crypto.pki import dates, names, profiles
+from ciphermq.crypto.pki import crl_file, crl_merge, dates, names, profiles
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import (
     CertificateError,
@@ -40,6 +40,8 @@ MAX_SIGNERS: Final = 1024
 
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
+
+_Crls = tuple[RevocationList, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +153,7 @@ class ChainVerifier:
             ):
                 raise CertificateError(
                     f"the certificate (serial {names.format_serial(serial)}) has been revoked, "
-                    f"says CRL {(crl.postdated or crl).number}"
+                    f"says CRL {crl.latest.number}"
                 )
 
     def check_issued_here(self, certificate: x509.Certificate) -> None:
@@ -162,65 +164,73 @@ class ChainVerifier:
                 "trusted here any more"
             )
 
-    def use_crl(self, der: bytes, *, lowest: int = 0) -> RevocationList:
-        """Use this CRL from now on.
+    def use_crl(self, der: bytes) -> RevocationList:
+        """Use this CRL from now on, whatever its dates: it has been in use, or is the only one.
 
-        Raises `RevocationListStale` when none of the CAs has signed it, or when its number is below
-        `lowest` or that of the CRL in use: an older CRL lacks the latest revocations.
+        Raises `RevocationListStale` when none of the CAs has signed it, or as `check_number` does.
         """
         new = RevocationList(der, self.authorities)
-        self.use(new, lowest=lowest)
+        self.use(new)
         return new
 
-    def use(self, new: RevocationList, *, lowest: int = 0) -> None:
-        """Like `use_crl`, with a CRL that was parsed before with the same CAs: parsing a long one
-        would block an event loop for too long."""
-        old = self._crls.get(new.issuer)
-        highest = max(lowest, old.number if old else 0)
-        if new.number < highest:
-            raise _older(new.number, highest)
-        if old is not None and old.postdated is not None:
-            new = new.with_revocations_of(old.postdated)
-        self._put(new)
+    def use(self, new: RevocationList) -> None:
+        """Like `use_crl`, with a CRL that was parsed before with the same CAs."""
+        self.check_number(new)
+        self.merge((), new.this_update_ms, used=[new])
 
-    def add_revocations(self, postdated: RevocationList) -> bool:
-        """Let the revocations of a CRL count that is dated in the future, while the CRL in use
-        stays. Return whether any of them is new."""
-        old = self._crls.get(postdated.issuer)
-        if old is None or (new := old.with_revocations_of(postdated)) is old:
-            return False
-        self._put(new)
-        return True
+    def check_number(self, crl: RevocationList) -> None:
+        """Raise `RevocationListStale` if the CRL in use has a higher number than `crl`."""
+        if (old := self._crls.get(crl.issuer)) is not None and crl.number < old.number:
+            raise _older(crl.number, old.number)
 
-    def fall_back(self, earlier: RevocationList, now_ms: int) -> None:
-        """Use `earlier` if the CRL in use is dated in the future, and keep all revocations."""
-        old = self._crls.get(earlier.issuer)
-        if old is not None and old.is_postdated(now_ms) and not earlier.is_postdated(now_ms):
-            self._put(earlier.with_revocations_of(old))
+    def crl_of(self, authority: x509.Certificate) -> RevocationList:
+        """The CRL in use of a CA that has one."""
+        return self._crls[authority]
 
-    def _put(self, new: RevocationList) -> None:
-        self._crls[new.issuer] = new
-        self.revocation_lists = tuple(self._crls.values())
+    def merge(
+        self, arrived: Iterable[RevocationList], now_ms: int, *, used: Iterable[RevocationList] = ()
+    ) -> bool:
+        """Merge CRLs that have `arrived`, and others that have been `used`, into those in use.
+        Return whether anything has changed. CRLs of other CAs are ignored."""
+        new, (old, aside) = [part for each in self._own(arrived) for part in each], self._own(used)
+        return self._update(lambda own: crl_merge.merge([*own, *old], [*aside, *new], now_ms))
 
-    def use_newer(self, crls: Iterable[RevocationList]) -> bool:
-        """Use those of `crls` that these CAs have issued and have a higher number than the one in
-        use; return whether there were any.
-        """
-        before = self.revocation_lists
-        for new in crls:
-            old = self._crls.get(new.issuer)
-            if new.issuer in self.authorities and (old is None or new.number > old.number):
-                self.use(new)
-            elif new.postdated is not None:
-                self.add_revocations(new.postdated)
-        return self.revocation_lists is not before
+    def resume(self, used: Iterable[RevocationList], now_ms: int) -> None:
+        """Go on from CRLs that have been `used`, and treat this verifier's as just arrived."""
+        old, aside = self._own(used)
+        self._update(lambda own: crl_merge.merge(old, [*aside, *own], now_ms))
+
+    def _own(
+        self, crls: Iterable[RevocationList]
+    ) -> tuple[list[RevocationList], list[RevocationList]]:
+        """Return the CRLs that these CAs have signed, and those set aside with them."""
+        found, aside = [], []
+        for crl in crls:
+            if crl.issuer in self.authorities:
+                found.append(crl)
+            else:  # a CA's certificate may have been issued again, with the same key
+                found += crl_file.signed_by([crl.der], self.authorities)
+                aside += crl_file.signed_by(crl.ders[1:], self.authorities)
+        return found, aside
+
+    def _update(self, change: Callable[[_Crls], _Crls]) -> bool:
+        while True:
+            before, crls = self.revocation_lists, dict(self._crls)
+            for crl in change(before):
+                if crl.issuer not in crls or crls[crl.issuer].ders != crl.ders:
+                    crls[crl.issuer] = crl
+            if (after := tuple(crls.values())) == before:
+                return False
+            if self.revocation_lists is before:  # else another thread's CRL would be undone
+                self._crls, self.revocation_lists = crls, after
+                return True
 
     def copy(self) -> ChainVerifier:
         """Return a verifier with the same CAs and CRLs, whose CRLs change separately."""
         encoding = serialization.Encoding.DER
         ders = [each.public_bytes(encoding) for each in self.authorities]
         other = ChainVerifier(ders, dedicated=self.dedicated)
-        other.use_newer(self.revocation_lists)
+        other._update(lambda _: self.revocation_lists)
         return other
 
     def next_date_ms(self, now_ms: int) -> int:

@@ -1,0 +1,85 @@
+"""Decides which CRL of a CA is in use, and whose revocations count. It does no I/O.
+
+Clients, brokers and ZeroMQ contexts get CRLs from files, caches, peers and a database. Each reads
+them, calls `merge`, and stores the result. For each CA:
+
+1. No CRL with a lower number than one that has been in use counts, whatever the clock says. An
+   attacker could replay an old CRL, and a clock that is set back makes the newest look postdated.
+2. Of the others, a valid CRL is used before an expired one, and an expired one before a postdated
+   one. So a CA with a wrong clock can't stop a machine whose clock is right.
+3. Among equals the highest number is used, and then the latest date. A CA that was restored from a
+   backup can issue one number twice.
+4. A CRL that is not used, but whose number is at least that of the one in use, is set aside: its
+   revocations count too. So only a CRL with a higher number can end a revocation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from ciphermq.crypto.pki.crl import RevocationList
+
+
+def merge(
+    used: Iterable[RevocationList], arrived: Iterable[RevocationList], now_ms: int
+) -> tuple[RevocationList, ...]:
+    """Return the CRL to use of each CA, joined with those that are set aside.
+
+    `used`: CRLs that have been in use on this machine. `arrived`: any others. Both may be earlier
+    results, so a CRL that was set aside is used once its date has come. Where nothing changes for
+    a CA, the result has the object from `used`.
+    """
+    used = list(used)
+    lowest = {ca: max(crl.number for crl in crls) for ca, crls in _by_ca(used).items()}
+    return tuple(
+        _merge_one(crls, lowest.get(ca, 0), now_ms)
+        for ca, crls in _by_ca([*used, *arrived]).items()
+    )
+
+
+def _merge_one(crls: Sequence[RevocationList], lowest: int, now_ms: int) -> RevocationList:
+    known = [part for crl in crls for part in crl.parts if part.number >= lowest]
+    best = max(
+        known,
+        key=lambda crl: (not crl.is_postdated(now_ms), not crl.has_expired(now_ms), _recency(crl)),
+    )
+    aside = revoking_more(best, known)
+    ders = [each.der for each in (best, *aside)]
+    return next((crl for crl in crls if crl.ders == ders), None) or best.joined(aside)
+
+
+def revoking_more(in_use: RevocationList, others: Iterable[RevocationList]) -> list[RevocationList]:
+    """Return those of `others` whose revocations count besides those of `in_use`, newest first."""
+    own = (crl for crl in others if crl.issuer_sha256 == in_use.issuer_sha256)
+    return _adding_to(in_use, (crl for crl in own if crl.number >= in_use.number))
+
+
+def without_redundant(crls: Iterable[RevocationList]) -> list[RevocationList]:
+    """Return the newest CRL of each CA, and the others that revoke something more."""
+    found = []
+    for own in _by_ca(crls).values():
+        newest = max(own, key=_recency)
+        found += [newest, *_adding_to(newest, own)]
+    return found
+
+
+def _adding_to(first: RevocationList, crls: Iterable[RevocationList]) -> list[RevocationList]:
+    found, serials = [], first.serials
+    for crl in sorted(crls, key=_recency, reverse=True):
+        if crl is not first and not crl.serials <= serials:
+            found.append(crl)
+            serials |= crl.serials
+    return found
+
+
+def _recency(crl: RevocationList) -> tuple[int, ...]:
+    """Sorts the newer CRL last. Dates have whole seconds, so the entries decide the rest, in the
+    same way on each server of a cluster."""
+    return crl.number, crl.this_update_ms, len(crl.serials), hash(crl.serials)
+
+
+def _by_ca(crls: Iterable[RevocationList]) -> dict[bytes, list[RevocationList]]:
+    found: dict[bytes, list[RevocationList]] = {}
+    for crl in crls:
+        found.setdefault(crl.issuer_sha256, []).append(crl)
+    return found
