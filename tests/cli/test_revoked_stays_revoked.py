@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 from pathlib import Path
 
@@ -239,3 +240,20 @@ async def test_a_thiefs_highest_version_does_not_block_a_groups_name(
             with pytest.raises(PreconditionFailed):
                 await keys.put_group(group, older, newer.version, now_ms())
             await alice.sender(group).send("hello")
+
+
+@pytest.mark.parametrize("restored", [False, True])
+@pytest.mark.parametrize("command", ["revoke alice", "crl", "server"])
+def test_a_ca_warns_if_its_clock_is_behind_its_last_crl(
+    tmp_path: Path, command: str, restored: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    made = make_deployment(tmp_path, ["alice"])
+    backup = (made.ca_dir / files.CRL).read_bytes()
+    assert ca(made, "crl") == 0
+    assert "clock" not in capsys.readouterr().err
+    last = made.authority.issue_crl(now_ms=ago(-10))
+    if restored:
+        enrol.install_crl(made.identity("alice"), last)
+        (made.ca_dir / files.CRL).write_bytes(backup)
+    assert ca(made, *command.split()) == 0
+    assert re.search(rf"CRL {last.number} .* clock .*ciphermq ca crl", capsys.readouterr().err)

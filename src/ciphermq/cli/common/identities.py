@@ -17,6 +17,7 @@ from ciphermq.errors import IdentityError, UsageError
 
 if TYPE_CHECKING:
     from ciphermq.crypto.pki.authority import Authority
+    from ciphermq.crypto.pki.crl import RevocationList
     from ciphermq.deployment import Deployment
     from ciphermq.protocol.suites import Suite
 
@@ -105,6 +106,7 @@ def _catch_up(authority: Authority, directories: list[Path]) -> None:
         with suppress(IdentityError):  # the next CRL's distribution repairs or reports it
             installed.update(files.read_crls(path))
     found = crl_file.signed_by(installed, [authority.certificate])
+    _warn_of_slow_clock([authority.revocation_list(), *found])
     for crl in sorted(found, key=lambda each: each.number, reverse=True):
         own = authority.revocation_list()
         if (missing := crl.serials - own.serials) or crl.number > own.number:
@@ -115,6 +117,25 @@ def _catch_up(authority: Authority, directories: list[Path]) -> None:
                 "that came after the backup",
                 err=True,
             )
+
+
+def _warn_of_slow_clock(crls: list[RevocationList]) -> None:
+    """Warn if the CA has signed one of `crls` later than now.
+
+    The command goes on. Its clock may have been ahead and be right now, which only a new CRL
+    repairs, and a revocation must not wait.
+    """
+    from ciphermq.crypto.pki import dates
+
+    last, now = max(crls, key=lambda crl: crl.this_update_ms), now_ms()
+    if last.is_postdated(now):
+        typer.echo(
+            f"warning: the CA's CRL {last.number} is of {dates.to_text(last.this_update_ms)}, but "
+            f"this machine's clock says {dates.to_text(now)}. If the clock is behind, what the CA "
+            "signs now expires too early: set the clock, then run `ciphermq ca crl`, and renew any "
+            "certificate that this command issues",
+            err=True,
+        )
 
 
 def check_new(path: Path) -> Path:
