@@ -9,6 +9,7 @@ from typing import Final
 
 from ciphermq._common.extensions import Seam
 from ciphermq._common.installed import needing
+from ciphermq._common.terminal import has_terminal
 from ciphermq.errors import NotInstalled
 
 PROGRAMS: Final = Seam[Callable[[], None]]("programs")
@@ -24,6 +25,8 @@ def main() -> None:
     # modules load and once more at the exit, would take a fifth of a short command's time.
     _postpone_collection()
     _end_on_sigterm()
+    if sys.argv[1:2] == ["server"]:
+        _survive_reloads()
     try:
         with needing("the command line"):
             from ciphermq.cli.main import main as run
@@ -42,6 +45,24 @@ def _end_on_sigterm() -> None:
         import signal
 
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+
+
+def _survive_reloads() -> None:
+    """Keep SIGHUP from ending a server that still imports its modules, unless its terminal closes.
+
+    The signal asks for a reload, and the server has yet to read its files.
+    """
+    import signal
+
+    attended = has_terminal()
+
+    def hung_up(number: int, _: object) -> None:
+        if attended and not has_terminal():
+            sys.exit(128 + number)
+
+    # Not SIG_IGN, by which the server recognises nohup.
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, hung_up)
 
 
 def _postpone_collection() -> None:
@@ -68,6 +89,7 @@ def amqpprox() -> None:
 
 def _run_program(name: str, *, extension: str) -> None:
     _end_on_sigterm()
+    _survive_reloads()
     try:
         run = PROGRAMS.get(name, needed_by=name, extension=extension)
     except NotInstalled as error:

@@ -52,6 +52,8 @@ ExecStart={command}
 # New certificates and CRLs are loaded at once; without this, within 5 seconds.
 ExecReload=/bin/kill -HUP $MAINPID
 Restart=on-failure
+# A reload while Python itself starts ends the broker, and systemd counts that as a clean exit.
+RestartForceExitStatus=SIGHUP
 RestartSec=2
 # Status 2 needs a person: a wrong setting, or a PIN that a token refused. Restarting would try
 # that PIN until the token locks.
