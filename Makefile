@@ -12,8 +12,8 @@ BIN    := $(VENV)/bin
 PIP    := $(BIN)/python -m pip --disable-pip-version-check --quiet
 # `make lint` runs test_tidy.py.
 PYTEST := $(BIN)/python -m pytest --numprocesses auto --dist worksteal --ignore tests/project/test_tidy.py
-QUICK  := tests/{common,crypto,protocol,server,transport} \
-          tests/client/test_{sending,receiving,inbox,outbox,reconnecting,replies}.py
+# Recorded seconds of tests in `make check`. Two cores share them; lint and collecting come on top.
+BUDGET ?= 300
 # An editable installation doesn't follow changes of these: they are compiled or copied.
 COMPILED := $(shell find src -name '*.c') src/ciphermq/proxy/ctl.py
 LOCK   := $(VENV)/lock/bin/pip-compile --quiet --strip-extras --generate-hashes --no-emit-index-url \
@@ -22,7 +22,7 @@ LOCK   := $(VENV)/lock/bin/pip-compile --quiet --strip-extras --generate-hashes 
 SHELL       := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo check test soak test-without test-versions test-pythons test-lowest test-fips test-deploy faults simulate simulate-years simulate-history simulate-branches fuzz services lint format bench docs site drill lock clean
+.PHONY: help demo check test costs soak test-without test-versions test-pythons test-lowest test-fips test-deploy faults simulate simulate-years simulate-history simulate-branches fuzz services lint format bench docs site drill lock clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -30,11 +30,14 @@ help: ## this list
 demo: $(VENV)/.run ## 100,000 messages through a broker that is killed on the way
 	@$(BIN)/ciphermq demo $(ARGS)
 
-check: lint ## before a commit: lint, and the core's quick tests
-	@$(PYTEST) --part core -m 'not (slow or long or crash)' $(QUICK) $(ARGS)
+check: lint services ## before a commit: lint, and the cheap tests of every part, within five minutes
+	@$(PYTEST) -p support.costs --budget $(BUDGET) $(ARGS)
 
 test: $(VENV)/.dev services ## the whole suite, kills and all (PART=core, or ARGS='-k journal', for less)
 	@$(PYTEST) $(if $(PART),--part $(PART)) $(ARGS)
+
+costs: $(VENV)/.dev services ## the whole suite, and note each test's cost for `make check` (ARGS=FILE for one)
+	@$(PYTEST) -p support.costs --record-costs $(ARGS)
 
 soak: $(VENV)/.dev services ## the suite at full sizes, with more seeds and every benchmark (PART and ARGS as above)
 	@LONG_TESTS=1 $(PYTEST) --timeout 580 $(if $(PART),--part $(PART)) $(ARGS)

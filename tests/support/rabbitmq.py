@@ -36,6 +36,7 @@ import httpx
 import pytest
 
 from support import parts, rabbitmq_supervisor
+from support.stopwatch import shared_cost
 
 __all__ = [
     "Node",
@@ -233,8 +234,9 @@ class RabbitMQ:
     def start(self, name: str) -> Node:
         """Return the node of this name, and start it if it doesn't run."""
         # The supervisor answers nobody while it starts a node, so it is asked only when necessary.
-        if name not in self._running or not _listens(self._running[name].management):
-            self._running[name] = self._ask("start", name)
+        with shared_cost(f"rabbitmq-{self._prefix}{name}"):
+            if name not in self._running or not _listens(self._running[name].management):
+                self._running[name] = self._ask("start", name)
         return self._running[name]
 
     def kill(self, name: str) -> None:
