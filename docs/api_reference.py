@@ -31,6 +31,7 @@ MODULES = {
         "ciphermq.client.outbox.outcomes.FailedMessages",
         "ciphermq.client.outbox.outcomes.MessageState",
         "ciphermq.client.outbox.status.OutboxStatus",
+        "ciphermq.client.outbox.lost_messages.ResentMessages",
         "ciphermq.client.outbox.proofs.DeliveryProof",
         "ciphermq.client.inbox.pending.Rejected",
     ),
@@ -97,7 +98,15 @@ TOPICS = (
         "Outbox",
         "An [Outbox](outbox.md) stores messages in the sender's own transaction, and its relay "
         "publishes them.",
-        ("Outbox", "PostgresOutbox", "Relay", "OutboxStatus", "MessageState", "FailedMessages"),
+        (
+            "Outbox",
+            "PostgresOutbox",
+            "Relay",
+            "OutboxStatus",
+            "MessageState",
+            "FailedMessages",
+            "ResentMessages",
+        ),
     ),
     Topic(
         "api-inbox.md",
@@ -144,7 +153,7 @@ TOPICS = (
 NOT_CONSTRUCTED = {
     "Batch", "Client", "FailedMessages", "Groups", "HashTable", "Message", "MessageGap", "Peer",
     "ReceivedAmqp", "Receiver", "Rejected", "Relay", "SealedMessage", "Sender", "TableReader",
-    "V1Peers", "DeliveryProof", "MessageState", "OutboxStatus",
+    "V1Peers", "DeliveryProof", "MessageState", "OutboxStatus", "ResentMessages",
 }  # fmt: skip
 """Classes whose objects a program only gets, so that their constructors are not public."""
 
