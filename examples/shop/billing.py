@@ -7,7 +7,8 @@ from psycopg import Connection
 
 import ciphermq
 
-service = ciphermq.Service("billing", database=os.environ["DATABASE_URL"])
+receipts = ciphermq.Receipts(keep_payloads=True, max_attempts=None)  # for a restored receiver
+service = ciphermq.Service("billing", database=os.environ["DATABASE_URL"], receipts=receipts)
 
 
 @service.on_start

@@ -3,18 +3,25 @@
 import os
 
 from asyncpg import Connection
-from messages import Invoice, Parcel
+from messages import Invoice, Order, Parcel
 
 import ciphermq
 
-service = ciphermq.Service("shipping", database=os.environ["DATABASE_URL"])
+receipts = ciphermq.Receipts(keep_payloads=True, max_attempts=None)  # for a restored receiver
+service = ciphermq.Service("shipping", database=os.environ["DATABASE_URL"], receipts=receipts)
 
 
 @service.on_start
 async def create_tables(db: Connection) -> None:
-    await db.execute(
-        "CREATE TABLE IF NOT EXISTS parcels (number serial, order_id integer, message_id text)"
-    )
+    await db.execute("""
+        CREATE TABLE IF NOT EXISTS parcels (number serial, order_id integer, message_id text);
+        CREATE TABLE IF NOT EXISTS forecasts (order_id integer)
+    """)
+
+
+@service.handler(senders=["shop"], queue="shipping.orders", exchange="orders")
+async def forecast(order: Order, db: Connection) -> None:
+    await db.execute("INSERT INTO forecasts VALUES ($1)", order.id)
 
 
 @service.handler(senders=["billing"])

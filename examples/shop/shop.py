@@ -9,14 +9,17 @@ from messages import Invoice, Order, Parcel
 
 import ciphermq
 
-service = ciphermq.Service("shop", database=os.environ["DATABASE_URL"])
+receipts = ciphermq.Receipts(keep_payloads=True, max_attempts=None)  # for a restored receiver
+service = ciphermq.Service("shop", database=os.environ["DATABASE_URL"], receipts=receipts)
 app = FastAPI(lifespan=service.lifespan)
 
 
 @service.on_start
 async def create_tables(db: Connection) -> None:
     await db.execute("""
-        CREATE TABLE IF NOT EXISTS orders (id serial PRIMARY KEY, item text, message_id text);
+        CREATE TABLE IF NOT EXISTS orders (
+            id serial PRIMARY KEY, item text, message_id text, event_id text
+        );
         CREATE TABLE IF NOT EXISTS steps (order_id integer, kind text, number integer)
     """)
 
@@ -25,8 +28,13 @@ async def create_tables(db: Connection) -> None:
 async def place_order(item: Annotated[str, Body(embed=True, max_length=200)]) -> dict[str, int]:
     async with service.transaction() as db:  # works while the broker is down
         order_id = await db.fetchval("INSERT INTO orders (item) VALUES ($1) RETURNING id", item)
-        message_id = await service.send_async(db, Order(order_id, item), to="billing")
-        await db.execute("UPDATE orders SET message_id = $1 WHERE id = $2", message_id, order_id)
+        order = Order(order_id, item)
+        message_id = await service.send_async(db, order, to="billing")
+        event_id = await service.send_async(
+            db, order, to="shipping", exchange="orders", receipts=False
+        )
+        update = "UPDATE orders SET message_id = $1, event_id = $2 WHERE id = $3"
+        await db.execute(update, message_id, event_id, order_id)
     return {"id": order_id}
 
 

@@ -15,7 +15,7 @@ from random import Random
 
 from drill.machines import Site
 from drill.nodes import Nodes
-from drill.rounds import ON_ONE_BROKER, ON_THE_CLUSTER, play
+from drill.rounds import OF_THE_DATABASE, ON_ONE_BROKER, ON_THE_CLUSTER, play
 from drill.shop import running
 from drill.waiting import DrillFailed
 
@@ -26,6 +26,7 @@ def _arguments() -> argparse.Namespace:
     add("rounds", nargs="*", metavar="EVENT[+EVENT][@SEED]", help="run only these rounds")
     add("--cluster", action="store_true", help="use two servers on three RabbitMQ nodes")
     add("--pairs", type=int, default=30, help="how many pairs to draw (default: 30)")
+    add("--database", action="store_true", help="only rounds with a failover, crash or restore")
     add("--seed", type=int, default=1, help="the first seed (default: 1)")
     add("--speed", type=int, default=5, help="the clocks' speed on one broker (default: 5)")
     add("--logs", type=Path, help="keep the logs of all rounds here, not only of failed ones")
@@ -33,14 +34,22 @@ def _arguments() -> argparse.Namespace:
     arguments = parser.parse_args()
     events = list(ON_THE_CLUSTER if arguments.cluster else ON_ONE_BROKER)
     seeds = range(arguments.seed, arguments.seed + arguments.pairs)
-    pairs = [f"{'+'.join(Random(seed).sample(events, 2))}@{seed}" for seed in seeds]
-    given = arguments.rounds or [*events, *pairs]
+    firsts = [each for each in events if each in OF_THE_DATABASE or not arguments.database]
+    if not firsts:
+        parser.error("the cluster has none of the events of --database")
+    given = arguments.rounds or [*firsts, *(_pair(seed, firsts, events) for seed in seeds)]
     arguments.rounds = [each if "@" in each else f"{each}@{arguments.seed}" for each in given]
     for each in arguments.rounds:
         names, _, seed = each.partition("@")
         if not seed.isdecimal() or not set(names.split("+")) <= set(events):
             parser.error(f"{each} is not EVENT[+EVENT][@SEED]. The events: {', '.join(events)}")
     return arguments
+
+
+def _pair(seed: int, firsts: list[str], events: list[str]) -> str:
+    random = Random(seed)
+    first = random.choice(firsts)
+    return f"{first}+{random.choice([each for each in events if each != first])}@{seed}"
 
 
 def _causes(error: BaseException) -> Iterator[str]:

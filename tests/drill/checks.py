@@ -6,11 +6,12 @@ import asyncio
 import json
 import re
 import subprocess
-from collections import Counter
+from collections import Counter, defaultdict
 from typing import Final, NamedTuple
 
-from drill.machines import SERVICES
+from drill.machines import SERVICES, SUBSCRIPTION
 from drill.shop import SECRET, Shop
+from drill.waiting import until
 from support.pages import ROOT
 from support.prometheus import program
 
@@ -24,41 +25,61 @@ class Hop(NamedTuple):
     sent: str
     receiver: str
     effects: str
+    has_receipts: bool = True
 
 
-_HOPS: Final = (
+HOPS: Final = (
     Hop("shop", "id, message_id FROM orders", "billing", "invoices"),
     Hop("billing", "order_id, message_id FROM invoices", "shop", "steps WHERE kind = 'invoice'"),
     Hop("billing", "order_id, message_id FROM invoices", "shipping", "parcels"),
     Hop("shipping", "order_id, message_id FROM parcels", "shop", "steps WHERE kind = 'parcel'"),
+    Hop("shop", "id, event_id FROM orders", "shipping", "forecasts", has_receipts=False),
 )
 
 
 async def effects(shop: Shop) -> tuple[list[str], Counter[str]]:
     """Each committed message has one effect, or its sender shows an expected reason for none.
 
-    Also returns how many messages have failed for each such reason.
+    A message that a restore has taken from its sender has one effect at most. Also returns how many
+    messages have failed for each reason.
     """
-    query, failures = shop.database.query, Counter[str]()
-    stored = {order for (order,) in await query("shop", "SELECT id FROM orders")}
-    found = [f"order {order} was confirmed and is gone" for order in shop.confirmed - stored]
-    for hop in _HOPS:
-        sent = dict(await query(hop.sender, f"SELECT {hop.sent}"))
-        rows = await query(hop.receiver, f"SELECT order_id FROM {hop.effects}")
+    failures = Counter[str]()
+    stored = {order for (order,) in await shop.query("shop", "SELECT id FROM orders")}
+    gone = shop.confirmed - stored - shop.lost_rows["shop"].keys()
+    found = [f"order {order} was confirmed and is gone" for order in gone]
+    for hop in HOPS:
+        sent, lost = defaultdict[int, list[str]](list), shop.lost_rows[hop.sender]
+        for order, message_id in await shop.query(hop.sender, f"SELECT {hop.sent}"):
+            sent[order].append(message_id)
+        rows = await shop.query(hop.receiver, f"SELECT order_id FROM {hop.effects}")
         counts = Counter(order for (order,) in rows)
         for order in sorted({*sent, *counts}):
             what = f"order {order} has {counts[order]} {hop.effects}"
-            if order not in sent:
+            if not sent[order] and not lost[order]:
                 found.append(f"{what}, but {hop.sender} has not committed it")
-            elif counts[order] > 1:
+            elif counts[order] > len(sent[order]) + lost[order]:
                 found.append(what)
-            elif not counts[order]:
-                reason = await asyncio.to_thread(_outcome, shop, hop, sent[order])
-                if reason in shop.expected:
-                    failures[reason] += 1
+            elif (missing := len(sent[order]) - counts[order]) > 0:
+                if shop.may_lose_events and not hop.has_receipts:
+                    continue
+                reasons = [await asyncio.to_thread(_outcome, shop, hop, one) for one in sent[order]]
+                if len(expected := [each for each in reasons if each in shop.expected]) >= missing:
+                    failures.update(expected[:missing])
                 else:
-                    found.append(f"{what}, and the Outbox says {reason}")
+                    found.append(f"{what}, and the Outbox says {', '.join(reasons)}")
     return found, failures
+
+
+async def new_event_arrives(shop: Shop) -> None:
+    """Place an order in the idle shop, and wait until the subscriber has its event."""
+    count = "SELECT count(*) FROM forecasts"
+    before = await shop.query("shipping", count)
+
+    async def has_arrived() -> bool:
+        return await shop.query("shipping", count) > before
+
+    await until(shop.order, "one more order")
+    await until(has_arrived, "a new event at the subscriber")
 
 
 def _outcome(shop: Shop, hop: Hop, message_id: str) -> str:
@@ -72,7 +93,7 @@ def _outcome(shop: Shop, hop: Hop, message_id: str) -> str:
 async def dead_letters(shop: Shop) -> list[str]:
     """Each dead letter has an expected reason."""
     found = []
-    for queue in SERVICES:
+    for queue in (*SERVICES, SUBSCRIPTION):
         if await shop.metric("broker", "ciphermq_queue_messages_ready", queue=f"dead.{queue}"):
             listed = await shop.operate(f"ciphermq dead list {queue} --json")
             reasons = set(re.findall(r'"reason": ?"(.*?)"', listed))
@@ -85,10 +106,10 @@ async def plaintext(shop: Shop) -> list[str]:
     """No payload is in the broker's files, backups and lost disks, or in any log."""
     places = [shop.site.root / "broker", shop.site.root / "logs"]
     if shop.nodes:
-        await shop.database.query("postgres", "CHECKPOINT")
+        await shop.query("postgres", "CHECKPOINT")
         catalog = "SELECT oid FROM pg_database WHERE datname = current_database()"
-        ((number,),) = await shop.database.query("postgres", catalog)
-        places += [shop.nodes.directory, shop.database.data / f"base/{number}"]
+        ((number,),) = await shop.query("postgres", catalog)
+        places += [shop.nodes.directory, shop.database.primary.data / f"base/{number}"]
     assert all(each.is_dir() for each in places)
     search = subprocess.run(["grep", "-rlsF", SECRET, *places], capture_output=True, text=True)
     return [f"{path} has plaintext" for path in search.stdout.splitlines()]

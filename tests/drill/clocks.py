@@ -40,6 +40,11 @@ class Clocks:
         """Seconds since `reset`, as the processes count them."""
         return time.monotonic() - self._start + self._skipped
 
+    @property
+    def skipped(self) -> int:
+        """How far the right time of the drill is ahead of the real time."""
+        return self._skipped
+
     def environment(self, machine: str) -> dict[str, str]:
         """The variables that give a process this machine's clock."""
         self._offsets_of(machine)

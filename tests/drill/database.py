@@ -1,46 +1,52 @@
-"""The PostgreSQL with a database for each service."""
+"""The PostgreSQL with a database for each service, and its synchronous standby."""
 
 from __future__ import annotations
 
 import asyncio
 import subprocess
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import IO, Any, Final
-from urllib.parse import quote
 
 import asyncpg
 
 from drill.waiting import TIMEOUT
-from support.postgres import PASSWORD, USER, Postgres, required_binaries
+from support.failover import Pair, Server, replicated
 
 UNAVAILABLE: Final = (
     OSError,
     asyncpg.InterfaceError,
     asyncpg.OperatorInterventionError,
     asyncpg.PostgresConnectionError,
+    asyncpg.ReadOnlySQLTransactionError,
 )
 
 
-class Database(Postgres):
+class _ServerOnClock(Server):
     """A server on the drill's clock, since a relay's lease follows the database's time."""
 
     def __init__(self, clock: Mapping[str, str]) -> None:
         self._clock = clock
-        super().__init__(required_binaries())
+        super().__init__()
+        # Each skip of the clock would look like a standby that has gone silent.
+        self.configure(wal_sender_timeout="0", wal_receiver_timeout="0")
 
     def _options(self, output: IO[bytes] | int = subprocess.PIPE) -> dict[str, Any]:
         options = super()._options(output)
         return options | {"env": {**options["env"], **self._clock}}
 
-    def url(self, name: str) -> str:
-        """The address of a service's database."""
-        return f"postgresql://{USER}:{quote(PASSWORD, safe='')}@127.0.0.1:{self.port}/{name}"
 
-    async def query(self, name: str, statement: str) -> list[tuple[Any, ...]]:
-        """Run a statement that may be repeated. Wait while another event has the server down."""
-        async with asyncio.timeout(TIMEOUT):
-            while True:
-                with suppress(*UNAVAILABLE):
-                    return await self.rows(statement, name)
-                await asyncio.sleep(0.5)
+@contextmanager
+def running_database(clock: Mapping[str, str]) -> Iterator[Pair]:
+    """Run both servers."""
+    with replicated(synchronous=True, new_server=lambda: _ServerOnClock(clock)) as pair:
+        yield pair
+
+
+async def query(pair: Pair, name: str, statement: str) -> list[tuple[Any, ...]]:
+    """Run a statement that may be repeated. Wait while another event has the primary down."""
+    async with asyncio.timeout(TIMEOUT):
+        while True:
+            with suppress(*UNAVAILABLE):
+                return await pair.primary.rows(statement, name)
+            await asyncio.sleep(0.5)

@@ -13,6 +13,7 @@ from typing import Final
 
 from ciphermq.testing.processes import LAUNCH
 from support.pages import ROOT
+from support.postgres import required_binaries
 
 _BUILD: Final = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
 
@@ -34,6 +35,8 @@ class Installation:
         # `ciphermq service install --now` must not reach the real systemd.
         (self._programs / "systemctl").write_text("#!/bin/sh\n")
         (self._programs / "systemctl").chmod(0o755)
+        for name in ("pg_dump", "pg_restore"):
+            (self._programs / name).symlink_to(required_binaries() / name)
 
     def start(
         self, words: Sequence[str], directory: Path, environment: Mapping[str, str], log: Path

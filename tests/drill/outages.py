@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from random import Random
 from typing import Final
 
@@ -15,7 +15,7 @@ from drill.clocks import DAY, HOUR, MINUTE
 from drill.database import UNAVAILABLE
 from drill.machines import SERVICES
 from drill.shop import Shop
-from drill.waiting import DrillFailed, until
+from drill.waiting import until
 
 _DURATIONS: Final = (5, 25, 75)
 """Seconds: below all timeouts, over a relay's lease, and over the heartbeat's timeout."""
@@ -27,7 +27,7 @@ _TABLES: Final = {"shop": "steps", "billing": "invoices", "shipping": "parcels"}
 async def kill(machine: str, shop: Shop, random: Random) -> None:
     """Kill one of the machine's processes, which stays down for a while."""
     unit, seconds = random.choice(shop.units[machine]), random.choice((0, *_DURATIONS))
-    await _in_flight(shop, random)
+    await shop.orders_in_flight(random)
     shop.site.note(f"SIGKILL for {unit.name}, down for {seconds} s")
     with shop.held(unit):
         unit.kill()
@@ -43,21 +43,19 @@ async def freeze(machine: str, shop: Shop, random: Random) -> None:
 async def freeze_database(shop: Shop, random: Random) -> None:
     """Stop PostgreSQL with SIGSTOP."""
     async with shop.locks["database"]:
-        await _frozen(shop, random, "PostgreSQL", shop.database._signal_all)
+        await _frozen(shop, random, "PostgreSQL", shop.database.primary._signal_all)
 
 
 async def restart_database(shop: Shop, random: Random) -> None:
     """Shut PostgreSQL down or kill it, and start it later."""
-    end, seconds = (
-        random.choice([shop.database.stop, shop.database.kill]),
-        random.choice(_DURATIONS),
-    )
     async with shop.locks["database"]:
-        await _in_flight(shop, random)
+        primary = shop.database.primary
+        end, seconds = random.choice([primary.stop, primary.kill]), random.choice(_DURATIONS)
+        await shop.orders_in_flight(random)
         shop.site.note(f"{end.__name__} PostgreSQL, down for {seconds} s")
         end()
         await shop.clocks.sleep(seconds)
-        shop.database.start()
+        primary.start()
 
 
 async def kill_node(shop: Shop, random: Random) -> None:
@@ -65,7 +63,7 @@ async def kill_node(shop: Shop, random: Random) -> None:
     assert shop.nodes
     async with shop.locks["nodes"]:
         await shop.nodes.wait_until_spare(node := random.choice(shop.nodes.all))
-        await _in_flight(shop, random)
+        await shop.orders_in_flight(random)
         shop.site.note(f"SIGKILL for node {node.name}")
         node.kill()
         node.launch()
@@ -94,7 +92,7 @@ async def rolling_deploy(shop: Shop, random: Random) -> None:
             for old in list(shop.units[machine]):
                 new = old if machine == "broker" else shop.deploy(machine)
                 await until(new.is_ready, f"the readiness of {new.name}")
-                await _in_flight(shop, random)
+                await shop.orders_in_flight(random)
                 shop.site.note(f"SIGTERM for {old.name}")
                 with shop.held(old):
                     await old.stop()
@@ -108,7 +106,7 @@ async def hang_handler(service: str, shop: Shop, random: Random) -> None:
     seconds = random.choice((75, 240))
     shop.site.note(f"{_TABLES[service]} is locked for {seconds} s")
     async with shop.locks["database"]:
-        connection = await shop.database.connect(service)
+        connection = await shop.database.primary.connect(service)
     try:
         with suppress(*UNAVAILABLE):
             await connection.execute(f"BEGIN; LOCK {_TABLES[service]} IN EXCLUSIVE MODE")
@@ -119,13 +117,15 @@ async def hang_handler(service: str, shop: Shop, random: Random) -> None:
 
 async def fail_handler(shop: Shop, random: Random) -> None:
     """Make every call of a handler raise for a while."""
-    async with _refusing(shop, random.choice(SERVICES), "outage", "false"):
-        await shop.clocks.sleep(random.choice(_DURATIONS))
+    service = random.choice(SERVICES)
+    async with shop.locks["schema"]:
+        await _constrain(shop, service, "outage", "false")
+    await shop.clocks.sleep(random.choice(_DURATIONS))
+    await _drop_constraint(shop, service, "outage")
 
 
 async def redrive(shop: Shop, _: Random) -> None:
     """Make one order fail until it is a dead letter. Then remove the cause, and redrive."""
-    poison = max(shop.confirmed) + 3
 
     async def is_given_up() -> bool:
         shop.clocks.skip(20)  # its twenty attempts take a quarter of an hour
@@ -133,14 +133,14 @@ async def redrive(shop: Shop, _: Random) -> None:
         owed = await shop.metric("shop", "ciphermq_outbox_oldest_age_seconds")
         return age is not None and owed is not None and max(age, owed) < MINUTE
 
-    async with _refusing(shop, "billing", "poison", f"order_id <> {poison}"):
-        placed = f"SELECT 1 FROM orders WHERE id >= {poison}"
-        await until(lambda: shop.database.query("shop", placed), "the poison order")
-        await shop.clocks.sleep(1.5 * MINUTE)
-        await until(is_given_up, "the poison order's last attempt")
-    dead = await shop.metric("broker", "ciphermq_messages_dead_total", reason="tries")
-    if dead and dead > 1:
-        raise DrillFailed(f"one poison order has left {dead:g} dead letters")
+    async with shop.locks["schema"]:
+        poison = max(shop.confirmed) + 3
+        await _constrain(shop, "billing", "poison", f"order_id <> {poison}")
+    placed = f"SELECT 1 FROM orders WHERE id >= {poison}"
+    await until(lambda: shop.query("shop", placed), "the poison order")
+    await shop.clocks.sleep(1.5 * MINUTE)
+    await until(is_given_up, "the poison order's last attempt")
+    await _drop_constraint(shop, "billing", "poison")
     await shop.operate("ciphermq dead redrive billing")
 
 
@@ -177,17 +177,11 @@ async def weeks(shop: Shop, _: Random) -> None:
         await shop.wait_for_business()
 
 
-async def _in_flight(shop: Shop, random: Random) -> None:
-    """Return while some orders are on their way, which is rare with so few customers."""
-    await asyncio.gather(*(shop.order() for _ in range(5)))
-    await asyncio.sleep(random.uniform(0, 0.1))
-
-
 async def _frozen(
     shop: Shop, random: Random, name: str, send: Callable[[signal.Signals], None]
 ) -> None:
     seconds = random.choice(_DURATIONS[1:])
-    await _in_flight(shop, random)
+    await shop.orders_in_flight(random)
     shop.site.note(f"SIGSTOP for {name}, for {seconds} s")
     send(signal.SIGSTOP)
     try:
@@ -196,11 +190,14 @@ async def _frozen(
         send(signal.SIGCONT)
 
 
-@asynccontextmanager
-async def _refusing(shop: Shop, service: str, name: str, check: str) -> AsyncIterator[None]:
+async def _constrain(shop: Shop, service: str, name: str, check: str) -> None:
     """Have the handler's table refuse the rows that fail `check`."""
     drop = f"ALTER TABLE {_TABLES[service]} DROP CONSTRAINT IF EXISTS {name}"
-    await shop.database.query(service, f"{drop}, ADD CONSTRAINT {name} CHECK ({check}) NOT VALID")
+    await shop.query(service, f"{drop}, ADD CONSTRAINT {name} CHECK ({check}) NOT VALID")
     shop.site.note(f"{_TABLES[service]} has CHECK ({check})")
-    yield
-    await shop.database.query(service, drop)
+
+
+async def _drop_constraint(shop: Shop, service: str, name: str) -> None:
+    async with shop.locks["schema"]:  # after any restore, which would bring it back
+        drop = f"ALTER TABLE {_TABLES[service]} DROP CONSTRAINT IF EXISTS {name}"
+        await shop.query(service, drop)

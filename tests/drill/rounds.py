@@ -9,8 +9,8 @@ from functools import partial
 from random import Random
 from typing import Final, NamedTuple
 
-from drill import checks, emergencies, outages
-from drill.machines import SERVICES
+from drill import checks, emergencies, failovers, outages, restores
+from drill.machines import SERVICES, SUBSCRIPTION
 from drill.shop import Shop
 from drill.waiting import DrillFailed, until
 
@@ -28,8 +28,17 @@ ON_THE_CLUSTER: Final[dict[str, Event]] = {
     "kill-node": outages.kill_node,
     "freeze-node": outages.freeze_node,
 }
+OF_THE_DATABASE: Final[dict[str, Event]] = {
+    "switchover": failovers.switchover,
+    "promotion": failovers.promotion,
+    "unflushed-crash": failovers.unflushed_crash,
+    "restore-a-service-database": partial(restores.restore_database, "billing"),
+    "restore-a-service-database-sender": partial(restores.restore_database, "shop"),
+}
+"""The events in which the services' database goes back in time, or moves."""
 ON_ONE_BROKER: Final[dict[str, Event]] = {
     **_ANYWHERE,
+    **OF_THE_DATABASE,
     "hung-handler": partial(outages.hang_handler, "billing"),
     "hung-async-handler": partial(outages.hang_handler, "shop"),
     "failing-handler": outages.fail_handler,
@@ -60,6 +69,7 @@ class Outcome(NamedTuple):
 
 async def play(shop: Shop, names: Sequence[str], seed: int, speed: int) -> Outcome:
     """Run these events at about the same time. `speed`: the shop's seconds in a real one."""
+    shop.events = list(names)
     async with asyncio.TaskGroup() as background:
         ticking = background.create_task(_tick(shop, speed))
         async with shop.customers():
@@ -72,6 +82,8 @@ async def play(shop: Shop, names: Sequence[str], seed: int, speed: int) -> Outco
             await shop.wait_for_business()
         await _wait_until_idle(shop)
         recovery = shop.clocks.elapsed - ended
+        await checks.new_event_arrives(shop)
+        await _wait_until_idle(shop)
         ticking.cancel()
     found, failures = await checks.effects(shop)
     await _give_up_expected_failures(shop)
@@ -98,9 +110,11 @@ async def _wait_until_idle(shop: Shop) -> None:
     """Wait for each queue and Outbox in the order of an order's way, and then once more."""
 
     async def is_idle(service: str) -> bool:
-        age = await shop.metric("broker", "ciphermq_queue_oldest_message_seconds", queue=service)
-        waiting = "SELECT 1 FROM ciphermq_outbox_waiting LIMIT 1"
-        return age == 0 and not await shop.database.query(service, waiting)
+        for queue in (service, SUBSCRIPTION) if service == "shipping" else (service,):
+            age = await shop.metric("broker", "ciphermq_queue_oldest_message_seconds", queue=queue)
+            if age != 0:
+                return False
+        return not await shop.query(service, "SELECT 1 FROM ciphermq_outbox_waiting LIMIT 1")
 
     for service in 2 * SERVICES:
         await until(partial(is_idle, service), f"the queue and the Outbox of {service} to drain")

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 import shlex
-from collections import defaultdict
+import signal
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from itertools import count
-from typing import Final
+from random import Random
+from typing import Any, Final
 
 import httpx
 from prometheus_client.parser import text_string_to_metric_families
@@ -18,11 +20,12 @@ from prometheus_client.parser import text_string_to_metric_families
 import ciphermq
 from ciphermq.testing.processes import free_port
 from drill.clocks import HOUR, TICK
-from drill.database import Database
+from drill.database import query, running_database
 from drill.machines import SERVICES, CommandFailed, Site
 from drill.nodes import Nodes
 from drill.units import Unit
 from drill.waiting import until
+from support.failover import Pair
 from support.postgres import PASSWORD, USER
 
 SECRET: Final = "confidential-teapot"
@@ -37,13 +40,19 @@ class Shop:
     """What events act on, and what the checks examine."""
 
     def __init__(
-        self, site: Site, database: Database, http: httpx.AsyncClient, nodes: Nodes | None
+        self, site: Site, database: Pair, http: httpx.AsyncClient, nodes: Nodes | None
     ) -> None:
         self.site, self.clocks, self.database, self.nodes = site, site.clocks, database, nodes
         self.units: dict[str, list[Unit]] = defaultdict(list)
         """The processes of `broker` and of each service."""
         self.confirmed: set[int] = set()
         """The orders for which a customer has got an answer."""
+        self.lost_rows: dict[str, Counter[int]] = defaultdict(Counter)
+        """The orders whose rows, with their messages, a restore has taken from each service."""
+        self.may_lose_events = False
+        """Whether the broker has lost data. Events have no receipts, so nobody sends them again."""
+        self.events: list[str] = []
+        """The names of this round's events."""
         self._is_open = False
         self.expected: set[str] = set()
         """The reasons for which messages may fail, according to the docs of this round's events."""
@@ -84,7 +93,7 @@ class Shop:
         if self.nodes:
             shared = self.nodes.new_virtual_host() | {
                 "CIPHERMQ_DATABASE__HOST": "127.0.0.1",
-                "CIPHERMQ_DATABASE__PORT": str(self.database.port),
+                "CIPHERMQ_DATABASE__PORT": str(self.database.primary.port),
                 "CIPHERMQ_DATABASE__USER": USER,
                 "CIPHERMQ_DATABASE__PASSWORD": PASSWORD,
                 "CIPHERMQ_DATABASE__DBNAME": "postgres",
@@ -114,6 +123,28 @@ class Shop:
         yield
         for unit in units:
             unit.holds -= 1
+
+    @contextmanager
+    def frozen(self, *units: Unit) -> Iterator[None]:
+        """Stop these processes with SIGSTOP."""
+        for unit in units:
+            unit.send(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            for unit in units:
+                unit.send(signal.SIGCONT)
+
+    async def query(self, service: str, statement: str) -> list[tuple[Any, ...]]:
+        """Run a statement, which may be repeated, in a service's database."""
+        return await query(self.database, service, statement)
+
+    async def declare_exchange(self) -> None:
+        """Make the exchange of the shop's events, as the example's README says."""
+        await self.operate(
+            "ssh shop@app.example.org CIPHERMQ_STATE_HOME=shop/state "
+            "ciphermq exchanges declare orders --type fanout --identity shop/identity"
+        )
 
     async def operate(self, command: str) -> str:
         """Run a command. Repeat it if it fails, since another event may have the broker down."""
@@ -157,11 +188,16 @@ class Shop:
                 return order_id
         return None
 
+    async def orders_in_flight(self, random: Random) -> None:
+        """Return while some orders are on their way, which is rare with so few customers."""
+        await asyncio.gather(*(self.order() for _ in range(5)))
+        await asyncio.sleep(random.uniform(0, 0.1))
+
     async def wait_for_business(self) -> None:
         """Wait until an order that is placed from now on has got its parcel."""
-        ((last,),) = await self.database.query("shop", "SELECT coalesce(max(id), 0) FROM orders")
+        ((last,),) = await self.query("shop", "SELECT coalesce(max(id), 0) FROM orders")
         shipped = f"SELECT 1 FROM steps WHERE kind = 'parcel' AND order_id > {last}"
-        await until(lambda: self.database.query("shop", shipped), "a new order's parcel")
+        await until(lambda: self.query("shop", shipped), "a new order's parcel")
 
     async def wait_until_ready(self) -> None:
         """Wait until all readiness checks pass."""
@@ -195,16 +231,18 @@ async def running(site: Site, nodes: Nodes | None = None) -> AsyncIterator[Shop]
     await site.reset()
     # A connection that is kept would be closed by the server at each skip of its clock.
     limits = httpx.Limits(max_keepalive_connections=0)
-    with Database(site.clocks.environment("database")) as database:
+    with running_database(site.clocks.environment("database")) as database:
         async with httpx.AsyncClient(trust_env=False, timeout=10, limits=limits) as http:
             shop = Shop(site, database, http, nodes)
             shop._deploy_brokers()
             for service in SERVICES:
-                await database.execute(f"CREATE DATABASE {service}")
+                await database.primary.execute(f"CREATE DATABASE {service}")
                 shop.deploy(service)
             shop.deploy("billing")
             supervisor = asyncio.create_task(shop._supervise())
             try:
+                await until(shop.units["broker"][0].is_ready, "the broker's start")
+                await shop.declare_exchange()
                 await shop.wait_until_ready()
                 yield shop
             finally:

@@ -205,16 +205,13 @@ class Pair:
         """Promote the standby as planned.
 
         The old primary shuts down, so no commit is lost. With `keep_connections` it becomes
-        read-only instead, once the transactions that have written are over.
+        read-only instead, once the open transactions are over.
         """
         if keep_connections:
             self.primary.set(default_transaction_read_only="on")
-            ((since,),) = self.sql("SELECT now()::text")
-            older = (
-                "SELECT 1 FROM pg_stat_activity WHERE backend_type = 'client backend' "
-                f"AND xact_start < '{since}'"
-            )
-            _until(lambda: not self.sql(older), "the end of the open transactions")
+            begun = "SELECT virtualxid FROM pg_locks WHERE locktype = 'virtualxid'"
+            older = set(self.sql(begun))
+            _until(lambda: older.isdisjoint(self.sql(begun)), "the end of the open transactions")
             self.catch_up()
         else:
             self.primary.shut_down()
