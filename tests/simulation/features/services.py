@@ -9,24 +9,27 @@ import asyncio
 import random
 import sqlite3
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from contextlib import closing
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Final
 
 import ciphermq
-from ciphermq.errors import CipherMQError
+from ciphermq.errors import CipherMQError, NotFound
 from simulation.applications import Application
 from simulation.features import Feature
+from simulation.features._queues import until_answered
 from simulation.ledger import MARK, Ledger
 from simulation.plan import Plan
 from simulation.promises import breach_of, with_an_honest_broker
 from simulation.runtime.network import ADDRESS
 from simulation.world import World
 
-_SHOP: Final = "shop"
-_BILLING: Final = "billing"
+SHOP: Final = "shop"
+BILLING: Final = "billing"
 _MAX_TRIES: Final = 3
+_REDRIVE_TIMEOUT: Final = 60.0
 
 
 @dataclass
@@ -45,37 +48,53 @@ class Books:
     """The status of each committed order's message."""
     effects: dict[str, Counter[int]] = field(default_factory=dict)
     """How often each service has committed an effect of the order."""
+    undone: Counter[int] = field(default_factory=Counter)
+    """Billing's effects that a restore has undone. The shop may have got their invoices."""
+    redriven: dict[int, int] = field(default_factory=dict)
+    """Billing's effects of each rejected order, after a later redrive of all dead letters."""
 
 
 class Services(Feature):
-    share = 0.03
+    share = 0.04
     broker = "honest"
-    only_with = ()
+    only_with = ("kept-payloads", "unflushed-commits")
+
+    synchronous = "FULL"
+    """Of the connection on which the shop adds its orders."""
+    invoices_have_receipts = True
+    keeps_payloads = False
+    is_repaired = False
+    """Whether billing's handler takes the poison orders."""
+    _redriven: Sequence[int] = ()
 
     @classmethod
     def adjust(cls, plan: Plan, choices: random.Random) -> Plan:
         return replace(plan, senders=(), receivers=())
 
     def identities(self) -> Iterable[str]:
-        return _SHOP, _BILLING
+        return SHOP, BILLING
 
     async def set_up(self) -> None:
-        async with Application(self.world, _BILLING).connected() as client:
+        async with Application(self.world, BILLING).connected() as client:
             await client.register_key()
-            await client.update_queue(_BILLING, max_tries=_MAX_TRIES)
-        self.world.queues += _SHOP, _BILLING
+            await client.update_queue(BILLING, max_tries=_MAX_TRIES)
+        self.world.queues += SHOP, BILLING
 
     def programs(self) -> Iterable[Application]:
-        self._programs = Shop(self.world, _SHOP), Billing(self.world, _BILLING)
-        return self._programs
+        self.shop, self.billing = Shop(self.world, SHOP), Billing(self.world, BILLING)
+        return self.shop, self.billing
+
+    def file(self, name: str) -> Path:
+        """A service's database."""
+        return self.world.directory / f"{name}.db"
 
     async def operate(self) -> None:
         """Lose the orders that wait, now and then."""
         await asyncio.sleep(self.choices.random() * self.world.plan.seconds)
         if self.chance(0.5):
             try:
-                async with Application(self.world, _BILLING).connected() as client:
-                    self.world.happened("purges orders", str(await client.purge(_BILLING)))
+                async with Application(self.world, BILLING).connected() as client:
+                    self.world.happened("purges orders", str(await client.purge(BILLING)))
             except CipherMQError as error:
                 self.world.happened("can't purge", type(error).__name__)
 
@@ -83,13 +102,42 @@ class Services(Feature):
         return isinstance(error, HandlerBug)
 
     async def conclude(self) -> None:
-        books, (shop, _) = self.world.ledger.record(Books), self._programs
-        service = ciphermq.Service(_SHOP, database=shop.file)
-        for number, message_id in shop.rows("SELECT number, message FROM orders"):
-            books.states[number] = service.state(message_id).status
-            self.world.timeline.counts[f"orders {books.states[number]}"] += 1
-        for each in self._programs:
-            books.effects[each.name] = Counter(row[0] for row in each.rows("SELECT * FROM effects"))
+        books, shop = self.world.ledger.record(Books), self.shop
+        books.states = self._states()
+        for status in books.states.values():
+            self.world.timeline.counts[f"orders {status}"] += 1
+        for each in (shop, self.billing):
+            books.effects[each.name] = each.effects()
+        if rejected := [number for number, status in books.states.items() if status == "rejected"]:
+            await self._redrive(rejected)
+
+    def _states(self) -> dict[int, str]:
+        service = ciphermq.Service(SHOP, database=self.shop.file)
+        orders = self.shop.rows("SELECT number, message FROM orders")
+        return {number: service.state(message_id).status for number, message_id in orders}
+
+    async def _redrive(self, rejected: list[int]) -> None:
+        """Repair the handler, and redrive all dead letters, of which an order may have several."""
+        self.is_repaired = True
+        async with Application(self.world, BILLING).connected() as client:
+            with suppress(NotFound):
+                count = await until_answered(lambda: client.redrive(f"dead.{BILLING}"))
+                self.world.happened("redrives orders", f"{count} of {rejected}")
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_REDRIVE_TIMEOUT):
+                while "rejected" in self._states().values():
+                    await asyncio.sleep(0.25)
+        self._redriven = rejected
+
+    def finish(self) -> None:
+        if self._redriven:
+            effects = self.billing.effects()
+            self.world.ledger.record(Books).redriven = {one: effects[one] for one in self._redriven}
+
+
+def services_of(world: World) -> Services:
+    """The feature that others change, in their `prepare`."""
+    return next(each for each in world.features if isinstance(each, Services))
 
 
 class ServiceProgram(Application):
@@ -97,8 +145,9 @@ class ServiceProgram(Application):
 
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
-        self.file = world.directory / f"{name}.db"
-        self._has_tables = False
+        self.feature = services_of(world)
+        self.file = self.feature.file(name)
+        self.has_tables = False
         self._resend_after = self.choices.choice((0.4, 2))
 
     def define(self, service: ciphermq.Service) -> None:
@@ -111,13 +160,21 @@ class ServiceProgram(Application):
         with closing(sqlite3.connect(self.file)) as db:
             return db.execute(query).fetchall()
 
+    def effects(self) -> Counter[int]:
+        """How often each order has had its effect here."""
+        return Counter(row[0] for row in self.rows("SELECT * FROM effects"))
+
     def unfinished(self) -> str | None:
-        if self._has_tables and not self.rows("SELECT 1 FROM ciphermq_outbox_waiting LIMIT 1"):
+        if self.has_tables and not self.rows("SELECT 1 FROM ciphermq_outbox_waiting LIMIT 1"):
             return None
         return f"{self.name} lacks receipts"
 
     async def work(self) -> None:
-        receipts = ciphermq.Receipts(resend_after=self._resend_after, max_attempts=None)
+        receipts = ciphermq.Receipts(
+            resend_after=self._resend_after,
+            max_attempts=None,
+            keep_payloads=self.feature.keeps_payloads,
+        )
         service = ciphermq.Service(self.name, database=self.file, receipts=receipts)
         service.on_start(self._create_tables)
         self.define(service)
@@ -133,14 +190,14 @@ class ServiceProgram(Application):
     def _create_tables(self, db: sqlite3.Connection) -> None:
         db.execute("CREATE TABLE IF NOT EXISTS effects (number)")
         db.execute("CREATE TABLE IF NOT EXISTS orders (number, message)")
-        self._has_tables = True
+        self.has_tables = True
 
 
 class Shop(ServiceProgram):
     _placed = 0
 
     def define(self, service: ciphermq.Service) -> None:
-        @service.handler(senders=_BILLING)
+        @service.handler(senders=BILLING)
         def note_invoice(order: Order, db: sqlite3.Connection) -> None:
             db.execute("INSERT INTO effects VALUES (?)", [order.number])
 
@@ -151,7 +208,8 @@ class Shop(ServiceProgram):
             if order.is_poison:
                 self.world.ledger.record(Books).poison.add(order.number)
             with closing(sqlite3.connect(self.file)) as db:
-                message_id = service.send(db, order, to=_BILLING)
+                db.execute(f"PRAGMA synchronous = {self.feature.synchronous}")
+                message_id = service.send(db, order, to=BILLING)
                 db.execute("INSERT INTO orders VALUES (?, ?)", [order.number, message_id])
                 if self.choices.random() < 0.9:
                     db.commit()
@@ -165,14 +223,15 @@ class Billing(ServiceProgram):
         self._failures: Counter[int] = Counter()
 
     def define(self, service: ciphermq.Service) -> None:
-        @service.handler(senders=_SHOP, key=self._key)
+        @service.handler(senders=SHOP, key=self._key)
         def bill(order: Order, db: sqlite3.Connection) -> None:
             db.execute("INSERT INTO effects VALUES (?)", [order.number])
-            service.send(db, order, to=_SHOP)
+            service.send(db, order, to=SHOP, receipts=self.feature.invoices_have_receipts)
             luck = self.choices.random() if self.world.busy else 1
             if luck < 0.05:
                 raise ciphermq.Requeue("an outage")
-            if order.is_poison or (luck < 0.3 and self._failures[order.number] < _MAX_TRIES - 1):
+            is_poison = order.is_poison and not self.feature.is_repaired
+            if is_poison or (luck < 0.3 and self._failures[order.number] < _MAX_TRIES - 1):
                 self._failures[order.number] += 1
                 raise HandlerBug
 
@@ -190,14 +249,31 @@ def a_services_message_has_its_effect_once_or_is_rejected(ledger: Ledger) -> Ite
             yield f"order {number} is {status}"
     expected = Counter(number for number in books.states if number not in books.poison)
     for name, effects in books.effects.items():
-        for number in sorted((effects - expected) + (expected - effects)):
+        # A handler that runs again after a restore sends a new message.
+        most = expected + books.undone if name == SHOP else expected
+        for number in sorted((effects - most) + (expected - effects)):
             yield f"order {number} had its effect {effects[number]} times at {name}"
+
+
+@with_an_honest_broker
+def a_rejected_message_is_a_dead_letter_and_has_one_effect_when_redriven(
+    ledger: Ledger,
+) -> Iterator[str]:
+    """Each further copy of it is a dead letter too, and all of them are redriven."""
+    for number, count in ledger.record(Books).redriven.items():
+        if count != 1:
+            yield f"order {number} had its effect {count} times after the redrive"
+
+
+@breach_of(a_rejected_message_is_a_dead_letter_and_has_one_effect_when_redriven)
+def _no_dead_letter(ledger: Ledger) -> None:
+    ledger.record(Books).redriven[1] = 0
 
 
 @breach_of(a_services_message_has_its_effect_once_or_is_rejected)
 def _billed_twice(ledger: Ledger) -> None:
     ledger.record(Books).states[1] = "done"
-    ledger.record(Books).effects[_BILLING] = Counter([1, 1])
+    ledger.record(Books).effects[BILLING] = Counter([1, 1])
 
 
 @breach_of(a_services_message_has_its_effect_once_or_is_rejected)
