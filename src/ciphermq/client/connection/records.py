@@ -33,9 +33,10 @@ async def client_record(
     connection.
     """
     unknown = (
-        f"no client {client!r} has registered a key: a client does so when it first receives "
-        "(`ciphermq receive` there, or `ciphermq keys renew`). To send to a queue of that name, "
-        f"name the client or group that reads it, with queue={client!r} (`--queue`)"
+        f"no client {client!r} has registered a key: check the name, or start that receiver once "
+        "(`ciphermq run` or `ciphermq receive` there, or `ciphermq keys renew`). To send to a "
+        f"queue of that name, name the client or group that reads it, with queue={client!r} "
+        "(`--queue`)"
     )
     accept = context.identity.accept
     return await _fetch(
