@@ -1,5 +1,6 @@
-# Alert rules for the broker and the AMQP proxy. Load them with `rule_files` in prometheus.yml.
-# The scrape jobs are named `ciphermq` and `ciphermq-proxy`, as docs/guides/monitoring.md has them.
+# Alert rules for the broker, services, relays and the AMQP proxy. Load them with `rule_files` in
+# prometheus.yml. The scrape jobs are named `ciphermq`, `ciphermq-service`, `ciphermq-relay` and
+# `ciphermq-proxy`, as in docs/guides/monitoring.md.
 groups:
   - name: ciphermq
     rules:
@@ -214,10 +215,60 @@ groups:
         annotations:
           summary: "A worker of the proxy at {{ $labels.instance }} died, and its clients were cut off"
           action: "Its log says why."
+
+  # A service also has the metrics of its Outbox, so the next group's alerts apply to it too.
+  - name: ciphermq-service
+    rules:
+      - alert: CipherMQServiceDown
+        expr: up{job="ciphermq-service"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The service at {{ $labels.instance }} doesn't answer"
+          action: "Its messages wait in its queues and its Outbox. Start it and read its log."
+      - alert: CipherMQServiceNotReady
+        expr: ciphermq_service_ready == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The service at {{ $labels.instance }} can't handle or send messages"
+          action: "/health/ready says why: its database, the broker, a queue or a binding."
+      - alert: CipherMQServiceMissesMessages
+        # A service may find a gap at its start, and `increase` doesn't count what is in the first scrape.
+        expr: >
+          increase(ciphermq_service_missing_messages_total[15m]) > 0
+          or (
+            ciphermq_service_missing_messages_total > 0
+            unless ciphermq_service_missing_messages_total offset 15m
+          )
+        labels: {severity: critical}
+        annotations:
+          summary: "Messages for {{ $labels.queue }} have not reached the service at {{ $labels.instance }}"
+          action: "The log's lines with `gap:` name the sender. Only messages with receipts are sent again."
+      - alert: CipherMQServiceRejectsMessages
+        expr: >
+          increase(ciphermq_service_rejected_messages_total[15m]) > 0
+          or (
+            ciphermq_service_rejected_messages_total > 0
+            unless ciphermq_service_rejected_messages_total offset 15m
+          )
+        labels: {severity: warning}
+        annotations:
+          summary: "The service at {{ $labels.instance }} has rejected messages of {{ $labels.queue }}: {{ $labels.reason }}"
+          action: "Its log has the cause. Correct that, then run `ciphermq dead redrive`."
+      - alert: CipherMQReceiverSilent
+        expr: ciphermq_service_silent_receiver == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.receiver }} returns no receipts to the service at {{ $labels.instance }}"
+          action: "The receiver is down, its handler fails, or its `senders` lack this service. Read its log."
+
   - name: ciphermq-relay
     rules:
       - alert: CipherMQRelayDown
-        expr: up{job="ciphermq-relay"} == 0 or ciphermq_outbox_relay_ready == 0
+        # A service's relay has the service's alert.
+        expr: up{job="ciphermq-relay"} == 0 or (ciphermq_outbox_relay_ready == 0 unless ciphermq_service_ready)
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -235,4 +286,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} messages have failed as {{ $labels.code }} in the Outbox of {{ $labels.instance }}"
-          action: "`ciphermq outbox failed` lists them. Correct the cause, then retry or cancel them."
+          action: "`ciphermq outbox failed` lists them. Correct the cause, then retry them, or end this alert with `ciphermq outbox forget-failed`."

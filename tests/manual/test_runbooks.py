@@ -217,3 +217,13 @@ def test_a_service_is_retired(production: Production) -> None:
     with pytest.raises(KeyRecordError):
         production.send("too late")
     assert CaDirectory(Path("ciphermq/ca")).enrolment.clients == ("shop",)
+
+
+def test_a_new_deployment_shows_no_warning(machines: Machines, capsys) -> None:
+    production = Production(machines, capsys)
+    for command in SET_UP[:-1]:
+        production.do(command)
+    production.start("billing")
+    for command in (TIMER, "ciphermq status", "ciphermq ca status", "ciphermq identity list"):
+        assert production.do(command) == ""
+    assert " warning " not in (machines.root / "0.log").read_text()

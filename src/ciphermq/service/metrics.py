@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from ciphermq._common.http.metrics import Family, Values, render
@@ -18,6 +18,7 @@ FAMILIES: Final = (
     Family("failed_attempts", "counter", "Calls that raised or timed out", ("queue",)),
     Family("rejected_messages", "counter", "Messages that were rejected", ("queue", "reason")),
     Family("missing_messages", "counter", "Messages that were reported in gaps", ("queue",)),
+    Family("silent_receiver", "gauge", "1 while a receiver returns no receipts", ("receiver",)),
     Family("handler_seconds", "histogram", "Duration of a call, with its transaction"),
 )
 
@@ -31,6 +32,8 @@ class ServiceMetrics:
 
     def __init__(self, queues: Iterable[str]) -> None:
         self._lock = threading.Lock()
+        self.silent_receivers: Sequence[str] = ()
+        """Those whose oldest message has no receipt after two attempts."""
         self._durations = Histogram(_SECONDS)
         self._counts: dict[str, Counter[tuple[str, ...]]] = {
             family.name: Counter() for family in FAMILIES if family.kind == "counter"
@@ -66,6 +69,7 @@ class ServiceMetrics:
     def page(self, *, ready: bool) -> bytes:
         """The metrics in Prometheus' text format."""
         values: dict[str, Values | Histogram] = {"ready": [((), ready)]}
+        values["silent_receiver"] = [((each,), 1) for each in self.silent_receivers]
         with self._lock:
             values |= {name: list(counts.items()) for name, counts in self._counts.items()}
             return render(PREFIX, FAMILIES, values | {"handler_seconds": self._durations})

@@ -87,7 +87,7 @@ class ServiceRunner:
             return "the database is not open"
         waiting = (each.handler.queue for each in self._workers if not each.ready)
         reasons = (f"the service doesn't consume from {queue}" for queue in waiting)
-        unbound = self._client and topology.why_unbound(self._client)
+        unbound = None if self._client is None else topology.why_unbound(self._client)
         return self._monitor.why_not_ready() or next(reasons, None) or unbound
 
     async def metrics_page(self) -> bytes:
@@ -135,7 +135,7 @@ class ServiceRunner:
                 announced = True
                 _log.info("the service is ready", service=client.name, queues=self.queues)
                 handlers = [each.handler for each in self._workers]
-                advice = self._spawn(keep_advising(client, self.database, handlers))
+                advice = self._spawn(keep_advising(client, self.database, handlers, self.metrics))
                 self._stack.push_async_callback(_cancel, advice)
             await asyncio.sleep(_HUNG_POLL if announced else _STARTING_POLL)
 

@@ -17,6 +17,7 @@ from ciphermq.errors import CipherMQError
 from ciphermq.service import topology
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handlers import HandlerDefinition
+from ciphermq.service.metrics import ServiceMetrics
 
 _FIRST_INTERVAL: Final = 1.0
 """Whoever has just started a service is reading its log."""
@@ -47,7 +48,10 @@ _log = get_logger("client")
 
 
 async def keep_advising(
-    client: Client, database: ServiceDatabase, handlers: Sequence[HandlerDefinition]
+    client: Client,
+    database: ServiceDatabase,
+    handlers: Sequence[HandlerDefinition],
+    metrics: ServiceMetrics,
 ) -> None:
     """Look for these mistakes until cancelled."""
     queues, interval = [each.queue for each in handlers], _FIRST_INTERVAL
@@ -63,7 +67,9 @@ async def keep_advising(
         await topology.check_bindings(client, handlers)
     while True:
         with suppress(CipherMQError):  # the relay and the receivers log their errors
-            for (peer,) in await in_thread(database.read, query(_SILENT_PEERS)):
+            rows = await in_thread(database.read, query(_SILENT_PEERS))
+            metrics.silent_receivers = [peer for (peer,) in rows]
+            for peer in metrics.silent_receivers:
                 warn(_NO_RECEIPTS, peer=peer)
         for queue in queues if database.is_local else ():
             with suppress(CipherMQError):

@@ -279,3 +279,39 @@ tests:
           - {labels: '{alertname="CipherMQRelayDown"}', value: 2}
           - {labels: '{alertname="CipherMQOutboxStuck"}', value: 1}
           - {labels: '{alertname="CipherMQOutboxHasFailedMessages"}', value: 1}
+
+  - name: services
+    interval: 1m
+    input_series:
+      - series: up{job="ciphermq-service", instance="gone"}
+        values: 0x60
+      - series: ciphermq_service_ready{instance="unready"}
+        values: 1x30 0x30
+      - series: ciphermq_outbox_relay_ready{instance="unready"}
+        values: 1x30 0x30
+      - series: ciphermq_service_ready{instance="restarted"}
+        values: 1x39 0 1x20
+      - series: ciphermq_service_missing_messages_total{instance="later", queue="q"}
+        values: 0x30 2x30
+      - series: ciphermq_service_missing_messages_total{instance="at-start", queue="q"}
+        values: _x35 2x25
+      - series: ciphermq_service_missing_messages_total{instance="long-ago", queue="q"}
+        values: 2x60
+      - series: ciphermq_service_rejected_messages_total{instance="later", reason="tries"}
+        values: 0x30 1x30
+      - series: ciphermq_service_rejected_messages_total{instance="new", reason="tries"}
+        values: _x35 0x25
+      - series: ciphermq_service_silent_receiver{instance="waiting", receiver="billing"}
+        values: _x30 1x30
+      - series: ciphermq_service_silent_receiver{instance="briefly", receiver="billing"}
+        values: _x38 1x2 stale
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="CipherMQServiceDown", instance="gone"}', value: 1}
+          - {labels: '{alertname="CipherMQServiceNotReady", instance="unready"}', value: 1}
+          - {labels: '{alertname="CipherMQServiceMissesMessages", instance="later"}', value: 1}
+          - {labels: '{alertname="CipherMQServiceMissesMessages", instance="at-start"}', value: 1}
+          - {labels: '{alertname="CipherMQServiceRejectsMessages", instance="later"}', value: 1}
+          - {labels: '{alertname="CipherMQReceiverSilent", instance="waiting"}', value: 1}

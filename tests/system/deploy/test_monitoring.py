@@ -15,6 +15,7 @@ from ciphermq._common.http.metrics import full_name, render
 from ciphermq.client.outbox import monitoring as relay
 from ciphermq.server import metrics as broker
 from ciphermq.server.settings.values import Address
+from ciphermq.service import metrics as service
 from ciphermq.testing.processes import free_port
 from support.background import background_broker
 from support.deployment import make_deployment
@@ -39,6 +40,7 @@ def test_every_metric_exists() -> None:
         *((broker.PREFIX, family) for family in (*broker.FAMILIES, *broker.QUEUE_FAMILIES)),
         *((proxy.PREFIX, family) for family in proxy.FAMILIES),
         *((relay.PREFIX, family) for family in relay.FAMILIES),
+        *((service.PREFIX, family) for family in service.FAMILIES),
     ]
     names = {full_name(*family) for family in families}
     names |= {f"{full_name(*each)}_bucket" for each in families if each[1].kind == "histogram"}

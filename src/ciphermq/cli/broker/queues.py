@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -324,7 +325,12 @@ def _milliseconds(seconds: float | None) -> int | None:
 @with_administration
 def delete(
     access: ConnectionOptions,
-    queue: QueueArgument,
+    queue: Annotated[str | None, typer.Argument(metavar="QUEUE", help="The queue's name.")] = None,
+    *,
+    owner: Annotated[
+        str | None,
+        typer.Option("--owner", metavar="CLIENT", help="All queues of this client, instead."),
+    ] = None,
     if_empty: Annotated[
         bool, typer.Option("--if-empty", help="Only if no message is in it.")
     ] = False,
@@ -334,9 +340,25 @@ def delete(
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Delete a queue and all its messages."""
+    """Delete a queue and all its messages.
+
+    --owner is for a client that is retired. With --if-empty, it also refuses while another client
+    has not read a receipt from that client.
+    """
     from ciphermq.protocol.cmq2 import frames
 
+    if (queue is None) == (owner is None):
+        raise UsageError("name one QUEUE, or a client with --owner")
+    if owner is not None:
+        from ciphermq.cli.broker.owned_queues import delete_owned
+
+        if not if_empty:
+            confirm(f"Delete all queues of {owner!r} with all that waits in them?", yes=yes)
+        work = partial(delete_owned, owner=owner, if_empty=if_empty, if_unused=if_unused)
+        counts = administer(access, work)
+        said = f"deleted {', '.join(counts)}, and {counted(sum(counts.values()), 'message')}"
+        report(said, {"queues": list(counts), "messages": sum(counts.values())}, as_json=as_json)
+        return
     if not if_empty:
         confirm(f"Delete the queue {queue!r} with all that waits in it?", yes=yes)
     lost = ask(access, frames.Delete, queue=queue, if_empty=if_empty, if_unused=if_unused)

@@ -66,9 +66,12 @@ def _local_expiry_warnings(access: ConnectionOptions) -> list[str]:
         if path.name == (access.identity or ADMINISTRATOR):
             continue  # its warnings were printed when its keys were opened
         try:
-            found += describe(path)["warnings"]
+            about = describe(path)
         except CipherMQError as error:
             found.append(str(error))
+        else:
+            # `identity mount --state` leaves a copy without sealing keys, which no longer runs.
+            found += about["warnings"] if about["sealing_keys"] else []
     return found
 
 

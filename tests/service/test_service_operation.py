@@ -1,0 +1,77 @@
+"""What an operator sees of a silent receiver, and how a service is retired."""
+
+from __future__ import annotations
+
+import shlex
+
+import pytest
+
+from ciphermq import Receipts, Service
+from ciphermq.cli.main import run
+from support import runbooks
+from support.services import Order, bill, billing_service, place, until
+
+
+def stop(service):
+    service.stop()
+    until(lambda: service._runner is None)
+
+
+def test_a_silent_receiver_is_a_metric_until_it_answers(file, broker):
+    shop = Service("shop", database="unused.db", receipts=Receipts(resend_after=0.05))
+    broker.run(shop, database=file.with_name("shop.db"))
+    place(shop, 1)
+    series = b'ciphermq_service_silent_receiver{receiver="billing"} 1.0'
+    until(lambda: series in shop._runner.metrics.page(ready=True))
+    billing = billing_service()
+    billing.handler(senders="shop")(bill)
+    broker.run(billing, database=file)
+    until(lambda: series not in shop._runner.metrics.page(ready=True))
+
+
+def test_retiring_waits_for_receipts_and_leaves_no_queue(file, broker, shop, monkeypatch, capsys):
+    command = shlex.split(runbooks.commands("retire-a-service")[0])[1:]
+    for variable, value in broker.environment("admin").items():
+        monkeypatch.setenv(variable, value)
+    admin, billing = broker.connect_sync("admin"), billing_service()
+
+    def refusal() -> str:
+        before = [row["name"] for row in admin.rows("queues")]
+        assert run(command) == 3
+        assert [row["name"] for row in admin.rows("queues")] == before
+        return capsys.readouterr().err
+
+    @billing.handler(senders="shop", queue="work")
+    def handle(order: Order, db, message):
+        if order.id == 13:
+            message.reject("unlucky")
+
+    billing.handler(senders="billing")(bill)
+    broker.run(billing, database=file)
+    place(billing, 1)  # so it has a queue for receipts
+    place(shop, 13, queue="work")
+    broker.wait_until_idle(allow_errors=True)
+    assert "still has a receiver" in refusal()
+
+    admin.pause_queue("work")
+    (last,) = place(shop, 2, queue="work")
+    until(lambda: shop.state(last).status == "sent")
+    stop(shop)
+    admin.resume_queue("work")
+    until(lambda: any(row["messages_ready"] for row in admin.rows("queues", "shop/receipts")))
+    stop(billing)
+    until(lambda: not any(row["consumers"] for row in admin.rows("queues")))
+    assert "'dead.work' still has messages" in refusal()
+    admin.purge("dead.work")
+    assert "'shop' has not read its receipts" in refusal()
+
+    broker.run(shop, database=file.with_name("shop.db"))
+    until(lambda: run(command) == 0)
+    assert shop.state(last).status == "done"
+    assert {row["owner"] for row in admin.rows("queues")} <= {"shop", "admin"}
+
+
+@pytest.mark.parametrize("words", ["", "work --owner billing"])
+def test_a_queue_or_an_owner_is_named(words, capsys):
+    assert run(["queues", "delete", *words.split()]) == 2
+    assert "--owner" in capsys.readouterr().err
