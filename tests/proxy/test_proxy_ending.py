@@ -22,7 +22,7 @@ class Guests:
         self.left: list[Guest] = []
         self.left += [Guest(self, answers=True) for _ in range(answering)]
         self.left += [Guest(self, answers=False) for _ in range(stubborn)]
-        self.closes: list[tuple[int, str]] = []
+        self.closes: list[str] = []
 
     async def drain(self, grace: float = 0, spread: float = 0, close: float = 0) -> int:
         drain = Drain(grace, spread, close, "the reason")
@@ -35,12 +35,12 @@ class Guest:
         self._answers = answers
         self.forced = False
 
-    def disconnect_graceful(self, reply: int = 320, text: str = "") -> None:
-        self._guests.closes.append((reply, text))
+    def drain(self, text: str) -> None:
+        self._guests.closes.append(text)
         if self._answers:
             asyncio.get_running_loop().call_soon(self.leave)
 
-    def force_disconnect(self) -> None:
+    def cut_off(self, timeout: str) -> None:
         self.forced = True
         self.leave()
 
@@ -54,7 +54,7 @@ async def test_everybody_is_told_and_who_does_not_go_is_cut_off() -> None:
     guests = Guests(answering=3, stubborn=2)
     assert await guests.drain(close=0.05) == 2
     assert guests.left == []
-    assert guests.closes == [(320, "CONNECTION_FORCED - the reason")] * 5
+    assert guests.closes == ["CONNECTION_FORCED - the reason"] * 5
 
 
 async def test_who_goes_in_time_is_told_nothing() -> None:

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from ciphermq.proxy import messages
-from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.session.session import ProxySession
 
 
@@ -25,14 +24,14 @@ async def drain_sessions(
         for session in batch:
             # Clients reconnect after Close 320. Without it, many report the end of the stream as an
             # error.
-            session.disconnect_graceful(methods.CONNECTION_FORCED, text)
+            session.drain(text)
         if await _within(emptied, pause):
             return 0
     if await _within(emptied, drain.close_seconds):
         return 0
     left = list(sessions())
     for session in left:
-        session.force_disconnect()
+        session.cut_off("drain")
     return len(left)
 
 

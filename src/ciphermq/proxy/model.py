@@ -360,7 +360,8 @@ class ProxyTimeouts:
     tune: float = proxy_limits.PROXY_BROKER_TIMEOUT
     open_ok: float = PROXY_OPEN_OK_TIMEOUT
     close_ok: float = PROXY_CLOSE_OK_TIMEOUT
-    """The answer to the proxy's Close, and writing the remaining bytes at the end."""
+    """The answer to the proxy's Close outside a drain, and writing the remaining bytes at the
+    end."""
     stall: float = proxy_limits.PROXY_STALL_TIMEOUT
     """A peer whose machine acknowledges nothing for this long is disconnected (`session.liveness`).
     An idle peer gets a TCP keepalive after the same time. A machine that acknowledges but accepts

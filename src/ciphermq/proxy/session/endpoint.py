@@ -304,7 +304,8 @@ class Endpoint:
         except ssl.SSLError as error:
             if self.sock.fileno() < 0:  # it was reset before, and Python has closed it
                 raise ConnectionLost("the connection ended before its TLS handshake") from error
-            raise TlsFailed(f"TLS failed: {error.reason or error}") from error
+            why = f" ({error.verify_message})" if hasattr(error, "verify_message") else ""
+            raise TlsFailed(f"TLS failed: {error.reason or error}{why}") from error
         except (OSError, ValueError) as error:
             raise TlsFailed(f"the connection ended within the TLS handshake: {error}") from error
 

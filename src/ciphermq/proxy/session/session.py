@@ -265,6 +265,31 @@ class ProxySession:
         else:
             self._refuse(reply, text, "graceful")
 
+    def drain(self, text: str) -> None:
+        """Send the client Close 320, and wait for its answer until `cut_off`. A client that is busy
+        with a message reads the Close only afterwards, and its ack must still reach the broker."""
+        self._paused = self._paused_client = False
+        if self._tunnel is not None:
+            self._tunnel.close(methods.CONNECTION_FORCED, text, timed=False)
+        else:
+            self._refuse(methods.CONNECTION_FORCED, text, "graceful")
+
+    def cut_off(self, timeout: str) -> None:
+        """End a closing session because the timeout of that name has passed."""
+        if self.phase is not _ENDED and not self._client.closed:
+            _log.warning(
+                "client cut off",
+                session=self.id,
+                client=self.client,
+                vhost=self.vhost,
+                connection_name=self.connection_name,
+                reason=f"it did not finish closing within the timeout {timeout}",
+            )
+        if self._tunnel is not None:
+            self._tunnel.end()
+        else:
+            self._end(self._how)
+
     def disconnect_backend(self) -> None:
         """Disconnect the broker at once, and send the client Close 320."""
         self._paused = self._paused_client = False
@@ -461,9 +486,9 @@ class ProxySession:
         self._end(self._how)
 
     def _on_timeout(self, what: str) -> None:
-        if self._tunnel is not None:
-            self._tunnel.end()
-        elif self.phase is Phase.CLOSING:
+        if self._tunnel is not None or (self.phase is Phase.CLOSING and self._how == "graceful"):
+            self.cut_off("close_ok")
+        elif self.phase is Phase.CLOSING:  # its refusal has been logged
             self._end(self._how)
         else:
             _log.warning("time-out", session=self.id, client=self.client, waited_for=what)

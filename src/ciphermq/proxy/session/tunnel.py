@@ -221,10 +221,13 @@ class Tunnel:
         if self.to_broker.scanner.between and not self.closing:
             self.broker.write(methods.HEARTBEAT_FRAME)
 
-    def close(self, reply: int, text: str) -> None:
-        """Close the client's connection, then the broker's, as `GracefulClose` describes."""
+    def close(self, reply: int, text: str, *, timed: bool = True) -> None:
+        """Close the client's connection, then the broker's, as `GracefulClose` describes. Unless
+        `timed`, the client's answer has no timeout, and the caller ends the session if need be."""
         if not self.closing:
             self._begin_end("graceful")
+            if not timed:
+                self._deadline.clear()
             self.to_client.finish(methods.close(reply, text), self._wait_for_client)
 
     def disconnect_broker(self, text: str) -> None:

@@ -287,7 +287,9 @@ class Supervisor(ControlledProxy):
                 "the proxy was replaced",
             )
         else:
-            notify("STOPPING=1\nSTATUS=Draining sessions")
+            # Without the extension, systemd would end a drain that is longer than TimeoutStopSec.
+            longest = round((question.close_seconds + 2 * limits.PROXY_WORKER_KILL) * 1e6)
+            notify(f"STOPPING=1\nSTATUS=Draining sessions\nEXTEND_TIMEOUT_USEC={longest}")
             self._sockets.close()
             await self._workers.ask_all(lambda _: messages.StopAccepting(drain_backlog=True))
         _log.info("sessions are drained", seconds=question.grace + question.close_seconds)
