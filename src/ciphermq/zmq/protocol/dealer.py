@@ -137,6 +137,10 @@ class DealerMachine:
         self._not_before = 0.0
         self._delay = 0.0
         self._wanted = False
+        self._greets = False
+        """Whether a session begins though the application has not called for one."""
+        self._used = False
+        """Whether a message has been queued or received."""
         self._holds = False
         """Whether messages wait for the next session."""
         self._expecting = False
@@ -237,12 +241,17 @@ class DealerMachine:
         check_context(context, self._server_name)
         self._context = context
 
+    def greet(self) -> None:
+        """Begin a DEALER's session now, so that the server knows the client and can send first."""
+        self._greets = not self._strict
+
     def open(self) -> None:
         """Begin a session because the application waits for a message, though there is nothing to
         send. `UsageError` at a REQ that has sent no request, and would wait for ever."""
         if self._strict and not (self._expecting or self.inbox or self.error):
             raise UsageError("a REQ socket has to send a request before it receives its answer")
         self._wanted = True
+        self._note_use()
 
     def raise_error(self) -> None:
         """Raise the error that ended a session since the last call, once."""
@@ -302,6 +311,8 @@ class DealerMachine:
                 self._check_protocol(session)
                 self._attempts, self._trying_from = 0, None
             self.inbox += found
+            if found:
+                self._used = True
         except TransportError as error:
             self._ended(endpoint, error, now)
             return
@@ -330,13 +341,16 @@ class DealerMachine:
         if self._alerts:
             alerts, self._alerts = self._alerts, []
             yield from alerts
+        if self.waiting.messages and not self._used:
+            self._note_use()
         current = self._current
         stale = current is not None and self._stale(current, now) and bool(self.waiting.messages)
         if current is not None and stale and current.session.strict:
             self._forget(current)
             current = None
         if current is None:
-            if not (self.waiting.messages or self._wanted) or now < self._not_before:
+            wanted = self.waiting.messages or self._wanted or (self._greets and not self._used)
+            if not wanted or now < self._not_before:
                 return
             if self.error is not None:  # the application must get the error first
                 return
@@ -459,10 +473,18 @@ class DealerMachine:
             self._back_off(now, was_good)
             self._current, self._next = self._next, None
             self._failed = self._current is None
-        if report:
+        if not (self._used or self.waiting.messages):
+            # Nothing is lost. A refusal would only recur, so the first call repeats and raises it.
+            self._greets = self._greets and isinstance(error, ConnectionLost)
+        elif report:
             self.error = error
             unsent = self.waiting.messages or endpoint.mid_message or endpoint.session.untaken
             self._harmless = endpoint.session.error is None and not unsent
+
+    def _note_use(self) -> None:
+        """The application's first call need not wait for the back-off of sessions before it."""
+        if not self._used:
+            self._used, self._delay, self._not_before = True, 0.0, 0.0
 
     def _back_off(self, now: float, was_good: bool) -> None:
         self._delay = min(

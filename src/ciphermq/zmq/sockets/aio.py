@@ -10,12 +10,12 @@ import asyncio
 import contextlib
 import os
 import ssl
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Self
 
 import zmq
 from ciphermq._common import limits
-from ciphermq._common.telemetry.logger import get_logger
 from ciphermq.errors import UsageError
 from ciphermq.transport.forking import leave_to_parent, why_closed
 from ciphermq.zmq.protocol import limits as zmq_limits
@@ -23,6 +23,7 @@ from ciphermq.zmq.protocol.blocks import Parts
 from ciphermq.zmq.protocol.dealer import Timeouts
 from ciphermq.zmq.protocol.packet import Buffer, PacketKind
 from ciphermq.zmq.protocol.router import OnEnd, Peer, SessionLimits
+from ciphermq.zmq.sockets.at_exit import close_at_exit, warn_of_unsent
 from ciphermq.zmq.sockets.sessions import (
     DealerSessions,
     RouterSessions,
@@ -41,8 +42,6 @@ from ciphermq.zmq.sockets.socket_io import (
 _MAX_POSTPONED: Final = 20
 """Maximum consecutive postponements of the timeout checks, so that neither a flood of messages nor
 a lagging loop postpones them forever."""
-
-_log = get_logger("net.zmq")
 
 
 class _LoopSocket:
@@ -71,7 +70,37 @@ class _LoopSocket:
         self._loop.add_reader(self._descriptor, self._look)
         self._tick_again()
         self._look_soon()
+        self.socket.on_endpoint = weakref.WeakMethod(self._begin)
         leave_to_parent(self)
+        close_at_exit(self)
+
+    def __del__(self) -> None:
+        # The loop refers to an open socket, so this one has outlived its loop.
+        if not getattr(self, "_closed", True):
+            with contextlib.suppress(Exception):  # modules may be gone at interpreter exit
+                self._close_at_exit()
+
+    def _begin(self) -> None:
+        self._end.begin()
+        self._look_soon()
+
+    def _is_open(self) -> bool:
+        return not self._closed
+
+    def _send_at_exit(self) -> bool:
+        if self._loop.is_running():  # in a daemon thread, which still sends
+            return not self._closed and self._end.pending()
+        self._end.catch_up()
+        self._end.tick()
+        self._end.push()
+        return self._end.pending()
+
+    def _close_at_exit(self) -> None:
+        if self._loop.is_running():
+            self._loop.call_soon_threadsafe(self.close)
+        else:
+            self._waiters.clear()  # their tasks never run again
+            self.close()
 
     def abandon(self) -> None:
         """Give the socket up in a forked child, since it belongs to the parent.
@@ -105,7 +134,6 @@ class _LoopSocket:
             zmq.ZMQError: The endpoint is invalid.
         """
         self._end.connect(address)
-        self._look_soon()
 
     def close(self) -> None:
         """Send what can be sent at once, end the sessions, and close the socket.
@@ -118,7 +146,7 @@ class _LoopSocket:
         self._closed = True
         with contextlib.suppress(zmq.ZMQError):
             self._end.push()
-        self._warn_of_unsent()
+        warn_of_unsent(*self._end.unsent())
         with contextlib.suppress(zmq.ZMQError):
             self._end.end_sessions()
         self._shut()
@@ -159,13 +187,6 @@ class _LoopSocket:
         if self._fault is not None and not self._fault_raised:
             self._check_open()
 
-    def _warn_of_unsent(self) -> None:
-        if self._end.stuck() or self._end.machine.pending:
-            _log.warning(
-                "a ZeroMQ socket was closed before all was sent, and the rest is lost: drain() "
-                "waits until all is sent"
-            )
-
     def _shut(self) -> None:
         """Release the socket and the loop, and wake all waiting calls."""
         self._ticker.cancel()
@@ -178,7 +199,7 @@ class _LoopSocket:
         if not self._closed:
             self._closed = True
             self._fault = fault
-            self._warn_of_unsent()
+            warn_of_unsent(*self._end.unsent())
             self._shut()
 
     # --- the socket -----------------------------------------------------------------------------

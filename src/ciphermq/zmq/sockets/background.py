@@ -4,7 +4,7 @@ The application's threads send and receive; the background thread does what can'
 sends small messages after a millisecond if no others have come to share their TLS write. A few
 times a second, unless the application has done so, it also reads the socket and checks the
 timeouts. So a server stays available to other clients while it works on a request, and a client
-that only sends learns that its session has ended.
+that only sends learns that its session has ended. The thread starts with `bind` or `connect`.
 
 The thread holds the socket's lock and a reference to the socket only while it works. An unused
 socket can therefore be garbage-collected, with a `ResourceWarning`, and its thread ends.
@@ -27,6 +27,7 @@ from ciphermq._common.telemetry.logger import get_logger
 from ciphermq.errors import UsageError
 from ciphermq.transport.forking import leave_to_parent, why_closed
 from ciphermq.zmq.protocol import limits
+from ciphermq.zmq.sockets.at_exit import close_at_exit
 from ciphermq.zmq.sockets.lock import SocketLock
 from ciphermq.zmq.sockets.socket_io import End, configure, new_socket
 
@@ -68,7 +69,10 @@ class BackgroundSocket(ABC):
         self._woken = threading.Event()
         self._thread: threading.Thread | None = None
         self._closed = threading.Event()
+        self._program_ends = False
+        self.socket.on_endpoint = weakref.WeakMethod(self._begin)
         leave_to_parent(self)
+        close_at_exit(self)
 
     def abandon(self) -> None:
         """Give the socket up in a forked child, since it belongs to the parent.
@@ -76,6 +80,7 @@ class BackgroundSocket(ABC):
         Internal: for CipherMQ's own use.
         """
         self._socket_lock.forget()
+        self.socket.guard = threading.RLock()
         self._lock = self._socket_lock.lock
         self._closed = threading.Event()
         self._closed.set()
@@ -91,6 +96,24 @@ class BackgroundSocket(ABC):
             with contextlib.suppress(Exception):  # modules may be gone at interpreter exit
                 self._shut(0.0)
 
+    def _begin(self) -> None:
+        self._end.begin()
+        self._start_thread()
+
+    def _is_open(self) -> bool:
+        return not self._closed.is_set()
+
+    def _send_at_exit(self) -> bool:
+        with self._socket_lock:
+            if self._closed.is_set():
+                return False
+            self._look(time.monotonic())
+            return self._end.pending()
+
+    def _close_at_exit(self) -> None:
+        self._program_ends = True
+        self._shut(0.0)
+
     # --- with the lock held -------------------------------------------------------------------
 
     @abstractmethod
@@ -103,9 +126,8 @@ class BackgroundSocket(ABC):
         return False
 
     @abstractmethod
-    def _forget_all(self) -> tuple[int, str]:
-        """Drop all received messages, because the socket closes. Returns how many messages were not
-        sent (at least), and why."""
+    def _forget_all(self) -> None:
+        """Drop all received messages, because the socket closes."""
 
     @abstractmethod
     def _shut(self, timeout: float) -> None:
@@ -129,6 +151,8 @@ class BackgroundSocket(ABC):
 
     def _check_open(self) -> None:
         if self._closed.is_set():
+            if self._program_ends and threading.current_thread().daemon:
+                raise SystemExit  # ends the thread without a traceback, as the program's end would
             raise UsageError(why_closed(self._process))
 
     def _send_soon(self) -> None:
@@ -138,10 +162,13 @@ class BackgroundSocket(ABC):
             self._start_thread()
 
     def _start_thread(self) -> None:
-        self._thread = threading.Thread(
-            target=_run, args=(weakref.ref(self),), name="ciphermq zmq", daemon=True
-        )
-        self._thread.start()
+        with self.socket.guard:
+            if self._thread is None:
+                thread = threading.Thread(
+                    target=_run, args=(weakref.ref(self),), name="ciphermq zmq", daemon=True
+                )
+                thread.start()
+                self._thread = thread
 
     # --- the background thread ----------------------------------------------------------------
 
@@ -152,7 +179,7 @@ class BackgroundSocket(ABC):
         if self._send_due.is_set():
             return self._push_tail()
         if time.monotonic() - self._ticked >= limits.ZMQ_TICK and not self._is_idle():
-            with self._socket_lock:
+            with self._socket_lock, self.socket.guard:
                 if self._closed.is_set():
                     return None
                 now = time.monotonic()
@@ -167,7 +194,7 @@ class BackgroundSocket(ABC):
         if self._woken.is_set():
             self._woken.clear()
             self._tail_delay = limits.ZMQ_TAIL_DELAY
-        with self._socket_lock:
+        with self._socket_lock, self.socket.guard:
             if self._closed.is_set():
                 return None
             now = time.monotonic()

@@ -22,13 +22,13 @@ from typing import Any, Final, Self, TypeVar
 import zmq
 from ciphermq._common import limits
 from ciphermq._common.quantities import Seconds, to_seconds
-from ciphermq._common.telemetry.logger import get_logger
 from ciphermq.errors import CipherMQError, ConnectionLost, WaitTimeout
 from ciphermq.zmq.protocol import limits as zmq_limits
 from ciphermq.zmq.protocol.blocks import Parts
 from ciphermq.zmq.protocol.dealer import Timeouts
 from ciphermq.zmq.protocol.packet import Buffer, PacketKind
 from ciphermq.zmq.protocol.router import OnEnd, Peer, SessionLimits
+from ciphermq.zmq.sockets.at_exit import warn_of_unsent
 from ciphermq.zmq.sockets.background import BackgroundSocket
 from ciphermq.zmq.sockets.sessions import (
     DealerSessions,
@@ -37,8 +37,6 @@ from ciphermq.zmq.sockets.sessions import (
     socket_type,
 )
 from ciphermq.zmq.sockets.socket_io import DealerIO, End, size_buffer
-
-_log = get_logger("net.zmq")
 
 _RETRY: Final = 0.01
 """Seconds between attempts to send while ZeroMQ's queue is full and a thread waits for a message,
@@ -156,11 +154,10 @@ class BlockingSocket(BackgroundSocket):
             return  # the socket belongs to the parent
         self._closed.set()  # a thread that waits with the lock sees this, and leaves
         with self._socket_lock:
-            unsent, why = self._close_now(timeout)
+            unsent = self._close_now(timeout)
         self._send_due.set()
         self._woken.set()
-        if unsent:
-            _log.warning("a socket was closed before all was sent", messages=unsent, reason=why)
+        warn_of_unsent(*unsent)
 
     def _close_now(self, timeout: float) -> tuple[int, str]:
         if self.socket.closed:
@@ -172,11 +169,12 @@ class BlockingSocket(BackgroundSocket):
                 self._push()
         with contextlib.suppress(zmq.ZMQError):
             self._push()
-        unsent, why = self._forget_all()
+        self._forget_all()
+        unsent = self._end.unsent()
         with contextlib.suppress(zmq.ZMQError):
             self._end.end_sessions()
         self.socket.close()
-        return unsent, why
+        return unsent
 
     def _push_on(self) -> None:
         """Send what can be sent; the background thread sends the rest."""
@@ -223,7 +221,7 @@ class BlockingSocket(BackgroundSocket):
             self._waiting.discard(thread)
             if self._close_within is not None:
                 within, self._close_within = self._close_within, None
-                self._close_now(within)
+                warn_of_unsent(*self._close_now(within))
 
     def _step(self, deadline: float | None) -> bool:
         """Check the timeouts, then wait a little for messages. The caller has checked that it must
@@ -453,11 +451,9 @@ class TlsDealer(DealerSessions, BlockingSocket):
                 self._send_soon()
             raise
 
-    def _forget_all(self) -> tuple[int, str]:
+    def _forget_all(self) -> None:
         self._inbox.clear()
         self._full = True  # the next `send` then finds the socket closed
-        unsent = len(self._machine.waiting.messages) or int(self._end.pending())
-        return unsent, str(self._machine.error or "the server did not read it in time")
 
 
 class TlsReq(TlsDealer):
@@ -690,9 +686,6 @@ class TlsRouter(RouterSessions, BlockingSocket):
     def _may_read(self) -> bool:
         return len(self._machine.inbox) < zmq_limits.ZMQ_INBOX
 
-    def _forget_all(self) -> tuple[int, str]:
+    def _forget_all(self) -> None:
         self._inbox.clear()
         self._machine.inbox.clear()
-        found = (peer.speaker for peer in self._machine.peers)
-        unsent = sum(len(speaker.waiting.messages) for speaker in found if speaker is not None)
-        return unsent or int(self._end.pending()), "clients did not read it in time"

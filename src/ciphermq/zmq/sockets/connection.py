@@ -292,7 +292,6 @@ class _Dealer:
     def __init__(self, where: HostPort) -> None:
         sock = new_socket(zmq.DEALER)
         configure(sock)
-        sock.ipv6 = ":" in where[0]
         there = f"tcp://{address.format_address(where)}"
         size_buffer(sock, there)
         sock.connect(there)

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import ipaddress
 import secrets
+import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -46,7 +48,71 @@ checks."""
 _REQ_OPTIONS: Final = frozenset({zmq.REQ_RELAXED, zmq.REQ_CORRELATE})
 
 
-class ReqSocket(zmq.Socket[bytes]):
+class RawSocket(zmq.Socket[bytes]):
+    """The ZeroMQ socket beneath a TLS socket. The application may set its options, and bind or
+    connect it, while the background thread works."""
+
+    guard: threading.RLock
+    """Held for the application's calls, and by the background thread."""
+    on_endpoint: Callable[[], Callable[[], None] | None] | None = None
+    """A weak reference to what is called after each `bind` and `connect`."""
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        self.guard = threading.RLock()
+        super().__init__(*args, **options)
+
+    def bind(self, addr: str) -> Any:
+        with self._new_endpoint(addr):
+            return super().bind(addr)
+
+    def connect(self, addr: str) -> Any:
+        with self._new_endpoint(addr):
+            return super().connect(addr)
+
+    @contextmanager
+    def _new_endpoint(self, address: str) -> Iterator[None]:
+        with self.guard:
+            # An endpoint copies the option. If it stayed set, later host names would be resolved
+            # to IPv6 addresses, where their server may not listen.
+            only_now = ":" in _host_of(address) and not self.ipv6
+            if only_now:
+                self.ipv6 = True
+            try:
+                yield
+            finally:
+                if only_now:
+                    self.ipv6 = False
+        if self.on_endpoint is not None and (tell := self.on_endpoint()) is not None:
+            tell()
+
+    def unbind(self, addr: str) -> None:
+        with self.guard:
+            super().unbind(addr)
+
+    def disconnect(self, addr: str) -> None:
+        with self.guard:
+            super().disconnect(addr)
+
+    def monitor(self, *args: Any, **options: Any) -> None:
+        with self.guard:
+            super().monitor(*args, **options)
+
+    def get(self, option: int) -> Any:
+        with self.guard:
+            return super().get(option)
+
+    def getsockopt(self, option: int) -> Any:
+        return self.get(option)
+
+    def set(self, option: int, optval: int | bytes) -> None:
+        with self.guard:
+            super().set(option, optval)
+
+    def setsockopt(self, option: int, optval: int | bytes) -> None:
+        self.set(option, optval)
+
+
+class ReqSocket(RawSocket):
     """A DEALER in place of a REQ. The state machine enforces the REQ's alternation of requests and
     answers, because it can tell a late answer from the expected one, and ZeroMQ's REQ can't. A
     REQ's options may be set, without effect."""
@@ -55,15 +121,12 @@ class ReqSocket(zmq.Socket[bytes]):
         if option not in _REQ_OPTIONS:
             super().set(option, optval)
 
-    def setsockopt(self, option: int, optval: int | bytes) -> None:
-        self.set(option, optval)
 
-
-def new_socket(kind: int, context: zmq.Context[Any] | None = None) -> zmq.Socket[bytes]:
-    """A plain socket, even if `context` (by default the process's own) makes others."""
-    made: zmq.Socket[bytes] = (context or zmq.Context.instance()).socket(
+def new_socket(kind: int, context: zmq.Context[Any] | None = None) -> RawSocket:
+    """A blocking socket, even if `context` (by default the process's own) makes others."""
+    made: RawSocket = (context or zmq.Context.instance()).socket(
         zmq.DEALER if kind == zmq.REQ else kind,
-        socket_class=ReqSocket if kind == zmq.REQ else zmq.Socket,
+        socket_class=ReqSocket if kind == zmq.REQ else RawSocket,
     )
     return made
 
@@ -103,10 +166,15 @@ def connect(sock: zmq.Socket[bytes], address: str) -> None:
     sock.connect(address)
 
 
+def _host_of(address: str) -> str:
+    """The host in a TCP endpoint, which may begin with a source address and ";"; else empty."""
+    if not isinstance(address, str) or not address.startswith("tcp://"):
+        return ""
+    return address[len("tcp://") :].rpartition(";")[2].rpartition(":")[0].strip("[]")
+
+
 def _is_loopback(address: str) -> bool:
-    if not address.startswith("tcp://"):
-        return False
-    host = address[len("tcp://") :].rpartition(":")[0].strip("[]")
+    host = _host_of(address)
     try:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -146,6 +214,9 @@ class _SocketIO:
 
     def connect(self, address: str) -> None:
         connect(self.sock, address)
+
+    def begin(self) -> None:
+        """The socket has been bound or connected."""
 
     def take_in(self) -> int:
         """Read up to `ZMQ_TAKE` messages, but none while too many wait for the application;
@@ -195,6 +266,15 @@ class DealerIO(_SocketIO):
         """Connect to a server, or keep it in reserve."""
         self._servers.add(address)
         self.machine.servers = len(self._servers)
+
+    def begin(self) -> None:
+        self.machine.greet()
+
+    def unsent(self) -> tuple[int, str]:
+        """How many messages are not sent yet (at least), and why."""
+        machine = self.machine
+        messages = len(machine.waiting.messages) or int(self.pending())
+        return messages, str(machine.error or "the server did not read it in time")
 
     def stuck(self) -> bool:
         """Whether a message did not fit into ZeroMQ's queue."""
@@ -267,6 +347,12 @@ class RouterIO(_SocketIO):
 
     def pending(self) -> bool:
         return self.machine.pending
+
+    def unsent(self) -> tuple[int, str]:
+        """How many messages are not sent yet (at least), and why."""
+        found = (peer.speaker for peer in self.machine.peers)
+        messages = sum(len(speaker.waiting.messages) for speaker in found if speaker is not None)
+        return messages or int(self.pending()), "clients did not read it in time"
 
     def push(self) -> None:
         machine, sock = self.machine, self.sock

@@ -1,0 +1,174 @@
+"""A socket works from `bind` or `connect` until its program has ended."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from test_zmq_blocking import until
+from zmq_kit import SOON, client, nobody, server
+
+from ciphermq.errors import TlsFailed
+from ciphermq.testing.processes import free_port
+from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter
+from ciphermq.zmq import asyncio as aio
+
+
+def has_ipv6():
+    with contextlib.suppress(OSError), socket.socket(socket.AF_INET6) as listener:
+        listener.bind(("::1", 0))
+        return True
+    return False
+
+
+ipv6 = pytest.mark.skipif(not has_ipv6(), reason="needs IPv6 on the loopback")
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", pytest.param("[::1]", marks=ipv6)])
+@pytest.mark.parametrize("router_binds", [True, False])
+@pytest.mark.parametrize("raw", [False, True], ids=["own methods", "ZeroMQ's methods"])
+def test_sockets_meet_before_any_other_call(certificates, host, router_binds, raw):
+    with (
+        TlsRouter(server(certificates)) as router,
+        TlsDealer(client(certificates), server_name="localhost") as dealer,
+    ):
+        binds, connects = (router, dealer) if router_binds else (dealer, router)
+        if raw:
+            port = binds.socket.bind_to_random_port(f"tcp://{host}")
+            connects.socket.connect(f"tcp://{host}:{port}")
+        else:
+            binds.bind(address := f"tcp://{host}:{free_port()}")
+            connects.connect(address)
+        until(lambda: router.peers, "the client is not admitted")
+        router.send(router.peers[0], b"the server speaks first")
+        assert dealer.recv(timeout=SOON) == b"the server speaks first"
+        dealer.send(b"kept")
+        dealer.close()
+        until(lambda: not router.peers, "the client has not left")
+        assert router.recv(timeout=0)[1] == b"kept"
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", pytest.param("[::1]", marks=ipv6)])
+async def test_asyncio_sockets_meet_before_any_other_call(certificates, host):
+    async with (
+        aio.TlsRouter(server(certificates)) as router,
+        aio.TlsDealer(client(certificates), server_name="localhost") as dealer,
+    ):
+        router.bind(address := f"tcp://{host}:{free_port()}")
+        dealer.connect(address)
+        async with asyncio.timeout(SOON):
+            while not router.peers:
+                await asyncio.sleep(0.01)
+
+
+@ipv6
+@pytest.mark.parametrize(("dead", "alive"), [("[::1]", "localhost"), ("127.0.0.1", "[::1]")])
+def test_failover_between_ipv6_and_ipv4(certificates, dead, alive):
+    with (
+        TlsRouter(server(certificates)) as router,
+        TlsReq(client(certificates), server_name="localhost") as request,
+    ):
+        port = router.socket.bind_to_random_port(f"tcp://{alive.replace('localhost', '127.0.0.1')}")
+        request.connect(f"tcp://{dead}:{free_port()}")
+        request.connect(f"tcp://{alive}:{port}")
+        request.send(b"question")
+        assert router.recv(timeout=SOON)[1] == b"question"
+
+
+def test_a_session_that_ends_before_the_first_call_is_no_error(certificates):
+    with (
+        TlsRouter(server(certificates)) as router,
+        TlsDealer(client(certificates), server_name="localhost") as dealer,
+    ):
+        router.bind(address := nobody())
+        dealer.connect(address)
+        until(lambda: router.peers, "the client is not admitted")
+        router.end(first := router.peers[0])
+        until(lambda: [peer for peer in router.peers if peer is not first], "it did not return")
+        dealer.send(b"hello")
+        assert router.recv(timeout=SOON)[1] == b"hello"
+
+
+def test_a_refusal_before_the_first_call_is_raised_by_that_call(certificates):
+    ended = []
+    with (
+        TlsRouter(server(certificates), on_end=lambda _, error: ended.append(error)) as router,
+        TlsDealer(client(certificates), server_name="another") as dealer,
+    ):
+        router.bind(address := nobody())
+        dealer.connect(address)
+        until(lambda: ended, "there was no handshake")
+        with pytest.raises(TlsFailed):
+            dealer.recv(timeout=SOON)
+
+
+# --- the end of the program ----------------------------------------------------------------------
+
+COUNT, SIZE = 100, 40_000
+BEGINNING = f"""
+import asyncio, contextlib, sys, threading, zmq
+from ciphermq.zmq import TlsDealer, client_context, asyncio as aio
+address, certificate, key, authority = sys.argv[1:]
+tls = client_context(certificate=certificate, key=key, authority=authority)
+own = zmq.Context.instance().socket(zmq.PUSH)  # of the application, and never closed
+messages = [bytes({SIZE})] * {COUNT}
+"""
+BLOCKING = """
+dealer = TlsDealer(tls, server_name="localhost")
+dealer.socket.linger = LINGER
+dealer.connect(address)
+for message in messages:
+    dealer.send(message)
+"""
+PROGRAMS = {
+    "blocking": BLOCKING,
+    "a daemon thread receives": BLOCKING
+    + "threading.Thread(target=dealer.recv, daemon=True).start()",
+    "asyncio": """
+async def main():
+    dealer = aio.TlsDealer(tls, server_name="localhost")
+    dealer.socket.linger = LINGER
+    dealer.connect(address)
+    for message in messages:
+        await dealer.send(message)
+    return dealer
+dealer = asyncio.run(main())
+""",
+}
+
+
+def run_to_its_end(program, certificates, address, linger):
+    """What the program prints."""
+    files = [certificates.path("alice", "crt"), certificates.path("alice", "key")]
+    files.append(certificates.authority.path / "ca.crt")
+    text = BEGINNING + program.replace("LINGER", str(linger))
+    done = subprocess.run(
+        [sys.executable, "-c", text, address, *files],
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=True,
+    )
+    return done.stderr
+
+
+@pytest.mark.parametrize("program", PROGRAMS.values(), ids=list(PROGRAMS))
+def test_a_program_that_ends_without_close_sends_its_messages(certificates, program):
+    with TlsRouter(server(certificates)) as router:
+        router.bind(address := nobody())
+        with ThreadPoolExecutor() as pool:
+            said = pool.submit(run_to_its_end, program, certificates, address, 60_000)
+            assert [len(router.recv(timeout=SOON)[1]) for _ in range(COUNT)] == [SIZE] * COUNT
+        assert said.result() == ""
+
+
+@pytest.mark.parametrize("program", PROGRAMS.values(), ids=list(PROGRAMS))
+@pytest.mark.parametrize("ending", ["", "\ndel dealer; import gc; gc.collect()"])
+def test_a_program_logs_how_many_messages_it_drops(certificates, program, ending):
+    (line,) = run_to_its_end(program + ending, certificates, nobody(), 50).splitlines()
+    assert f"messages={COUNT}" in line
