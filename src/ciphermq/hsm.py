@@ -18,7 +18,7 @@ from ciphermq.crypto.keystore.pkcs11.pin import VARIABLE, Pin
 from ciphermq.errors import PinError, TokenKeyUnclear
 
 with needing("a hardware token"):
-    from ciphermq.crypto.keystore.pkcs11 import discovery, wrapping
+    from ciphermq.crypto.keystore.pkcs11 import discovery, lookup, wrapping
     from ciphermq.crypto.keystore.pkcs11.token import Token
 
 __all__ = ["decrypt", "encrypt"]
@@ -44,7 +44,8 @@ def encrypt(
         token: The token's label or serial number. The default is the only token there is.
         module: The path of the token's PKCS#11 module. The default is the installed module that
             finds the token.
-        pin: The token's PIN, which most tokens don't need for this. The default is `$CIPHERMQ_PIN`.
+        pin: The token's PIN, which most tokens don't need for this. The default is `$CIPHERMQ_PIN`,
+            which is sent only if the token hides the public key.
         pkcs1: Use PKCS#1 v1.5, for an RSA key whose token lacks OAEP.
 
     Returns:
@@ -53,21 +54,25 @@ def encrypt(
     Raises:
         UsageError: `key_id` is not hexadecimal, or the token or module is ambiguous.
         TokenKeyUnclear: The token shows no key of that id, or several.
+        PinError: The PIN is wrong or locked.
         TokenError: The token or its module refuses a request.
         TokenAway: The token is unavailable.
     """
     chosen = discovery.key_id(key_id)
-    found = Token(discovery.find_address(module, token), _pin(pin))
-    try:
-        public = found.public_key(chosen)
-    except TokenKeyUnclear as error:
-        if _pin(pin) is not None:
-            raise
-        raise TokenKeyUnclear(
-            f"{found} shows no public key of id {key_id} without its PIN: give that with pin=, or "
-            f"in ${VARIABLE}"
-        ) from error
-    made = wrapping.seal(data, public, found.address, chosen, purpose=wrapping.FILE, pkcs1=pkcs1)
+    address = lookup.find_address(module, token)
+    # The environment's PIN may be another token's, so it is sent only if the key is hidden.
+    found = Token(address, Pin(pin) if pin is not None else None)
+    if pin is None and not found.shows(chosen):
+        if (known := _pin(None)) is None:
+            raise TokenKeyUnclear(
+                f"{found} shows no public key of id {key_id} without its PIN: give that with pin=, "
+                f"or in ${VARIABLE}"
+            )
+        found = Token(address, known)
+    public = found.public_key(chosen)
+    made = wrapping.seal(
+        data, public, found.full_address(), chosen, purpose=wrapping.FILE, pkcs1=pkcs1
+    )
     return made.encode()
 
 
@@ -80,9 +85,11 @@ def decrypt(
 ) -> bytes:
     """Decrypt a secret with the private key on a hardware token.
 
+    The token checks the PIN at each call. Another token with the same label or key id gets no PIN.
+
     Args:
         encrypted: What `encrypt` returned, or a file that `ciphermq hsm wrap` wrote.
-        token: The token's label or serial number. The default is the token that `encrypted` names.
+        token: The token's label or serial number. The default is the token that has the key.
         module: The path of the token's PKCS#11 module. The default is the installed module that
             finds the token.
         pin: The token's PIN. The default is `$CIPHERMQ_PIN`.
@@ -101,10 +108,7 @@ def decrypt(
     known = _pin(pin)
     if known is None:
         raise PinError(f"the token's PIN is missing: give it with pin=, or in ${VARIABLE}")
-    if token is None:
-        address = discovery.find_for(module, wrapped)
-    else:
-        address = discovery.find_address(module, token)
+    address = wrapped.find_token(module, token)
     return wrapped.open(Token(address, known), wrapping.FILE, "what was encrypted")
 
 

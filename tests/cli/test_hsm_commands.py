@@ -12,7 +12,6 @@ from ciphermq.client.identity import files
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore.pkcs11 import library
-from ciphermq.crypto.keystore.pkcs11.discovery import find_for
 from ciphermq.crypto.keystore.pkcs11.wrapping import read
 from ciphermq.errors import CatalogError, ConfigError, TokenAway
 from ciphermq.server.catalog import AtRestKey
@@ -102,7 +101,7 @@ def test_a_module_that_is_broken_hides_no_other(
     assert [bool(each["fault"]) for each in found["modules"]] == [True, False]
     # Nor need one say which it is, where only one shows the token.
     says(capsys, "hsm", "make-key", "--id", "0a", "--token", hsm.label)
-    assert "--module" in refuses(capsys, 2, "hsm", "make-key", "--token", "other")
+    assert "broken.so" in refuses(capsys, 4, "hsm", "make-key", "--token", "other")
     # Alone, it is what is wrong.
     assert str(broken) in refuses(capsys, 2, "hsm", "list", "--module", broken)
 
@@ -228,7 +227,8 @@ def test_a_terminal_shows_that_a_token_is_waited_for(
     out, err = capsys.readouterr()
     assert out == ""
     assert hsm.label in err
-    assert len(err.splitlines()) == 1  # however often it was looked for
+    lines = err.splitlines()
+    assert len(lines) == len(set(lines)) <= 2  # the start's and the queue's, however often it looks
     hsm.put_back()
     got = says(capsys, "receive", "--raw", "--identity", "carol", "--count", "1", "--wait", "60")
     assert got == "one\n"
@@ -353,13 +353,11 @@ def test_a_spare_of_another_name_opens_a_file(hsm: SoftHsm, capsys: Capture) -> 
     says(capsys, "hsm", "wrap", file, "--id", "0c")
     wrapped = msgspec.structs.replace(read(file), label="lost")
     module = str(hsm.module)
-    assert find_for(module, wrapped).label == hsm.label
+    hsm.plug_in("second")
+    assert wrapped.find_token(module, None).label == hsm.label
     # Another token would count the PIN as a failed attempt.
     with pytest.raises(TokenAway, match="'lost'"):
-        find_for(module, msgspec.structs.replace(wrapped, id=b"\x77"))
-    hsm.plug_in("second")
-    with pytest.raises(TokenAway, match="'lost'"):
-        find_for(module, wrapped)
+        msgspec.structs.replace(wrapped, id=b"\x77").find_token(module, None)
 
 
 def test_a_list_tells_what_a_key_lacks(hsm: SoftHsm, capsys: Capture) -> None:

@@ -723,7 +723,7 @@ def test_one_identity_has_one_token(deployment: Deployment, hsm: SoftHsm) -> Non
     with pytest.raises(UsageError, match="'other'"):
         tokens.wrap_identity(other_path, hsm.token(), b"\x01", phrase=None)
     assert settings.token is not None
-    assert settings.token.address() == hsm.address
+    assert settings.token.address() == hsm.token().full_address()
 
 
 # --- identity.toml --------------------------------------------------------------------------------

@@ -121,6 +121,7 @@ class SoftHsm:
             env={**os.environ, **self.environment},
             capture_output=True,
             text=True,
+            errors="replace",
             timeout=60,
             check=False,
         )

@@ -433,8 +433,9 @@ def test_calls_from_many_threads_come_one_by_one(hsm: SoftHsm, faults: Faults) -
 def test_one_session_serves_all(hsm: SoftHsm, faults: Faults) -> None:
     opener = TokenOpener.make(hsm.token())
     assert opens(opener)
-    before = faults.calls.copy()
     others = [TokenOpener(hsm.token(), opener.object_id, opener.public_key) for _ in range(3)]
+    assert all(opens(each) for each in others), "each has its PIN checked once"
+    before = faults.calls.copy()
     assert all(opens(each) for each in others)
     spent = faults.calls - before
     assert spent == {"derive_key": 3, "get_attribute": 3, "destroy": 3}

@@ -165,7 +165,7 @@ def test_a_reference_leads_to_its_key_without_asking_the_token(hsm: SoftHsm) -> 
 
 def test_a_damaged_reference_is_reported(hsm: SoftHsm) -> None:
     token = hsm.token()
-    opener = TokenOpener(token, b"\x01", b"\x04" + bytes(64))
+    opener = TokenOpener.make(token)
     content = strip_armour(REFERENCE, encode_reference(opener))
     for changed in (b"", content[:80], b"\x02" + content[1:], content + bytes(64)):
         with pytest.raises(IdentityError, match="damaged"):

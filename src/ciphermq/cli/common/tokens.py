@@ -119,14 +119,12 @@ def identity_pin(path: Path, file: Path | None) -> Pin | None:
 def find_address(
     module: Path | None, token: str | None, *, wrapped: Wrapped | None = None
 ) -> TokenAddress:
-    """Find the selected token: by label or serial number, or the only one. Without `token`, but
-    with `wrapped`, it is the one that `wrapped` names."""
-    from ciphermq.crypto.keystore.pkcs11 import discovery
+    """Find the selected token: by label or serial number, or else the one that opens `wrapped`, or
+    else the only one."""
+    from ciphermq.crypto.keystore.pkcs11 import lookup
 
     path = str(module.absolute()) if module is not None else None
-    if token is None and wrapped is not None:
-        return discovery.find_for(path, wrapped)
-    return discovery.find_address(path, token)
+    return lookup.find_address(path, token) if wrapped is None else wrapped.find_token(path, token)
 
 
 def open_token(

@@ -265,7 +265,7 @@ def _token_of(path: Path, module: Path | None, token: str | None, pin_file: Path
     from ciphermq.client.identity.tokens import open_token
 
     held = IdentitySettings.read(path).token
-    if held is None or token is not None:
+    if held is None or token not in {None, held.label, held.serial}:
         return tokens.open_token(module, token, pin_file)
     return open_token(path, held, tokens.pin(pin_file, str(held.address())))
 

@@ -27,6 +27,7 @@ from ciphermq.protocol.suites import Suite
 
 with needing("an identity with a hardware token"):
     from ciphermq.crypto.keystore.pkcs11 import wrapping
+    from ciphermq.crypto.keystore.pkcs11.key_file import decode_reference
     from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
     from ciphermq.crypto.keystore.pkcs11.signer import TokenSigningKey
     from ciphermq.crypto.keystore.pkcs11.token import Token
@@ -40,7 +41,14 @@ def open_token(path: Path, settings: TokenSettings, pin: Pin | None = None) -> T
 
     `pin`: by default from the source in the settings. Raises `PinError` when it is not there.
     """
-    return Token(settings.address(), pin or pins.read(settings.pin, path))
+    token = Token(settings.address(), pin or pins.read(settings.pin, path))
+    # The token gets its PIN only if it has this identity's keys, whichever key is used first.
+    for file in (path / files.SEALING).glob(f"*{KEY_SUFFIX}"):
+        with suppress(IdentityError, OSError):  # reported when the keys are loaded
+            data = disk.read_private(file, limit=limits.MAX_KEY_FILE)
+            if is_elsewhere(data):
+                decode_reference(data, str(file), token)
+    return token
 
 
 def open_secret(path: Path, token: Token | None) -> bytes:
@@ -103,7 +111,7 @@ class TokenPlan:
         self, settings: IdentitySettings, key: ec.EllipticCurvePrivateKey
     ) -> IdentitySettings:
         """`settings` with this plan's token, for an identity whose certificate has `key`."""
-        address = self.token.address
+        address = self.token.full_address()
         section = TokenSettings(
             module=address.module,
             label=address.label,
@@ -141,7 +149,7 @@ def wrap_identity(
     with disk.locked(path / files.LOCK):
         settings = IdentitySettings.read(path)
         held = settings.token
-        if held is not None and held.address() != token.address:
+        if held is not None and not held.address().may_be(token.address):
             raise UsageError(f"the identity {settings.name!r} uses {held.address()} already")
         secret: bytes | None
         if (path / files.HSM_WRAPPED).exists():
@@ -159,7 +167,7 @@ def wrap_identity(
             text = wrapping.wrap(secret, token, key_id, purpose=SECRET_PURPOSE, pkcs1=pkcs1)
             disk.write_file(path / files.HSM_WRAPPED, text)
         if held is None:
-            address = token.address
+            address = token.full_address()
             section = TokenSettings(address.module, address.label, address.serial, pin_source)
             msgspec.structs.replace(settings, token=section).write(path)
         _rewrite(path, secret, secret)

@@ -7,11 +7,12 @@
     oaep        removes the OAEP padding for tokens that can't
     token       a token for the rest of the program: callable from any thread, blocking
     address     which token is meant
+    lookup      finds that token, and identifies it by its public keys before any login
     pin         where the PIN comes from
     opener      a receiver's P-256 key: one ECDH a batch on the token
     signer      a certificate's key: signs batches, key records and certificate requests
     key_file    the file that refers to a receiver's key on a token
-    discovery   finds modules, tokens and keys; tests a key with a round trip
+    discovery   lists modules, tokens and keys; tests a key with a round trip
     wrapping    encrypts a secret with a key-encryption key on the token
 
 A token is slow, so a message's path may call it at most once a batch. A token may be unplugged and

@@ -12,6 +12,14 @@ class TokenAddress(NamedTuple):
     label: str = ""
     serial: str = ""
 
+    def may_be(self, other: TokenAddress) -> bool:
+        """Whether both addresses can mean one token."""
+        if self.module != other.module:
+            return False
+        if self.serial and other.serial:
+            return self.serial == other.serial
+        return self.label == other.label
+
     def __str__(self) -> str:
         named = f"token {self.label!r}" if self.label else f"token with serial {self.serial!r}"
         return f"the {named}"

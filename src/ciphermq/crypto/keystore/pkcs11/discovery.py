@@ -1,4 +1,4 @@
-"""Finds modules, slots, tokens and keys, and tests a key with a round trip."""
+"""Lists modules, slots, tokens and keys, and tests a key with a round trip."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
 from ciphermq.crypto.keystore.pkcs11.pin import Pin
 from ciphermq.crypto.keystore.pkcs11.session import KeyInfo, ModuleThread, thread_of
 from ciphermq.crypto.keystore.pkcs11.token import Token
-from ciphermq.crypto.keystore.pkcs11.wrapping import Wrapped
 from ciphermq.errors import TokenAway, TokenError, UsageError, WrapRefused
 from ciphermq.protocol.suites import SESSION_KEY_SIZE, Suite
 
@@ -183,76 +182,3 @@ def key_id(text: str) -> bytes:
     if not 0 < len(found) <= limits.MAX_TOKEN_KEY_ID:
         raise UsageError(f"{text!r} is no key's id: pairs of hexadecimal digits, such as 01")
     return found
-
-
-def find_module(path: str | None) -> str:
-    """The module at `path`, or else the only one installed.
-
-    Raises `UsageError` if there is none or several.
-    """
-    if path is not None:
-        return path
-    found = library.known()
-    if len(found) == 1:
-        return found[0]
-    if not found:
-        raise UsageError(
-            "no PKCS#11 module is installed where they usually are: install one (Debian: "
-            "opensc-pkcs11 for smart cards, softhsm2), or name it with --module"
-        )
-    raise UsageError(f"there are several PKCS#11 modules, {', '.join(found)}: use --module")
-
-
-def find_address(module: str | None, token: str | None) -> TokenAddress:
-    """The token with this label or serial number, or else the only one."""
-    path = _module_with(token) if module is None else module
-    there = [each for each in look(path).tokens if each.initialised]
-    fits = [each for each in there if token in {None, each.label, each.serial}]
-    if token is None and len(fits) > 1:
-        names = ", ".join(repr(each.label) for each in fits)
-        raise UsageError(f"there are several tokens, {names}: use --token")
-    if not fits:
-        named = f"no token {token!r}" if token else "no token"
-        others = ", ".join(repr(each.label) for each in there) or "none at all"
-        raise TokenAway(f"{path} shows {named}: there is {others}")
-    if len(fits) > 1:
-        serials = ", ".join(each.serial for each in fits)
-        raise UsageError(
-            f"several tokens are labelled {token!r}: use --token with one of {serials}"
-        )
-    found = fits[0]
-    if found.label and token in {None, found.label}:
-        # Without the serial number, a spare token with the same label can take its place.
-        return TokenAddress(path, label=found.label)
-    return TokenAddress(path, serial=found.serial)
-
-
-def find_for(module: str | None, wrapped: Wrapped) -> TokenAddress:
-    """The token that opens `wrapped`: the one that it names, or else the only token there, if it
-    has a key of the same id (a spare may have another name).
-
-    Any other token would be offered a wrong PIN, and count a failed attempt.
-    """
-    try:
-        return find_address(module, wrapped.token_name or None)
-    except (TokenAway, UsageError) as missing:
-        try:
-            spare = find_address(module, None)
-            Token(spare, None).public_key(wrapped.id)
-        except (TokenAway, TokenError, UsageError):
-            raise missing from None
-        return spare
-
-
-def _module_with(token: str | None) -> str:
-    """The only module that finds the token. Raises `UsageError` if there is none or several."""
-    found = library.known()
-    if len(found) > 1:
-        found = [
-            each.path
-            for each in look_at_all(found)
-            if any(
-                one.initialised and token in {None, one.label, one.serial} for one in each.tokens
-            )
-        ]
-    return found[0] if len(found) == 1 else find_module(None)

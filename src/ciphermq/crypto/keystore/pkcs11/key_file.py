@@ -10,10 +10,11 @@ unavailable. The token itself is named in ``identity.toml``.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 from ciphermq._common import limits
-from ciphermq.crypto.keystore import files
+from ciphermq.crypto.keystore import files, keys
 from ciphermq.crypto.keystore.armour import armour, strip_armour
 from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
 from ciphermq.crypto.keystore.pkcs11.token import Token
@@ -46,7 +47,7 @@ def decode_reference(data: bytes, what: str, token: Token | None) -> TokenOpener
             f"the key of {what} is on a hardware token, and identity.toml names none: restore its "
             "section [token]"
         )
-    opener = TokenOpener(token, object_id, public_key)
-    if opener.key_id != content[1:_HEAD]:
-        raise IdentityError(f"{what} is damaged: it does not hold the key that it names")
-    return opener
+    if keys.key_id(Suite.P256, public_key) == content[1:_HEAD]:
+        with suppress(ValueError):  # the point is not on the curve
+            return TokenOpener(token, object_id, public_key)
+    raise IdentityError(f"{what} is damaged: it does not hold the key that it names")

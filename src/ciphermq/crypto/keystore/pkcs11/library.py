@@ -187,7 +187,11 @@ def known() -> list[str]:
     """The modules found on this machine; only the one in $CIPHERMQ_PKCS11_MODULE, if set."""
     if named := os.environ.get(MODULE_VARIABLE):
         return [named]
-    return [path for path in KNOWN_MODULES if Path(path).is_file()]
+    found: dict[Path, str] = {}  # by its real path: /usr/lib64 may be a link to /usr/lib
+    for path in KNOWN_MODULES:
+        if Path(path).is_file():
+            found.setdefault(Path(path).resolve(), path)
+    return list(found.values())
 
 
 @contextmanager
@@ -217,6 +221,12 @@ def misses_login(error: Exception) -> bool:
     return isinstance(error.__cause__, _LOGIN_MISSED)
 
 
+def is_logged_in(error: Exception) -> bool:
+    """Whether `error`, raised by `explained`, means that the token did not check a PIN, because its
+    user is logged in already."""
+    return isinstance(error.__cause__, exceptions.UserAlreadyLoggedIn)
+
+
 def _pin_sentence(what: str, error: Exception) -> str:
     if isinstance(error, exceptions.PinLocked):
         return f"{what}: its PIN is locked; unlock it with its own tool and the SO-PIN"
@@ -228,9 +238,9 @@ def _pin_sentence(what: str, error: Exception) -> str:
     )
 
 
-def away(what: str) -> TokenAway:
+def away(what: str, note: str = "Programs that wait for it then go on") -> TokenAway:
     """The error for a missing token."""
-    return TokenAway(f"{what} is missing: connect it. Programs that wait for it then go on")
+    return TokenAway(f"{what} is missing: connect it. {note}")
 
 
 def format_module(error: Exception) -> str:

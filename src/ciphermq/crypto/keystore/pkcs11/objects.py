@@ -7,14 +7,17 @@ object.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterable
+from enum import IntEnum
+from functools import partial
 from typing import Any, Final, cast
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import load_der_public_key
-from pkcs11 import Attribute, KeyType
+from pkcs11 import Attribute, KeyType, ObjectClass
 from pkcs11.attributes import AttributeMapper
 from pkcs11.exceptions import (
     AttributeSensitive,
@@ -66,7 +69,7 @@ def of_certificates(certificates: Iterable[Any]) -> PublicKey | None:
     for each in certificates:
         try:
             key = x509.load_der_x509_certificate(get(each, Attribute.VALUE, b"")).public_key()
-        except (ValueError, UnsupportedAlgorithm):
+        except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
             continue
         if isinstance(key, PublicKey) and key not in found:
             found.append(key)
@@ -108,10 +111,25 @@ PUBLIC_KEY_INFO: Final = cast("Attribute", 0x129)
 
 
 def mapper() -> AttributeMapper:
-    """The attribute mapper for a session."""
+    """The attribute mapper for a session. Unlike python-pkcs11's own, it reads whatever other
+    programs have stored: labels in any encoding, and a vendor's own kinds of objects and keys."""
     made = AttributeMapper()
     made.register_handler(PUBLIC_KEY_INFO, bytes, bytes)
+    made.register_handler(Attribute.LABEL, str.encode, lambda raw: raw.decode(errors="replace"))
+    made.register_handler(Attribute.CLASS, _ULONG.pack, partial(_member_or_number, ObjectClass))
+    made.register_handler(Attribute.KEY_TYPE, _ULONG.pack, partial(_member_or_number, KeyType))
     return made
+
+
+_ULONG: Final = struct.Struct("L")
+
+
+def _member_or_number(kind: type[IntEnum], raw: bytes) -> int:
+    number: int = _ULONG.unpack(raw)[0]
+    try:
+        return kind(number)
+    except ValueError:
+        return number
 
 
 def get(thing: Any, attribute: Attribute, otherwise: Any) -> Any:

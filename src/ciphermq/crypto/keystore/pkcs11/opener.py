@@ -8,6 +8,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from ciphermq.crypto.keystore import hpke, keys
+from ciphermq.crypto.keystore.pkcs11.lookup import ExpectedKey, fingerprint
 from ciphermq.crypto.keystore.pkcs11.objects import PublicKey
 from ciphermq.crypto.keystore.pkcs11.token import Token
 from ciphermq.errors import TokenError, WrapRefused
@@ -38,6 +39,8 @@ class TokenOpener:
         self.object_id = object_id
         self.public_key = public_key
         self.key_id = keys.key_id(self.suite, public_key)
+        public = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), public_key)
+        token.expect(ExpectedKey(object_id, fingerprint(public)))
 
     def __repr__(self) -> str:
         return f"<P256 private key {self.key_id.hex()}, {self.object_id.hex()} on {self.token}>"

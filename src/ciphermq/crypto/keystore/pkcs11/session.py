@@ -16,7 +16,7 @@ import queue
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 import pkcs11
@@ -31,9 +31,6 @@ from ciphermq.crypto.keystore.pkcs11.objects import PublicKey, get
 from ciphermq.crypto.keystore.pkcs11.pin import Pin
 from ciphermq.crypto.keystore.pkcs11.private_key import PrivateKey
 from ciphermq.errors import TokenAway, TokenError, TokenKeyUnclear
-
-if TYPE_CHECKING:
-    from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
 
 TOKEN_TIMEOUT: Final = 30.0
 """Timeout of one operation on a token, including those queued before it. RSA-4096 takes seconds on
@@ -87,7 +84,8 @@ class ModuleThread:
         self.calls: Guarded[str, int] = Guarded()
         """Number of calls to tokens, by operation: a token's time is spent on them."""
         self.sessions: dict[tuple[TokenAddress, bool], TokenSession] = {}
-        """Open sessions. Only the module's thread may use them."""
+        """Open sessions, by their token's label and serial number, and whether they have logged
+        in. Only the module's thread may use them."""
         self._module: Any = None
         self._jobs: queue.SimpleQueue[_Job[Any]] = queue.SimpleQueue()
         threading.Thread(target=self._work, name=f"ciphermq token {path}", daemon=True).start()
@@ -108,6 +106,11 @@ class ModuleThread:
             self._module = library.load(self.path)
         library.initialise(self._module, self.path)
         return self._module
+
+    @property
+    def is_initialised(self) -> bool:
+        """Whether the module is loaded and initialised. In the module's thread only."""
+        return self._module is not None and self._module.initialized
 
     def reinitialise(self) -> None:
         """Initialise the module again: some modules find a token that was put back only then. This
@@ -178,10 +181,12 @@ class TokenSession:
     """An open session, logged in as the user if there is a PIN."""
 
     def __init__(
-        self, address: TokenAddress, token: Any, session: Any, owner: ModuleThread
+        self, address: TokenAddress, token: Any, session: Any, owner: ModuleThread, pin: Pin | None
     ) -> None:
         """Use `open_session` instead."""
         self.address = address
+        self.pin = pin
+        """The PIN that the token has accepted for this session."""
         self._token = token
         self._session = session
         self._owner = owner
@@ -216,6 +221,22 @@ class TokenSession:
         found = self._only(ObjectClass.PUBLIC_KEY, key_id)
         with self.calling("read"):
             return objects.of_public_object(found, self._name(key_id))
+
+    def public_keys(self, key_id: bytes) -> list[PublicKey]:
+        """All usable public keys that the token shows under that id."""
+        found = []
+        with self.calling("read"):
+            for each in self._find(ObjectClass.PUBLIC_KEY, key_id):
+                with suppress(TokenError):  # another program's key, of another kind
+                    found.append(objects.of_public_object(each, self._name(key_id)))
+            if not found and (elsewhere := self._told_elsewhere(key_id)) is not None:
+                found.append(elsewhere)
+        return found
+
+    def shows(self, key_id: bytes) -> bool:
+        """Whether `public` can decide in this session. If not, a login may show more."""
+        with self.calling("find"):
+            return bool(self._find(ObjectClass.PUBLIC_KEY, key_id) or self._told_elsewhere(key_id))
 
     def _public_elsewhere(self, key_id: bytes) -> PublicKey:
         """The public half of a key without a public object."""
@@ -381,11 +402,12 @@ class TokenSession:
 
     def change_pin(self, old: Pin, new: Pin) -> None:
         self._write(lambda session: session.set_pin(old.reveal(), new.reveal()))
+        self.pin = new
 
     def _write(self, change: Callable[[Any], None]) -> None:
         with self.calling("write"):
             # No PIN: a login counts for all sessions of a module.
-            session = self._token.open(rw=True)
+            session = self._token.open(rw=True, attribute_mapper=objects.mapper())
             try:
                 change(session)
             finally:
@@ -400,48 +422,17 @@ class TokenSession:
 _NEVER_LEAVES: Final = {Attribute.SENSITIVE: True, Attribute.EXTRACTABLE: False}
 
 
-def open_session(owner: ModuleThread, address: TokenAddress, pin: Pin | None) -> TokenSession:
-    """Open a session on the token at `address`. Raises `TokenAway`, `PinError`, `TokenError`."""
-    token = find_token(owner, address)
+def open_session(
+    owner: ModuleThread, address: TokenAddress, token: Any, pin: Pin | None
+) -> TokenSession:
+    """Open a session on `token`, and log in if there is a PIN. Raises `Stale`, `PinError`,
+    `TokenError`."""
     with explained(str(address)):
-        try:
-            owner.count("login")
-            session = token.open(
-                user_pin=pin.reveal() if pin is not None else None,
-                attribute_mapper=objects.mapper(),
-            )
-        except pkcs11.UserAlreadyLoggedIn:
-            session = token.open(attribute_mapper=objects.mapper())
-    return TokenSession(address, token, session, owner)
-
-
-def find_token(owner: ModuleThread, address: TokenAddress) -> Any:
-    """The one token that matches.
-
-    Raises `TokenAway` if none does, and `TokenError` if several do.
-    """
-    try:
-        found = [token for token in tokens(owner) if _fits(address, token)]
-        if not found:
-            owner.reinitialise()
-            found = [token for token in tokens(owner) if _fits(address, token)]
-    except Stale as stale:
-        raise library.away(str(address)) from stale
-    if not found:
-        raise library.away(str(address))
-    if len(found) > 1:
-        serials = ", ".join(serial_of(token) for token in found)
-        raise TokenError(
-            f"several tokens are labelled {address.label!r}, with the serial numbers {serials}: "
-            "choose one by its serial number"
+        owner.count("open" if pin is None else "login")
+        session = token.open(
+            user_pin=pin.reveal() if pin is not None else None, attribute_mapper=objects.mapper()
         )
-    return found[0]
-
-
-def _fits(address: TokenAddress, token: Any) -> bool:
-    return (not address.label or token.label == address.label) and (
-        not address.serial or serial_of(token) == address.serial
-    )
+    return TokenSession(address, token, session, owner, pin)
 
 
 def tokens(owner: ModuleThread) -> list[Any]:

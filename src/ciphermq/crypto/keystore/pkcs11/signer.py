@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, utils
 
 from ciphermq.crypto.keystore import signatures
+from ciphermq.crypto.keystore.pkcs11.lookup import ExpectedKey, fingerprint
 from ciphermq.crypto.keystore.pkcs11.token import Token
 from ciphermq.errors import CertificateError, TokenError
 
@@ -62,6 +63,7 @@ class TokenSigningKey(ec.EllipticCurvePrivateKey):
         self._token = token
         self._object_id = object_id
         self._public_key = public_key
+        token.expect(ExpectedKey(object_id, fingerprint(public_key)))
 
     @classmethod
     def find(cls, token: Token, object_id: bytes) -> TokenSigningKey:

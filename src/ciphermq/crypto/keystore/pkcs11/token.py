@@ -4,17 +4,20 @@ they block until the token has answered.
 A session that no longer works (the token was unplugged and put back, or another program reset it)
 is replaced once, silently. If the new session fails too, `TokenAway` is raised, and the caller may
 try again later.
+
+A login counts for all sessions of a process, and a token that is logged in checks no PIN. So each
+`Token` logs out and in again at its first use, and shares only a session that has its own PIN.
 """
 
 from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Final, TypeVar
 
 from ciphermq.crypto.keystore.guarded import Guarded
-from ciphermq.crypto.keystore.pkcs11 import library
+from ciphermq.crypto.keystore.pkcs11 import library, lookup
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
 from ciphermq.crypto.keystore.pkcs11.library import Stale
 from ciphermq.crypto.keystore.pkcs11.objects import PublicKey
@@ -39,7 +42,8 @@ T = TypeVar("T")
 _refused: Guarded[tuple[TokenAddress, Pin], str] = Guarded[
     tuple[TokenAddress, Pin], str
 ]().kept_at_forks()
-"""The PINs that a token has refused in this process or before its fork, and the error."""
+"""The PINs that a token has refused in this process or before its fork, and the error. The address
+has both label and serial number."""
 
 
 class Token:
@@ -55,6 +59,22 @@ class Token:
         self.address = address
         self._pin = pin
         self._timeout = timeout
+        self._expected: frozenset[lookup.ExpectedKey] = frozenset()
+        self._serial = address.serial
+        """The serial number of a token that is known to be this one."""
+        self._reached: TokenAddress | None = None
+        """Label and serial number of the token of the last session, which has accepted the PIN."""
+
+    def expect(self, key: lookup.ExpectedKey, serial: str = "") -> None:
+        """Identify the token by this key before each login (`lookup`). `serial`: of the token on
+        which the key was seen."""
+        self._expected |= {key}
+        self._serial = self._serial or serial
+
+    def full_address(self) -> TokenAddress:
+        """The address to store: with the serial number, which identifies a token that hides its
+        public keys."""
+        return self.address._replace(serial=self._do(lambda session: session.address.serial))
 
     def __repr__(self) -> str:
         return f"<{self.address} of {self.address.module}>"
@@ -132,7 +152,7 @@ class Token:
             except Stale as stale:
                 if pin is None or not library.misses_login(stale):
                     raise
-        with self._offering_pin(pin), session.calling(what):
+        with _offering_pin(session.address, pin), session.calling(what):
             return use(key, pin.reveal())
 
     # --- reading --------------------------------------------------------------------------------
@@ -141,6 +161,10 @@ class Token:
         """The public half of the key of that id. Raises `TokenKeyUnclear`, which lists the keys
         there."""
         return self._do(lambda session: session.public(key_id))
+
+    def shows(self, key_id: bytes) -> bool:
+        """Whether the token shows a public key of that id. Some show it only after a login."""
+        return self._do(lambda session: session.shows(key_id))
 
     def check_private(self, key_id: bytes) -> None:
         """Check that the token has exactly one private key of that id; raises as `public_key`
@@ -201,22 +225,22 @@ class Token:
 
     def _in_session(self, owner: ModuleThread, work: Callable[[TokenSession], T]) -> T:
         """Run `work` in a session. Called in the module's thread."""
-        key = (self.address, self._pin is not None)
-        session = owner.sessions.get(key)
-        if session is not None:
+        has_pin = self._pin is not None
+        session = None if self._reached is None else owner.sessions.get((self._reached, has_pin))
+        if session is not None and session.pin == self._pin:
             try:
                 result: T = work(session)
             except Stale:
                 # The token is missing, or was put back: only a new session shows which.
-                del owner.sessions[key]
+                del owner.sessions[session.address, has_pin]
                 session.close()
             else:
                 return result
-        session = owner.sessions[key] = self._login(owner)
+        session = self._open(owner)
         try:
             return work(session)
         except Stale as stale:
-            del owner.sessions[key]
+            del owner.sessions[session.address, has_pin]
             wants_pin = library.misses_login(stale) and session.answers()
             session.close()
             if wants_pin:
@@ -228,35 +252,47 @@ class Token:
                 ) from stale
             raise library.away(f"{self.address} ({stale})") from stale
 
-    def _login(self, owner: ModuleThread) -> TokenSession:
-        if self._pin is None:
-            return self._open(owner)
-        with self._offering_pin(self._pin):
-            return self._open(owner)
-
-    @contextmanager
-    def _offering_pin(self, pin: Pin) -> Iterator[None]:
-        """The block sends the PIN to the token.
-
-        Raises `PinError` at once if the token has refused it before.
-        """
-        known = (self.address, pin)
-        with _refused.lock() as refused:
-            said = refused.get(known)
-        if said is not None:
-            raise PinError(said)
-        try:
-            yield
-        except PinError as error:
-            with _refused.lock() as refused:
-                refused[known] = str(error)
-            raise
-
     def _open(self, owner: ModuleThread) -> TokenSession:
         try:
-            return open_session(owner, self.address, self._pin)
+            try:
+                return self._replace_session(owner)
+            except TokenError as error:
+                if not library.is_logged_in(error):
+                    raise
+            owner.reinitialise()  # ends the login, so that the token checks this PIN
+            return self._replace_session(owner)
         except Stale as stale:
             raise library.away(f"{self.address} ({stale})") from stale
+
+    def _replace_session(self, owner: ModuleThread) -> TokenSession:
+        found = lookup.find_token(owner, self.address, self._expected, self._serial)
+        key = (found.address, self._pin is not None)
+        with nullcontext() if self._pin is None else _offering_pin(found.address, self._pin):
+            if (former := owner.sessions.pop(key, None)) is not None:
+                former.close()
+            session = open_session(owner, found.address, found.token, self._pin)
+        owner.sessions[key] = session
+        self._reached = found.address
+        self._serial = self._serial or found.address.serial
+        return session
+
+
+@contextmanager
+def _offering_pin(address: TokenAddress, pin: Pin) -> Iterator[None]:
+    """The block sends the PIN to the token at `address`.
+
+    Raises `PinError` at once if the token has refused it before.
+    """
+    with _refused.lock() as refused:
+        said = refused.get((address, pin))
+    if said is not None:
+        raise PinError(said)
+    try:
+        yield
+    except PinError as error:
+        with _refused.lock() as refused:
+            refused[address, pin] = str(error)
+        raise
 
 
 def _free_id(used: set[bytes]) -> bytes:

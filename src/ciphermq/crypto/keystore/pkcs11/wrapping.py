@@ -9,6 +9,9 @@ only the token can decrypt it. Apart from the PIN, the file says all that is nee
     method      rsa-oaep        RSAES-OAEP with SHA-1 and MGF1-SHA-1 (RFC 8017, section 7.1)
                 rsa-pkcs1-v1.5  RSAES-PKCS1-v1_5 (section 7.2), for devices that lack OAEP
                 p256            HPKE (RFC 9180) to the token's P-256 key, as in batches
+    nonce       the public key's fingerprint and a checksum of it, by which the token is identified
+                before it gets a PIN. The key encrypts once, so any nonce is safe, and readers that
+                refuse unknown members still open the file. A random nonce fails the checksum
     sealed      AES-256-GCM of the secret; all other members but nonce are its associated data
 
 Every device has OAEP with SHA-1, and SoftHSM has no other; OAEP does not depend on collision
@@ -19,6 +22,7 @@ at its start, and shows only whether that worked.
 
 from __future__ import annotations
 
+import hashlib
 import os
 from pathlib import Path
 from typing import Annotated, Final, Literal
@@ -35,6 +39,12 @@ from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.keystore.armour import armour, strip_armour
 from ciphermq.crypto.keystore.files import HSM_WRAPPED
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
+from ciphermq.crypto.keystore.pkcs11.lookup import (
+    FINGERPRINT_SIZE,
+    ExpectedKey,
+    find_for,
+    fingerprint,
+)
 from ciphermq.crypto.keystore.pkcs11.objects import PublicKey
 from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener, receiving_point
 from ciphermq.crypto.keystore.pkcs11.token import Token
@@ -69,9 +79,14 @@ class Wrapped(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     format: int = _FORMAT
 
     @property
-    def token_name(self) -> str:
-        """The token's serial number, or else its label."""
-        return self.serial or self.label
+    def key(self) -> ExpectedKey | None:
+        """The token's key; None if the file has no fingerprint of it."""
+        found = self.nonce[:FINGERPRINT_SIZE]
+        return ExpectedKey(self.id, found) if self.nonce == _nonce(found) else None
+
+    def find_token(self, module: str | None, name: str | None) -> TokenAddress:
+        """The token that opens this secret, as `lookup.find_for` finds it."""
+        return find_for(module, name, TokenAddress("", self.label, self.serial), self.key)
 
     def encode(self) -> bytes:
         return armour(HSM_WRAPPED, msgspec.msgpack.encode(self))
@@ -84,6 +99,8 @@ class Wrapped(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """
         if self.purpose != purpose:
             raise IdentityError(f"{what} holds {self.purpose!r}, not {purpose!r}")
+        if self.key is not None:
+            token.expect(self.key, self.serial)
         try:
             key = self._open_key(token)
             return AESGCM(key).decrypt(self.nonce, self.sealed, self._bound())
@@ -104,6 +121,10 @@ class Wrapped(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
 
+def _nonce(key_fingerprint: bytes) -> bytes:
+    return (key_fingerprint + hashlib.sha256(_INFO + key_fingerprint).digest())[:12]
+
+
 def seal(
     secret: bytes,
     public: PublicKey,
@@ -118,7 +139,7 @@ def seal(
 
     The kind of key decides the method; `pkcs1` chooses PKCS#1 v1.5 for an RSA key.
     """
-    key, nonce = os.urandom(_KEY_SIZE), os.urandom(12)
+    key, nonce = os.urandom(_KEY_SIZE), _nonce(fingerprint(public))
     name = f"the key {object_id.hex()} on {address}"
     method: Method
     if isinstance(public, rsa.RSAPublicKey):
@@ -159,7 +180,7 @@ def wrap(
     token can't decrypt.
     """
     public = token.public_key(object_id)
-    made = seal(secret, public, token.address, object_id, purpose=purpose, pkcs1=pkcs1)
+    made = seal(secret, public, token.full_address(), object_id, purpose=purpose, pkcs1=pkcs1)
     if made.open(token, purpose, "what was just wrapped") != secret:
         raise TokenError(f"{token} does not give back what its key {object_id.hex()} wrapped")
     return made.encode()
