@@ -70,15 +70,17 @@ def test_a_flood_of_identities_takes_no_memory(echo, dealer, certificates: Certi
 
 def test_the_number_of_sessions_is_bounded(echo, dealer) -> None:
     end = echo(bounds=SessionLimits(sessions=2, per_client=1))
-    first, second = dealer(end.address, "alice"), dealer(end.address, "alice")
+    first = dealer(end.address, "alice")
     first.send(b"x")
     assert first.recv(timeout=SOON) == b"alicex"
+    second = dealer(end.address, "alice")
     second.send(b"x")
     with pytest.raises(ConnectionLost, match=r"alice.* 1 sessions"):
         second.recv(timeout=SOON)
-    bob, carol = dealer(end.address, "bob"), dealer(end.address, "carol")
+    bob = dealer(end.address, "bob")
     bob.send(b"x")
     assert bob.recv(timeout=SOON) == b"bobx"
+    carol = dealer(end.address, "carol")
     carol.send(b"x")
     with pytest.raises(ConnectionLost, match="2 sessions"):
         carol.recv(timeout=SOON)

@@ -115,8 +115,9 @@ def test_a_router_in_a_flood_of_identities(certificates: Certificates) -> None:
         for wave in WAVES:
             floods.enter_context(Flood(f"tcp://127.0.0.1:{port}", wave))
             while router._machine.refused < wave.stop - 100:
-                router._end.take_in()
-                router._end.push()
+                with router._socket_lock:
+                    router._end.take_in()
+                    router._end.push()
                 most = max(most, router.sessions)
                 assert time.monotonic() < deadline, router._machine.refused
             assert most == router.sessions == 100

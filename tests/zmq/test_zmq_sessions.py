@@ -107,11 +107,12 @@ def test_an_on_end_that_raises_harms_nobody_else(certificates, dealer, caplog) -
 def test_idle_sessions_expire(echo, dealer, clock: Clock) -> None:
     end = echo()
     never_asks = Timeouts(keepalive=10 * ZMQ_IDLE)
-    alice, bob = dealer(end.address, times=never_asks), dealer(end.address, "bob")
+    alice = dealer(end.address, times=never_asks)
     alice.send(b"one")
     assert alice.recv(timeout=SOON) == b"aliceone"
     quiet(end.router, alice)
     clock.now += ZMQ_IDLE
+    bob = dealer(end.address, "bob")
     bob.send(b"one")
     assert bob.recv(timeout=SOON) == b"bobone"
     clock.now += 1

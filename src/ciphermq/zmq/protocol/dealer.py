@@ -470,7 +470,8 @@ class DealerMachine:
             self._back_off(now, was_good=False)
         if mattered:
             was_good = endpoint.session.established and not isinstance(error, TlsFailed)
-            self._back_off(now, was_good)
+            # Before the first call, no error slows down a client that the server keeps refusing.
+            self._back_off(now, was_good and self._used)
             self._current, self._next = self._next, None
             self._failed = self._current is None
         if not (self._used or self.waiting.messages):

@@ -146,7 +146,8 @@ class _LoopSocket:
         self._closed = True
         with contextlib.suppress(zmq.ZMQError):
             self._end.push()
-        warn_of_unsent(*self._end.unsent())
+        messages, reason = self._end.unsent()
+        warn_of_unsent(messages, f"{reason}; drain() waits until all is sent")
         with contextlib.suppress(zmq.ZMQError):
             self._end.end_sessions()
         self._shut()

@@ -74,22 +74,22 @@ class RawSocket(zmq.Socket[bytes]):
         with self.guard:
             # An endpoint copies the option. If it stayed set, later host names would be resolved
             # to IPv6 addresses, where their server may not listen.
-            only_now = ":" in _host_of(address) and not self.ipv6
+            only_now = ":" in _host_of(address) and not self.get(zmq.IPV6)
             if only_now:
-                self.ipv6 = True
+                self.set(zmq.IPV6, 1)
             try:
                 yield
             finally:
                 if only_now:
-                    self.ipv6 = False
+                    self.set(zmq.IPV6, 0)
         if self.on_endpoint is not None and (tell := self.on_endpoint()) is not None:
             tell()
 
-    def unbind(self, addr: str) -> None:
+    def unbind(self, addr: str | bytes) -> None:
         with self.guard:
             super().unbind(addr)
 
-    def disconnect(self, addr: str) -> None:
+    def disconnect(self, addr: str | bytes) -> None:
         with self.guard:
             super().disconnect(addr)
 
@@ -166,7 +166,7 @@ def connect(sock: zmq.Socket[bytes], address: str) -> None:
     sock.connect(address)
 
 
-def _host_of(address: str) -> str:
+def _host_of(address: str | bytes) -> str:
     """The host in a TCP endpoint, which may begin with a source address and ";"; else empty."""
     if not isinstance(address, str) or not address.startswith("tcp://"):
         return ""
