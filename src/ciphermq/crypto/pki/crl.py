@@ -76,9 +76,9 @@ class RevocationList:
         return (self._alone or self, *self.set_aside)
 
     @property
-    def postdated(self) -> bool:
-        """Whether any CRL is set aside."""
-        return bool(self.set_aside)
+    def postdated(self) -> RevocationList | None:
+        """The newest of the CRLs that are set aside."""
+        return self.set_aside[0] if self.set_aside else None
 
     @property
     def ders(self) -> list[bytes]:
