@@ -119,7 +119,7 @@ async def alerts(shop: Shop) -> list[str]:
     """No rule that we ship would fire, or be pending, if all metrics stayed as they are."""
     used, series = set(re.findall(r"ciphermq_\w+", _RULES.read_text())), {}
     for unit in shop.all_units:
-        job = "ciphermq" if unit in shop.units["broker"] else "ciphermq-relay"
+        job = "ciphermq" if unit in shop.units["broker"] else "ciphermq-service"
         target, text = f'job="{job}",instance="{unit.name}"', await unit.metrics()
         series[f"up{{{target}}}"] = float(bool(text))
         for name, labels, value in re.findall(r"(?m)^(\w+)(?:\{(.*)\})? (\S+)$", text):

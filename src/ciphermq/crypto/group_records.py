@@ -176,10 +176,11 @@ def _check_dates(said: GroupRecord, now_ms: int, *, ended: bool) -> None:
 
 def latest_revocation_ms(crls: Iterable[RevocationList]) -> int:
     """Return the date of the latest revocation in these CRLs; 0 if they revoke nothing."""
-    return max((_latest_revocation_ms((crl.postdated or crl).der) for crl in crls), default=0)
+    counted = (each for crl in crls for each in (crl, *crl.set_aside))
+    return max((_latest_revocation_ms(each.der) for each in counted), default=0)
 
 
-@lru_cache(maxsize=4)
+@lru_cache(maxsize=8)
 def _latest_revocation_ms(der: bytes) -> int:
     entries = x509.load_der_x509_crl(der)
     return max((dates.to_ms(each.revocation_date_utc) for each in entries), default=0)

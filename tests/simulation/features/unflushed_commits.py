@@ -79,7 +79,7 @@ class UnflushedCommits(Feature):
 def _share_of_power_cuts(frame: Frame) -> float:
     if isinstance(frame, PublishFrame):
         return 0.4 if "/receipts" in read_header(frame.sealed).routing_key else 0.06
-    return 0.06 if isinstance(frame, AckFrame) else 0
+    return 0.15 if isinstance(frame, AckFrame) else 0
 
 
 @with_an_honest_broker

@@ -10,10 +10,12 @@ import sqlite3
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from simulation.runtime.process import Process
 from simulation.runtime.scheduler import Scheduler
+
+_Result = TypeVar("_Result")
 
 _FULL: Final = 2
 _real_connect: Final = sqlite3.connect
@@ -74,7 +76,7 @@ def install(scheduler: Scheduler, databases: Mapping[str, LosingDatabase]) -> Ca
     def connect(where: Any, *others: Any, **options: Any) -> sqlite3.Connection:
         process = scheduler.actor
         database = databases.get(process.machine.name) if isinstance(process, Process) else None
-        if database is None or str(where) != str(database.path):
+        if not isinstance(process, Process) or database is None or str(where) != str(database.path):
             return _real_connect(where, *others, **options)
         connection = _real_connect(where, *others, factory=_WatchedConnection, **options)
         connection.database = database
@@ -86,7 +88,7 @@ def install(scheduler: Scheduler, databases: Mapping[str, LosingDatabase]) -> Ca
         for database in databases.values():
             database.flushed()
 
-    sqlite3.connect = connect
+    sqlite3.connect = connect  # type: ignore[assignment]
     return uninstall
 
 
@@ -126,7 +128,7 @@ class _WatchedConnection(sqlite3.Connection):
         if process and process.alive and not any(each.alive for each in connections.values()):
             self.database.flushed()
 
-    def _watch(self, real: Callable[..., Any], *arguments: Any) -> Any:
+    def _watch(self, real: Callable[..., _Result], *arguments: Any) -> _Result:
         if not self._is_synced and self.total_changes != self._changes:
             self.database.about_to_commit()
         result = real(*arguments)
