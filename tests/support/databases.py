@@ -194,7 +194,7 @@ async def application(
         elif driver == "asyncpg":
             app.connection = await asyncpg.connect(url, statement_cache_size=0 if pooler else 100)
         elif driver == "django":
-            app.connection = await app.do(_django_connection, url)
+            app.connection = await app.do(django_connection, url)
         else:
             import sqlalchemy.ext.asyncio
             import sqlalchemy.orm
@@ -228,7 +228,8 @@ def django_settings(url: str) -> dict[str, Any]:
     }
 
 
-def _django_connection(url: str) -> Any:
+def django_connection(url: str, **options: object) -> Any:
+    """This thread's connection of a new alias."""
     import django
     from django.conf import settings
     from django.db import connections
@@ -237,6 +238,6 @@ def _django_connection(url: str) -> Any:
         settings.configure(LOGGING_CONFIG=None)
         django.setup()
     alias = secrets.token_hex(8)
-    complete = connections.configure_settings({"default": django_settings(url)})
+    complete = connections.configure_settings({"default": django_settings(url) | options})
     connections.settings[alias] = complete["default"]
     return connections[alias]

@@ -24,6 +24,8 @@ KiB, and small rows cost the same."""
 _POSTGRES: Final = re.compile(r"\s*postgres(?:ql)?(?:\+\w+)?:/|(?:.*\s)?(?:dbname|password)\s*=")
 """An address of PostgreSQL. `Path` leaves only one of a URL's two slashes."""
 
+_VERSION_TABLE: Final = "CREATE TABLE IF NOT EXISTS {} (version INTEGER NOT NULL)"
+
 Values = Sequence[Any] | Mapping[str, Any]
 """The values of a statement's parameters, by position or by name."""
 
@@ -45,13 +47,15 @@ class SqliteStore:
         guest: bool = False,
         claim: Callable[[Path], None] | None = None,
         joins: bool = False,
+        movable: bool = False,
     ) -> None:
         """`name` is the prefix of the tables. `schema` has one script for each version, oldest
         first; a database gets the scripts that it lacks. `guest`: one more connection to a database
         of another, perhaps the application, so its mode stays as it is; the caller ensures that
         only one thread uses it at a time. `claim` is called with the file before any table is
         changed, and may refuse. `joins`: the store lasts only for the connection's open
-        transaction, so its tables may be made there."""
+        transaction, so its tables may be made there. `movable`: one thread after another may
+        use it."""
         _check_place(where, name)
         self._name = name
         self._failure = failure
@@ -62,7 +66,7 @@ class SqliteStore:
             if isinstance(where, sqlite3.Connection):
                 self._connection = where
             else:
-                self._connection = _connect(Path(where), timeout, guest=guest)
+                self._connection = _connect(Path(where), timeout, movable=guest or movable)
                 if not guest:
                     _prepare(Path(where), self._connection)
             try:
@@ -134,6 +138,7 @@ class SqliteStore:
         transaction: earlier writes in such a block are already committed.
         """
         if self._busy():
+            self._take_write_lock()
             yield self.connection
         elif not self._owned and _begins_nothing(self.connection):
             raise UsageError(
@@ -145,6 +150,18 @@ class SqliteStore:
         else:
             with self.transaction() as connection:
                 yield connection
+
+    def _take_write_lock(self) -> None:
+        """Wait for the lock in the application's transaction. After a plain ``BEGIN``, SQLite waits
+        only if the first statement writes: after one of our queries, it would fail at once."""
+        table = f"ciphermq_{self._name}_schema"
+        with self._explained(f"the {self._name} can't be written"):
+            try:
+                self.connection.execute(f"DELETE FROM {table} WHERE 0")  # noqa: S608
+            except sqlite3.OperationalError as error:
+                if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
+                    raise
+                self.connection.execute(_VERSION_TABLE.format(table))
 
     def _busy(self) -> bool:
         return self.connection.in_transaction
@@ -184,6 +201,8 @@ class SqliteStore:
 
     def _migrate(self, schema: Sequence[str], *, joins: bool) -> None:
         table = f"ciphermq_{self._name}_schema"
+        if joins and self._busy():
+            self._take_write_lock()
         found = self.connection.execute(
             "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = ?", (table,)
         ).fetchone()
@@ -191,7 +210,7 @@ class SqliteStore:
             return
         with self.joined() if joins else self.transaction():
             # Another process may have done it while this one waited for the lock.
-            self.run(f"CREATE TABLE IF NOT EXISTS {table} (version INTEGER NOT NULL)")
+            self.run(_VERSION_TABLE.format(table))
             version = self._version(table)
             if version > len(schema):
                 raise self._failure(
@@ -276,7 +295,11 @@ def _begins_nothing(connection: sqlite3.Connection) -> bool:
     return connection.isolation_level is None if mode is None else mode
 
 
-def _connect(path: Path, timeout: float, *, guest: bool) -> sqlite3.Connection:
+class _Connection(sqlite3.Connection):
+    """Can have attributes, unlike its base class."""
+
+
+def _connect(path: Path, timeout: float, *, movable: bool) -> sqlite3.Connection:
     # Created here because SQLite would apply the umask only: a process that opened the file before
     # its mode was changed could read it forever.
     # A usable file is left alone. Closing it would drop the locks of this process's other
@@ -287,7 +310,8 @@ def _connect(path: Path, timeout: float, *, guest: bool) -> sqlite3.Connection:
         path,
         timeout=timeout,
         isolation_level=None,  # no implicit transactions
-        check_same_thread=not guest,
+        check_same_thread=not movable,
+        factory=_Connection,
     )
     try:
         # FULL syncs each commit: "done" must survive a power cut once the ack was sent.

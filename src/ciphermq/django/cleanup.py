@@ -16,7 +16,7 @@ from ciphermq.django.tables import belong_in
 
 _OUR_TABLES: Final = (
     "SELECT tablename FROM pg_catalog.pg_tables WHERE schemaname = current_schema()"
-    " AND tablename ~ '^ciphermq_(in|out)box_' AND tablename !~ '_schema$'"
+    " AND tablename ~ '^ciphermq_(inbox|outbox|service)_' AND tablename !~ '_schema$'"
 )
 """Tables in a later schema of the search_path may have another application's messages."""
 

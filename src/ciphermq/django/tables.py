@@ -1,4 +1,4 @@
-"""Creates the tables of Outbox and Inbox, or takes over those that exist."""
+"""Creates the tables of Outbox, Inbox and Service, or takes over those that exist."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from django.db.migrations.operations.base import Operation
 from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.inbox.postgres_tables import TABLES as INBOX_TABLES
 from ciphermq.client.outbox.postgres_tables import TABLES as OUTBOX_TABLES
+from ciphermq.service.postgres import HISTORY_TABLES as SERVICE_TABLES
 
 APP_LABEL: Final = "ciphermq"
 
-_TABLE_SETS: Final = (OUTBOX_TABLES, INBOX_TABLES)
+_TABLE_SETS: Final = (OUTBOX_TABLES, INBOX_TABLES, SERVICE_TABLES)
 
 
 def belong_in(connection: Any) -> bool:
@@ -26,7 +27,7 @@ class UpdateTables(Operation):
     """Does what `create_tables` does, on the migration's connection."""
 
     def describe(self) -> str:
-        return "Create or upgrade the tables of Outbox and Inbox"
+        return "Create or upgrade the tables of Outbox, Inbox and Service"
 
     def state_forwards(self, app_label: str, state: object) -> None:
         """There are no models to change."""

@@ -5,67 +5,68 @@ As in `client.database.drivers`, an object is recognised by the package of its c
 
 from __future__ import annotations
 
-import asyncio
 import inspect
-import os
 import re
-import select
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import (
-    AbstractAsyncContextManager,
-    AbstractContextManager,
-    asynccontextmanager,
-    contextmanager,
-    suppress,
-)
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from importlib import import_module
-from importlib.util import find_spec
-from typing import Any, Final
+from typing import Any
 from urllib.parse import quote, urlencode
 
-import asyncpg
-
-from ciphermq._common import arguments, key_service
-from ciphermq._common.threads import in_thread
-from ciphermq.client.database.address import DatabaseAddress
-from ciphermq.client.database.login import DATABASE_CONNECT, PASSWORD_COMMAND
-from ciphermq.errors import NotInstalled, UsageError
-
-SERVICE_SPARE_CONNECTIONS: Final = 10  # limit
-"""Connections that a service keeps for `Service.transaction`, beside those of its handlers."""
-
-_KEEPALIVE: Final = (
-    "SET tcp_keepalives_idle = 30; SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 3"
-)
-"""If this machine fails inside a handler's transaction, that locks the message for the other
-replicas until PostgreSQL notices. By default that takes two hours."""
+from ciphermq._common import arguments
+from ciphermq.client.database import failures
+from ciphermq.client.database.engines import engine_of
+from ciphermq.client.database.login import Login
+from ciphermq.errors import UsageError
+from ciphermq.service import outside_writes
+from ciphermq.service.leases import DjangoLease, Lease
+from ciphermq.service.own_pool import OwnPool
+from ciphermq.service.sessions import SessionLease
 
 
 def connections_of(database: Any) -> OwnPool | ApplicationPool:
     """Raises `UsageError` for something that gives no connections."""
     if isinstance(database, str):
         return OwnPool(database)
+    database = failures.unwrapped(database)
     packages = {kind.__module__.partition(".")[0] for kind in type(database).__mro__}
     if "psycopg_pool" in packages:
         is_async = inspect.iscoroutinefunction(database.open)
         settings = _fixed(database.kwargs) or {}
         address = _with_settings(_fixed(database.conninfo), settings)
-        return ApplicationPool(address, database.connection, is_async, database)
-    if isinstance(database, asyncpg.Pool):
+        return ApplicationPool(address, database.connection, is_async, psycopg_pool=database)
+    if "asyncpg" in packages and hasattr(database, "acquire"):
         return ApplicationPool(_address_of_asyncpg(database), database.acquire, True)
+    if "django" in packages and (alias := _alias_of(database)):
+        return DjangoConnections(database, alias)
     if "sqlalchemy" in packages:
-        engine = getattr(database, "kw", {}).get("bind", database)  # that of a `sessionmaker`
-        if hasattr(engine, "pool"):
-            if engine.dialect.name != "postgresql":
-                raise UsageError("an engine must be PostgreSQL's: for SQLite, give the file's path")
-            connect = engine.connect if engine is database else database
-            return ApplicationPool(engine, connect, engine.dialect.is_async)
+        options = getattr(database, "kw", {})  # those of a `sessionmaker`
+        if hasattr(engine := options.get("bind", database), "pool"):
+            return _of_engine(engine, database, two_phase=options.get("twophase", False))
     raise arguments.wrong(
         "database",
-        "a SQLite file, a PostgreSQL URL, a pool of psycopg or asyncpg, or SQLAlchemy's engine or "
-        "bound sessionmaker",
+        "a SQLite file, a PostgreSQL URL, a pool of psycopg or asyncpg, SQLAlchemy's engine or "
+        "bound sessionmaker, or `django.db.connection`",
         database,
     )
+
+
+def _of_engine(engine: Any, given: Any, *, two_phase: bool) -> ApplicationPool:
+    if engine.dialect.name != "postgresql":
+        raise UsageError("an engine must be PostgreSQL's: for SQLite, give the file's path")
+    outside_writes.watch_engine(engine_of(engine))
+    is_async = engine.dialect.is_async
+    if two_phase:  # such a session must begin its transaction itself
+        return ApplicationPool(engine, given, is_async)
+    sessions = None if engine is given else given
+    return ApplicationPool(engine, engine.connect, is_async, sessions=sessions)
+
+
+def _alias_of(database: Any) -> str | None:
+    """The alias of Django's connection. Its proxy would read the settings for an attribute."""
+    attributes = getattr(database, "__dict__", {})
+    alias: str | None = attributes.get("_alias") or attributes.get("alias")
+    return alias
 
 
 def _fixed(setting: Any) -> Any:
@@ -104,31 +105,56 @@ def _address_of_asyncpg(pool: Any) -> str:
 
 
 class ApplicationPool:
-    """The application's pool or engine. `address` leads our own connections to the same place."""
+    """The application's pool or engine. `login` leads our own connections to the same place."""
+
+    is_applications = True
 
     def __init__(
-        self, address: object, connect: Callable[[], Any], is_async: bool, psycopg_pool: Any = None
+        self,
+        address: object,
+        connect: Callable[[], Any],
+        is_async: bool,
+        *,
+        psycopg_pool: Any = None,
+        sessions: Callable[[], Any] | None = None,
     ) -> None:
-        self.address = address
+        self.login = Login(address)
+        self.is_async = is_async
         self._connect = connect
-        self._is_async = is_async
         self._psycopg_pool = psycopg_pool
+        self._sessions = sessions
 
     def check(self, *, is_async: bool) -> None:
         """Raise `UsageError` unless it has such connections."""
-        if is_async != self._is_async:
-            kind, remedy = ("asynchronous", "add") if self._is_async else ("blocking", "remove")
+        if is_async != self.is_async:
+            kind, remedy = ("asynchronous", "add") if self.is_async else ("blocking", "remove")
             raise UsageError(f"the service's pool or engine is {kind}: {remedy} `async`")
 
-    def connection(self) -> AbstractContextManager[Any]:
+    @contextmanager
+    def lease(self) -> Iterator[Lease]:
         """Borrow a blocking connection."""
-        block: AbstractContextManager[Any] = self._connect()
-        return block
+        with self._connect() as connection:
+            try:
+                yield self._lease(connection)
+            except Exception as error:
+                _close_if_read_only(connection, error)
+                raise
 
-    def connection_async(self) -> AbstractAsyncContextManager[Any]:
+    @asynccontextmanager
+    async def lease_async(self) -> AsyncIterator[Lease]:
         """Borrow an asynchronous connection."""
-        block: AbstractAsyncContextManager[Any] = self._connect()
-        return block
+        async with self._connect() as connection:
+            try:
+                yield self._lease(connection)
+            except Exception as error:
+                if (closing := _close_if_read_only(connection, error)) is not None:
+                    await closing
+                raise
+
+    def _lease(self, connection: object) -> Lease:
+        if self._sessions is None:
+            return Lease(connection, is_async=self.is_async)
+        return SessionLease(connection, self._sessions)
 
     @asynccontextmanager
     async def pooling(self, size: int) -> AsyncIterator[None]:
@@ -136,7 +162,7 @@ class ApplicationPool:
         pool = self._psycopg_pool
         if pool is None or not pool.closed:
             yield
-        elif self._is_async:
+        elif self.is_async:
             async with pool:
                 yield
         else:
@@ -144,127 +170,46 @@ class ApplicationPool:
                 yield
 
 
-class OwnPool:
-    """Connections of psycopg and of asyncpg to an address, which are kept while the service runs.
+def _close_if_read_only(connection: Any, error: Exception) -> Any:
+    """Make the pool replace a connection to a former primary. Returns what is to be awaited."""
+    if failures.is_read_only(error):
+        for name in ("invalidate", "terminate", "close"):  # SQLAlchemy, asyncpg, the others
+            with suppress(AttributeError):
+                return getattr(connection, name)()
+    return None
 
-    psycopg's own pool would back off for minutes after a long outage.
-    """
 
-    def __init__(self, address: str) -> None:
-        self.address = address
-        self._parsed = DatabaseAddress(address)
-        self._idle: list[Any] = []
-        self._most_idle = 0
-        self._process = 0
-        """The process in which the service runs. A forked child must not use its connections."""
-        self._async_pools: dict[asyncio.AbstractEventLoop, Any] = {}
+class DjangoConnections(ApplicationPool):
+    """Django's connections of one alias, of which each thread has its own."""
+
+    def __init__(self, database: object, alias: str) -> None:
+        super().__init__(database, self._connected, is_async=False)
+        self._alias = alias
 
     def check(self, *, is_async: bool) -> None:
-        """Raise `UsageError` unless it has such connections."""
-        if not is_async and find_spec("psycopg") is None:
-            raise NotInstalled(
-                "a plain function on PostgreSQL needs psycopg: install CipherMQ with its extra "
-                "`postgres`, or use `async def`"
+        if is_async:
+            raise UsageError(
+                "Django has no transactions in asynchronous code: remove `async`, and call such a "
+                "function through `sync_to_async`"
+            )
+        if (vendor := self._connection().vendor) != "postgresql":
+            raise UsageError(
+                f"Django's database {self._alias!r} is {vendor}, and a service can share Django's "
+                "transactions only in PostgreSQL: change its ENGINE in DATABASES"
+            )
+        if not self._connection().settings_dict["AUTOCOMMIT"]:
+            raise UsageError(
+                f"Django's database {self._alias!r} has AUTOCOMMIT off, so `atomic` never commits: "
+                "remove that setting"
             )
 
-    @asynccontextmanager
-    async def pooling(self, size: int) -> AsyncIterator[None]:
-        """Keep connections for the time of the block."""
-        self._most_idle, self._process = size + SERVICE_SPARE_CONNECTIONS, os.getpid()
-        pool = self._async_pools[asyncio.get_running_loop()] = await asyncpg.create_pool(
-            min_size=0, max_size=self._most_idle, connect=self._connect_async, reset=_no_reset
-        )
-        try:
-            yield
-        finally:
-            self._process = 0
-            self._async_pools.clear()
-            pool.terminate()
-            with suppress(IndexError):
-                while True:
-                    self._idle.pop().close()
+    def _connection(self) -> Any:
+        return import_module("django.db").connections[self._alias]
 
-    @contextmanager
-    def connection(self) -> Iterator[Any]:
-        """Borrow a connection of psycopg."""
-        connection = self._take_idle() or self._connect()
-        try:
-            yield connection
-        finally:
-            is_wanted = self._process == os.getpid() and len(self._idle) < self._most_idle
-            if is_wanted and connection.info.transaction_status.name == "IDLE":
-                self._idle.append(connection)
-            else:
-                connection.close()
+    def _connected(self) -> nullcontext[Any]:
+        connection = self._connection()
+        connection.ensure_connection()
+        return nullcontext(connection)
 
-    @asynccontextmanager
-    async def connection_async(self) -> AsyncIterator[Any]:
-        """Borrow a connection of asyncpg."""
-        if (pool := self._async_pools.get(asyncio.get_running_loop())) is not None:
-            async with pool.acquire() as connection:
-                yield connection
-            return
-        connection = await self._connect_async()
-        try:
-            yield connection
-        finally:
-            connection.terminate()
-
-    def _take_idle(self) -> Any:
-        with suppress(IndexError):
-            while self._process == os.getpid():
-                connection, poll = self._idle.pop(), select.poll()
-                poll.register(connection, select.POLLIN)
-                if not poll.poll(0):  # a server that has ended it has sent its reason
-                    return connection
-                connection.close()
-        return None
-
-    def _password(self) -> str | None:
-        command = os.environ.get(PASSWORD_COMMAND, "").strip()
-        if not command or self._parsed.has_password:
-            return None
-        return key_service.fetch_secret(command, PASSWORD_COMMAND)
-
-    def _connect(self) -> Any:
-        psycopg = import_module("psycopg")
-        address = re.sub(r"^(\w+)\+\w+://", r"\1://", self.address.strip())
-        try:
-            given = psycopg.conninfo.conninfo_to_dict(address)
-        except psycopg.ProgrammingError:  # its text may quote the password
-            raise UsageError(f"psycopg can't read the address of {self._parsed}") from None
-        defaults = {
-            "connect_timeout": int(DATABASE_CONNECT),
-            "target_session_attrs": "read-write",
-            "password": self._password(),
-        }
-        connection = psycopg.connect(autocommit=True, **defaults | given)
-        try:
-            connection.execute(_KEEPALIVE)
-        except BaseException:
-            connection.close()
-            raise
-        return connection
-
-    async def _connect_async(self, *_: object, **_of_pool: object) -> Any:
-        address = self._parsed.completed()
-        hosts, ports = zip(*address.hosts, strict=True)
-        several = len(hosts) > 1
-        connection = await asyncpg.connect(
-            address.login,
-            host=list(hosts) if several else hosts[0],
-            port=[port or 5432 for port in ports] if several and any(ports) else ports[0],
-            password=await in_thread(self._password),
-            timeout=DATABASE_CONNECT,
-            target_session_attrs="read-write",
-        )
-        try:
-            await connection.execute(_KEEPALIVE, timeout=DATABASE_CONNECT)
-        except BaseException:
-            connection.terminate()
-            raise
-        return connection
-
-
-async def _no_reset(_connection: object) -> None:
-    """Saves a statement for each message. asyncpg still rolls back an open transaction."""
+    def _lease(self, connection: object) -> Lease:
+        return DjangoLease(connection)

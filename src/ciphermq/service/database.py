@@ -16,6 +16,7 @@ from ciphermq.client.receiving.handling import HandlerFailure, failure_of
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.protocol.message import Payload
+from ciphermq.service import enclosing, outside_writes
 
 T = TypeVar("T")
 
@@ -30,6 +31,12 @@ class ServiceDatabase(ABC):
     def __init__(self, identity: Callable[[], Identity], receipts: Receipts) -> None:
         self.identity = identity
         self.receipts = receipts
+        self._warned: set[str] = set()
+
+    def enclosing(self, lease: object) -> AbstractContextManager[None]:
+        """The block of a handler, whose transaction `Service.transaction` joins."""
+        outside_writes.watch_django()
+        return enclosing.inside(enclosing.EnclosingTransaction(self, lease, self._warned))
 
     @abstractmethod
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
@@ -65,11 +72,20 @@ class ServiceDatabase(ABC):
 
     @abstractmethod
     def transaction(self, *, alone: bool = False) -> AbstractContextManager[Any]:
-        """A connection inside a transaction. Those that are `alone` wait for each other."""
+        """A connection inside a transaction. Those that are `alone` wait for each other, and are
+        `enclosing`."""
 
     @abstractmethod
     def transaction_async(self, *, alone: bool = False) -> AbstractAsyncContextManager[Any]:
         """An asynchronous connection inside a transaction."""
+
+    @abstractmethod
+    def savepoint(self, lease: Any) -> AbstractContextManager[Any]:
+        """A connection inside a savepoint of the transaction that `enclosing` was given."""
+
+    @abstractmethod
+    def savepoint_async(self, lease: Any) -> AbstractAsyncContextManager[Any]:
+        """An asynchronous connection inside such a savepoint."""
 
     @abstractmethod
     def add(self, db: object, payload: Payload, *, receipts: bool, **options: Any) -> str:

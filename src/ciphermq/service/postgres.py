@@ -2,35 +2,46 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
+    AbstractAsyncContextManager,
     AbstractContextManager,
     AsyncExitStack,
     ExitStack,
     asynccontextmanager,
     contextmanager,
     nullcontext,
+    suppress,
 )
 from typing import Any, Final, TypeVar
 
+from ciphermq._common import clock, django_connections
+from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.database import failures
-from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.database.connection import OwnConnection
-from ciphermq.client.database.operations import Operation, query
+from ciphermq.client.database.operations import Operation
 from ciphermq.client.database.schema import TableSet
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.inbox.postgres_inbox import PostgresInbox
 from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.outbox.postgres_outbox import PostgresOutbox
-from ciphermq.client.outbox.postgres_tables import TABLES
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.receiving.messages import Message
-from ciphermq.errors import InboxError, Requeue, UsageError
+from ciphermq.errors import CipherMQError, InboxError, Requeue, UsageError
 from ciphermq.protocol.message import Payload
 from ciphermq.service import attempt_counts
+from ciphermq.service.application_session import (
+    ApplicationSession,
+    borrowed_session,
+    borrowed_session_async,
+    session_on,
+    session_on_async,
+)
 from ciphermq.service.connections import connections_of
 from ciphermq.service.database import ServiceDatabase, claim_outbox
+from ciphermq.service.leases import APPLICATION, Lease
 
 T = TypeVar("T")
 
@@ -38,6 +49,12 @@ HISTORY_TABLES: Final = TableSet("service", attempt_counts.SCHEMA, failure=Inbox
 
 _ONE_AT_A_TIME: Final = "SELECT 1 FROM pg_advisory_xact_lock(hashtext('ciphermq service'))"
 """``CREATE TABLE IF NOT EXISTS`` fails when two replicas race."""
+
+SERVICE_STALE_POOL: Final = 30.0  # limit
+"""How long the application's pool may give a service read-only connections while the database has
+a primary. Then the service exits, for its supervisor to restart it."""
+
+_log = get_logger("client")
 
 
 class PostgresDatabase(ServiceDatabase):
@@ -49,15 +66,18 @@ class PostgresDatabase(ServiceDatabase):
     def __init__(self, where: object, identity: Callable[[], Identity], receipts: Receipts) -> None:
         super().__init__(identity, receipts)
         self._pool = connections_of(where)
-        self._inbox = PostgresInbox(self._pool.address)
-        self._history = OwnConnection(self._pool.address, HISTORY_TABLES)
-        self._application = ApplicationSide(TABLES)
+        self._inbox = PostgresInbox(self._pool.login)
+        self._history = OwnConnection(self._pool.login, HISTORY_TABLES)
+        self._is_adopted = not self._pool.is_applications
+        """Whether our own connections are known to have the schema of the application's."""
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._read_only_since: float | None = None
         self._opened_outbox: PostgresOutbox | None = None
         """The Outbox, once its tables are there."""
 
     def _outbox(self) -> PostgresOutbox:
         if self._opened_outbox is None:  # threads that race do this twice, which does no harm
-            identity, address = self.identity(), self._pool.address
+            identity, address = self.identity(), self._pool.login
             remedy = "a database or a schema of its own, as in ?options=-csearch_path%3DSCHEMA"
             with PostgresOutbox(address, identity=identity, receipts=self.receipts) as outbox:
                 outbox.create_tables()
@@ -69,6 +89,8 @@ class PostgresDatabase(ServiceDatabase):
         self._pool.check(is_async=is_async)
 
     def open(self) -> OutboxBase:
+        if self._pool.is_applications:
+            self._adopt(self._borrowed_session())
         outbox = self._outbox()
         self._inbox.create_tables()
         self._history.create_tables()
@@ -78,6 +100,7 @@ class PostgresDatabase(ServiceDatabase):
 
     @asynccontextmanager
     async def pooling(self, size: int) -> AsyncIterator[None]:
+        self._loop = asyncio.get_running_loop()
         try:
             async with self._pool.pooling(size):
                 yield
@@ -88,6 +111,9 @@ class PostgresDatabase(ServiceDatabase):
                 self._opened_outbox.close()
 
     def read(self, operation: Operation[T]) -> T:
+        if not self._is_adopted:
+            with suppress(CipherMQError):  # the pool may be closed, or belong to an event loop
+                self._adopt(self._borrowed_session())
         return self._outbox()._read(operation)  # noqa: SLF001
 
     def update_history(self, operation: Operation[T]) -> T:
@@ -96,48 +122,138 @@ class PostgresDatabase(ServiceDatabase):
     def inbox(self) -> AbstractContextManager[PostgresInbox]:
         return nullcontext(self._inbox)
 
+    # --- transactions ---------------------------------------------------------------------------
+
     @contextmanager
     def handling(self, inbox: PostgresInbox, message: Message) -> Iterator[Any]:
-        with ExitStack() as stack:
+        with _staying_done(message), ExitStack() as borrowed:
             with _borrowing():
-                db = stack.enter_context(self._pool.connection())
-            with _beginning():
-                stack.enter_context(inbox.transaction(db, message))
-            yield db
+                lease = borrowed.enter_context(self._pool.lease())
+            with ExitStack() as transaction:
+                try:
+                    with _beginning():
+                        transaction.enter_context(inbox.transaction(lease.connection, message))
+                except InboxError as error:
+                    self._check_pool_follows(error)
+                    raise
+                self._read_only_since = None
+                with self.enclosing(lease), lease.working() as db:
+                    yield db
+            lease.committed()
 
     @asynccontextmanager
     async def handling_async(self, inbox: PostgresInbox, message: Message) -> AsyncIterator[Any]:
-        async with AsyncExitStack() as stack:
+        async with AsyncExitStack() as borrowed:
+            borrowed.enter_context(_staying_done(message))
             with _borrowing():
-                db = await stack.enter_async_context(self._pool.connection_async())
-            with _beginning():
-                await stack.enter_async_context(inbox.transaction(db, message))
-            yield db
+                lease = await borrowed.enter_async_context(self._pool.lease_async())
+            async with AsyncExitStack() as transaction:
+                try:
+                    with _beginning():
+                        block = inbox.transaction(lease.connection, message)
+                        await transaction.enter_async_context(block)
+                except InboxError as error:
+                    await in_thread(self._check_pool_follows, error)
+                    raise
+                self._read_only_since = None
+                with self.enclosing(lease):
+                    async with lease.working_async() as db:
+                        yield db
+            await lease.committed_async()
+
+    def _check_pool_follows(self, error: InboxError) -> None:
+        """End the service if the application's pool stays with a former primary."""
+        if not (self._pool.is_applications and failures.is_read_only(error)):
+            return
+        now, since, self._read_only_since = clock.source.monotonic(), self._read_only_since, None
+        self._history.probe(anew=False)  # raises while there is no primary
+        self._read_only_since = now if since is None else since
+        if now - self._read_only_since > SERVICE_STALE_POOL:
+            raise InboxError(
+                f"the application's pool gives read-only connections, although {self._pool.login} "
+                "takes writes: add target_session_attrs=read-write to the pool's address"
+            ) from None
 
     @contextmanager
     def transaction(self, *, alone: bool = False) -> Iterator[Any]:
         self._pool.check(is_async=False)
-        with self._pool.connection() as db, self._application.transaction(db):
+        with ExitStack() as stack:
+            if alone:  # its thread ends
+                stack.callback(django_connections.close_all)
+            lease = stack.enter_context(self._pool.lease())
+            db = stack.enter_context(lease.transaction())
             if alone:
-                self._application.run(db, query(_ONE_AT_A_TIME))
+                APPLICATION.ask(db, _ONE_AT_A_TIME)
+                stack.enter_context(self.enclosing(lease))
             yield db
 
     @asynccontextmanager
     async def transaction_async(self, *, alone: bool = False) -> AsyncIterator[Any]:
         self._pool.check(is_async=True)
-        async with self._pool.connection_async() as db, self._application.transaction_async(db):
+        async with self._pool.lease_async() as lease, lease.transaction_async() as db:
             if alone:
-                await self._application.run_async(db, query(_ONE_AT_A_TIME))
-            yield db
+                await APPLICATION.ask_async(db, _ONE_AT_A_TIME)
+            with self.enclosing(lease) if alone else nullcontext():
+                yield db
+
+    def savepoint(self, lease: Lease) -> AbstractContextManager[Any]:
+        if lease.is_async:
+            raise UsageError("in an async handler, write `async with service.transaction()`")
+        return lease.savepoint()
+
+    def savepoint_async(self, lease: Lease) -> AbstractAsyncContextManager[Any]:
+        return lease.savepoint_async()
+
+    # --- sending --------------------------------------------------------------------------------
 
     def add(self, db: object, payload: Payload, *, receipts: bool, **options: Any) -> str:
+        if not self._is_adopted and (found := session_on(db)).has_outbox:
+            self._adopt(found)
         return self._outbox()._add_message(db, payload, receipts=receipts, **options)  # noqa: SLF001
 
     async def add_async(
         self, db: object, payload: Payload, *, receipts: bool, **options: Any
     ) -> str:
+        if not self._is_adopted and (found := await session_on_async(db)).has_outbox:
+            await in_thread(self._adopt, found)
         outbox = self._opened_outbox or await in_thread(self._outbox)
         return await outbox._add_message_async(db, payload, receipts=receipts, **options)  # noqa: SLF001
+
+    # --- the application's schema and role ------------------------------------------------------
+
+    def _borrowed_session(self) -> ApplicationSession:
+        pool = self._pool
+        if not getattr(pool, "is_async", False):
+            pool.check(is_async=False)
+            return borrowed_session(pool)
+        if self._loop is None:
+            raise UsageError("the service is not running")
+        return asyncio.run_coroutine_threadsafe(borrowed_session_async(pool), self._loop).result()
+
+    def _adopt(self, session: ApplicationSession) -> None:
+        """Give our own connections the settings that a pool's hooks or listeners have made."""
+        if self._pool.login.adopted != session.settings:
+            self._pool.login.adopted = session.settings
+            if (former := self._opened_outbox) is not None:
+                self._opened_outbox = None
+                former.close()
+        session.check_same_database(self._outbox()._read, str(self._pool.login))  # noqa: SLF001
+        self._is_adopted = True
+
+
+@contextmanager
+def _staying_done(message: Message) -> Iterator[None]:
+    """An error after the commit must not fail the message, whose effect is there."""
+    try:
+        yield
+    except Exception as error:
+        if not message.settling.committed & message.bits:
+            raise
+        _log.error(
+            "a message is done, but a hook that follows its commit has failed",
+            message=message.id,
+            exc_info=error,
+        )
 
 
 @contextmanager

@@ -39,7 +39,8 @@ from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.mistakes import NeverRunHint, needing_senders
 from ciphermq.service.runner import ServiceRunner
 from ciphermq.service.sqlite import SqliteDatabase
-from ciphermq.service.unawaited import requiring_await, watched
+from ciphermq.service.transactions import ServiceTransaction, db_first
+from ciphermq.service.unawaited import watched
 
 SERVICE_CLOSE: Final = 10.0  # limit
 """How long a stopping service waits for the broker's last confirmations. What is left stays in the
@@ -58,8 +59,9 @@ class Service:
 
     Args:
         name: The service's client id, which is also the name of its inbox queue.
-        database: A SQLite file; or PostgreSQL, as a URL, a pool of psycopg or asyncpg, or
-            SQLAlchemy's engine or `sessionmaker`. Replicas share it, and other services don't.
+        database: A SQLite file; or PostgreSQL, as a URL, a pool of psycopg or asyncpg,
+            SQLAlchemy's engine or `sessionmaker`, or `django.db.connection`. Replicas share it, and
+            other services don't.
         identity: The `Identity` of `name`, or its directory. By default it is found by `name`, as
             in `connect`.
         url: The broker's address. The default is `$CIPHERMQ_URL`, else the identity's URL.
@@ -90,6 +92,7 @@ class Service:
         self._where = database
         self._identity = identity
         self._url = None if url is None else arguments.text("url", url)
+        self._on_connect: list[Callable[[Any], Any]] = []
         self._database = self._database_at(database, identity)
         self._handlers: dict[str, HandlerDefinition] = {}
         self._on_start: list[Callable[[Any], Any]] = []
@@ -185,6 +188,28 @@ class Service:
         self._on_start.append(function)
         return function
 
+    def on_connect(self, function: S) -> S:
+        """Call the decorated function with each new SQLite connection that the application gets.
+
+        Use it for `PRAGMA foreign_keys = ON`, a `row_factory` or SQL functions. A service on
+        PostgreSQL refuses to start with it: pools and engines have hooks of their own.
+
+        Args:
+            function: Takes a `sqlite3.Connection` without an open transaction.
+
+        Returns:
+            The function, unchanged.
+
+        Raises:
+            UsageError: The function doesn't take one argument, or the service is running.
+        """
+        with handlers.naming(function):
+            self._check_not_running()
+            if handlers.is_async(function) or not handlers.accepts(function, 1):
+                raise UsageError("it must be a plain function whose only parameter is `db`")
+        self._on_connect.append(function)
+        return function
+
     @staticmethod
     def schema_sql(since: int = 0) -> str:
         """Return the statements for a service's own table in PostgreSQL, for a migration.
@@ -207,7 +232,10 @@ class Service:
     # --- sending --------------------------------------------------------------------------------
 
     def transaction(self) -> ServiceTransaction:
-        """Begin a transaction outside of a handler. It commits unless its block raises.
+        """Begin a transaction. It commits unless its block raises.
+
+        In a handler's own thread or task, the block is a savepoint of the handler's transaction,
+        and commits with that.
 
         Returns:
             A context manager that yields a connection: by `with` like that of a plain handler, and
@@ -215,6 +243,7 @@ class Service:
         """
         return ServiceTransaction(self._database)
 
+    @db_first
     def send(
         self,
         db: object,
@@ -278,6 +307,7 @@ class Service:
             receipts=_asks_for_receipt(receipts, exchange),
         )
 
+    @db_first
     @watched
     async def send_async(
         self,
@@ -477,6 +507,11 @@ class Service:
         for function, slots in (*functions, *((each, None) for each in self._on_start)):
             with handlers.naming(function):
                 database.check_function(is_async=handlers.is_async(function), concurrency=slots)
+        if self._on_connect and not database.is_local:
+            raise UsageError(
+                "`on_connect` is for SQLite: for PostgreSQL, give the service a pool or an engine "
+                "with a hook of its own, or put settings into the URL's `options`"
+            )
         connecting = partial(
             connect, url or self._url, **{"close_timeout": SERVICE_CLOSE, **options}
         )
@@ -496,43 +531,10 @@ class Service:
             raise arguments.wrong("identity", "an `Identity` or its directory", who)
         identity = cache(partial(_identity_of, self.name, who))
         if (path := _sqlite_file(where)) is not None:
-            return SqliteDatabase(path, identity, self._receipts)
+            return SqliteDatabase(path, identity, self._receipts, self._on_connect)
         from ciphermq.service.postgres import PostgresDatabase
 
         return PostgresDatabase(where, identity, self._receipts)
-
-
-class ServiceTransaction:
-    """The context manager of `Service.transaction`, for `with` or for `async with`."""
-
-    def __init__(self, database: ServiceDatabase) -> None:
-        self._database = database
-        self._block: Any = None
-
-    def __enter__(self) -> Any:
-        self._block = self._blocking()
-        return self._block.__enter__()
-
-    def __exit__(self, *error: object) -> None:
-        self._block.__exit__(*error)
-
-    async def __aenter__(self) -> Any:
-        self._block = self._asynchronous()
-        return await self._block.__aenter__()
-
-    async def __aexit__(self, *error: object) -> None:
-        await self._block.__aexit__(*error)
-
-    @contextmanager
-    def _blocking(self) -> Iterator[Any]:
-        with self._database.transaction() as db, requiring_await(db):
-            yield db
-
-    @asynccontextmanager
-    async def _asynchronous(self) -> AsyncIterator[Any]:
-        async with self._database.transaction_async() as db:
-            with requiring_await(db):
-                yield db
 
 
 def _sqlite_file(where: object) -> Path | None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import cached_property
 from pathlib import Path
@@ -26,6 +26,8 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.message import Payload
 from ciphermq.service import attempt_counts
 from ciphermq.service.database import ServiceDatabase, claim_outbox
+from ciphermq.service.sqlite_guard import guarding
+from ciphermq.service.sqlite_writers import WriterQueue
 
 T = TypeVar("T")
 
@@ -43,9 +45,17 @@ class SqliteDatabase(ServiceDatabase):
     default_concurrency = 1
     is_local = True
 
-    def __init__(self, path: Path, identity: Callable[[], Identity], receipts: Receipts) -> None:
+    def __init__(
+        self,
+        path: Path,
+        identity: Callable[[], Identity],
+        receipts: Receipts,
+        on_connect: Sequence[Callable[[sqlite3.Connection], object]],
+    ) -> None:
         super().__init__(identity, receipts)
         self._path = path
+        self._on_connect = on_connect
+        self._writers = WriterQueue()
         self._busy_since = self._busy_until = 0.0
 
     @cached_property
@@ -55,7 +65,20 @@ class SqliteDatabase(ServiceDatabase):
     def _connect(self) -> closing[SqliteStore]:
         if not self._path.parent.is_dir():
             raise UsageError(f"the directory of the database {self._path} doesn't exist")
-        return closing(SqliteStore(self._path, name="outbox", schema=SCHEMA, failure=StoreError))
+        # A web framework may enter a transaction, use it and leave it in three threads.
+        return closing(
+            SqliteStore(self._path, name="outbox", schema=SCHEMA, failure=StoreError, movable=True)
+        )
+
+    def _set_up(self, db: Any) -> None:
+        """Call the application's hooks. Our own queries need tuples, so its row factory waits."""
+        for function in self._on_connect:
+            function(db)
+        if self._on_connect:
+            db.commit()
+            db.isolation_level = None
+            db.execute("PRAGMA synchronous = FULL")  # "done" must survive a power cut
+        db.applications_rows, db.row_factory = db.row_factory, None
 
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
         if is_async:
@@ -84,8 +107,11 @@ class SqliteDatabase(ServiceDatabase):
         with closing(store), store.transaction():
             return perform_on(store, operation)
 
-    def inbox(self) -> Inbox:
-        return Inbox(self._path)
+    @contextmanager
+    def inbox(self) -> Iterator[Inbox]:
+        with Inbox(self._path) as inbox:
+            self._set_up(inbox._store.connection)  # noqa: SLF001
+            yield inbox
 
     @contextmanager
     def handling(self, inbox: Inbox, message: Message) -> Iterator[sqlite3.Connection]:
@@ -99,8 +125,8 @@ class SqliteDatabase(ServiceDatabase):
             with (
                 self._only_writer(),
                 inbox.transaction(message) as db,
-                _rows_as_tuples(db),
-                _refusing_commits(db),
+                guarding(db),
+                self.enclosing(db),
             ):
                 yield db
         finally:
@@ -108,11 +134,30 @@ class SqliteDatabase(ServiceDatabase):
 
     @contextmanager
     def transaction(self, *, alone: bool = False) -> Iterator[sqlite3.Connection]:
-        with self._only_writer(), self._connect() as store:
-            if alone:  # `on_start` may use `executescript`, which commits
-                store.run("BEGIN IMMEDIATE")
-            with store.connection if alone else store.transaction() as db:
+        with self._only_writer(), self._writers.first(), self._connect() as store:
+            self._set_up(db := store.connection)
+            if not alone:
+                with store.transaction(), guarding(db):
+                    yield db
+                return
+            store.run("BEGIN IMMEDIATE")  # `on_start` may use `executescript`, which commits
+            with db, guarding(db, may_commit=True), self.enclosing(db):
                 yield db
+
+    @contextmanager
+    def savepoint(self, lease: sqlite3.Connection) -> Iterator[sqlite3.Connection]:
+        lease.execute("SAVEPOINT ciphermq_joined")
+        try:
+            yield lease
+        except BaseException:
+            with suppress(sqlite3.Error):  # the error may have ended the whole transaction
+                lease.execute("ROLLBACK TO ciphermq_joined")
+                lease.execute("RELEASE ciphermq_joined")
+            raise
+        lease.execute("RELEASE ciphermq_joined")
+
+    def savepoint_async(self, lease: sqlite3.Connection) -> NoReturn:
+        self.transaction_async()
 
     @contextmanager
     def _only_writer(self) -> Iterator[None]:
@@ -157,27 +202,6 @@ def _rows_as_tuples(db: sqlite3.Connection) -> Iterator[None]:
         yield
     finally:
         db.row_factory = former
-
-
-@contextmanager
-def _refusing_commits(db: sqlite3.Connection) -> Iterator[None]:
-    """A handler's own commit would lack the Inbox's record, and be repeated at each attempt."""
-
-    def authorise(action: int, *_: object) -> int:
-        return sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_TRANSACTION else sqlite3.SQLITE_OK
-
-    db.set_authorizer(authorise)
-    try:
-        yield
-    except sqlite3.DatabaseError as error:
-        if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_AUTH:
-            raise
-        raise UsageError(
-            "the service commits when the handler returns: leave out `db.commit()`, `with db:` "
-            "and `db.executescript()`"
-        ) from error
-    finally:
-        db.set_authorizer(None)
 
 
 class _SharedOutbox(Outbox):

@@ -1,25 +1,37 @@
-"""Keeps a transaction from committing without a `send_async` that nobody has awaited.
+"""Keeps a transaction from committing without work on its `db` that nobody has awaited.
 
-Python only warns of the missing `await`. The handler's effect would commit, its sender would get a
-receipt, and the answer would never be sent.
+Python only warns of a missing `await`. The rest of the handler would commit, and its sender would
+get a receipt, although a statement has never run or a message was never stored.
 """
 
 from __future__ import annotations
 
 import inspect
+import warnings
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
-from functools import wraps
+from contextlib import contextmanager, suppress
+from functools import cache, wraps
 from typing import Any, TypeVar, cast
 
+from ciphermq.client.database import failures
 from ciphermq.errors import UsageError
 
 _Send = Coroutine[Any, Any, str]
 F = TypeVar("F", bound=Callable[..., _Send])
 
-_sends: dict[int, list[_Send]] = {}
-"""By the connection's id. A context variable wouldn't do: a framework may enter and leave a block
-in different contexts."""
+
+class _Work:
+    """The asynchronous work of one block."""
+
+    def __init__(self) -> None:
+        self.sends: list[_Send] = []
+        self.dropped = ""
+        """The name of a coroutine that had the block's `db`, and was deleted before it ran."""
+
+
+_blocks: dict[int, _Work] = {}
+"""By the connection. A context variable wouldn't do: a framework may enter and leave a block in
+different contexts."""
 
 
 def watched(method: F) -> F:
@@ -28,10 +40,10 @@ def watched(method: F) -> F:
     @wraps(method)
     def call(self: object, db: object, *args: Any, **kwargs: Any) -> _Send:
         send = method(self, db, *args, **kwargs)
-        if (sends := _sends.get(id(db))) is not None:
-            if sends and _has_ended(sends[-1]):
-                del sends[-1]
-            sends.append(send)
+        if (work := _blocks.get(_key(db))) is not None:
+            if work.sends and _has_ended(work.sends[-1]):
+                del work.sends[-1]
+            work.sends.append(send)
         return send
 
     return cast("F", call)
@@ -39,17 +51,55 @@ def watched(method: F) -> F:
 
 @contextmanager
 def requiring_await(db: object) -> Iterator[None]:
-    """Raise `UsageError` at the block's end unless each `send_async` on `db` has ended."""
-    sends = _sends[id(db)] = []
+    """Raise `UsageError` at the block's end unless each coroutine that was given `db` has run."""
+    _watch_dropped_coroutines()
+    key = _key(db)
+    outer, work = _blocks.get(key), _Work()
+    _blocks[key] = work
     try:
         yield
     finally:
-        _sends.pop(id(db), None)
-    if not all(map(_has_ended, sends)):
+        _blocks.pop(key, None)
+        if outer is not None:  # the block was a savepoint
+            _blocks[key] = outer
+    if not all(map(_has_ended, work.sends)):
         raise UsageError(
             "`send_async` was not awaited, so the transaction is rolled back: write `await` "
             "before it, or call `send` in a plain function"
         )
+    if work.dropped:
+        raise UsageError(
+            f"`{work.dropped}` was not awaited, so the transaction is rolled back: write `await` "
+            "before it"
+        )
+
+
+@cache
+def _watch_dropped_coroutines() -> None:
+    """The interpreter calls this function of `warnings` before any filter, and only it is given
+    the coroutine. The warning itself has just a name."""
+    warn = getattr(warnings, "_warn_unawaited_coroutine", None)
+
+    def note_and_warn(coroutine: Any) -> None:
+        with suppress(Exception):  # an argument's attributes may raise anything
+            for value in coroutine.cr_frame.f_locals.values():
+                if failures.library(value) and (work := _block_of(value)) is not None:
+                    work.dropped = coroutine.__qualname__
+        if warn is not None:
+            warn(coroutine)
+
+    warnings._warn_unawaited_coroutine = note_and_warn  # type: ignore[attr-defined]  # noqa: SLF001
+
+
+def _block_of(value: Any) -> _Work | None:
+    """The block of a connection, or of a cursor's connection."""
+    return _blocks.get(_key(value)) or _blocks.get(_key(getattr(value, "connection", None)))
+
+
+def _key(db: object) -> int:
+    """The same for a connection and its proxy: a monitoring agent's, asyncpg's or Django's."""
+    db = failures.unwrapped(db)
+    return id(getattr(db, "_con", None) or getattr(db, "ops", db))
 
 
 def _has_ended(send: _Send) -> bool:

@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 from typing import Any, Final
 
-from ciphermq._common import clock
+from ciphermq._common import clock, django_connections
 from ciphermq._common.threads import in_daemon_thread
 from ciphermq.client import sync
 from ciphermq.client.client import Client
@@ -120,8 +120,11 @@ class QueueWorker:
             self._receiving, loop.returned = False, True
 
     def _receive_blocking(self, client: sync.Client) -> None:
-        with self._database.inbox() as inbox:
-            self._run_receiver(client, inbox, self._attempts.call)
+        try:
+            with self._database.inbox() as inbox:
+                self._run_receiver(client, inbox, self._attempts.call)
+        finally:
+            django_connections.close_all()  # this thread ends
 
     def _run_receiver(self, client: Client | sync.Client, inbox: Any, call: Any) -> Any:
         """Returns what the receiver's `run` does: for an async client, a coroutine."""

@@ -56,7 +56,7 @@ def run(
 
     try:
         with showing_application_log():
-            _run(_load(target), access, database, http)
+            _run(load_service(target), access, database, http)
     except typer.Abort:
         raise
     except Exception as error:
@@ -84,7 +84,8 @@ def _is_applications(frame: FrameType) -> bool:
     return package not in ("ciphermq", "uvloop") and package not in sys.stdlib_module_names
 
 
-def _load(target: str) -> Service:
+def load_service(target: str) -> Service:
+    """Import the service that ``MODULE:NAME`` names."""
     from ciphermq.service.service import Service
 
     module, _, name = target.strip().partition(":")
@@ -97,7 +98,7 @@ def _load(target: str) -> Service:
         )
     sys.path.insert(0, str(directory))
     try:
-        loaded = import_module(module)
+        loaded = _import_application(module)
     except ModuleNotFoundError as error:
         if not f"{module}.".startswith(f"{error.name}."):
             raise
@@ -114,6 +115,20 @@ def _load(target: str) -> Service:
             + (remedy or f"define `{name} = ciphermq.Service(...)` at its top level")
         )
     return found
+
+
+def _import_application(module: str) -> object:
+    """Import a module, and set up Django if the module uses it and has not done that."""
+    try:
+        imported = import_module(module)
+    except Exception as error:
+        if type(error).__name__ != "AppRegistryNotReady":
+            raise
+        imported = None
+    has_settings = os.environ.get("DJANGO_SETTINGS_MODULE") and "django.db" in sys.modules
+    if imported is None or (has_settings and not import_module("django.apps").apps.ready):
+        import_module("django").setup()
+    return imported or import_module(module)
 
 
 def _run(

@@ -22,6 +22,7 @@ from ciphermq.client.database.drivers import (
 )
 from ciphermq.client.database.operations import (
     Operation,
+    Rows,
     Sql,
     perform,
     perform_async,
@@ -66,6 +67,16 @@ class ApplicationSide:
             if transactional and await driver.autocommits():
                 raise self._autocommit(driver.HOW)
             return await perform_async(self._after_check(operation), driver.execute)
+
+    def ask(self, connection: object, query: str) -> Rows:
+        """Run a query that needs none of our tables."""
+        with self._explained():
+            return self._blocking(connection).execute(Sql(query))
+
+    async def ask_async(self, connection: object, query: str) -> Rows:
+        """Do what `ask` does, on an asynchronous connection."""
+        with self._explained():
+            return await self._asynchronous(connection).execute(Sql(query))
 
     def create_tables(self, connection: object) -> None:
         """Create or upgrade the tables in the open transaction, as a migration does."""
@@ -148,8 +159,7 @@ class ApplicationSide:
 
     def commit(self, connection: Any) -> None:
         """Commit what a `Connection` of SQLAlchemy has begun by itself."""
-        with self._explained():
-            self._blocking(connection).execute(Sql(f"SELECT {guard.DURABLE}"))
+        self.ask(connection, f"SELECT {guard.DURABLE}")  # fails in a transaction that has failed
         with self._explained(committing=True):
             connection.commit()
 
@@ -196,7 +206,7 @@ class ApplicationSide:
         if not isinstance(driver, BlockingDriver):
             raise UsageError(
                 f"this {type(connection).__name__} is asynchronous: use `async with`, or await the "
-                f"{self._tables.name}'s method whose name ends in `_async`"
+                "method whose name ends in `_async`, such as `await service.send_async(db, …)`"
             )
         return driver
 
@@ -205,7 +215,7 @@ class ApplicationSide:
         if isinstance(driver, BlockingDriver):
             raise UsageError(
                 f"this {type(connection).__name__} is not asynchronous: use `with`, or the "
-                f"{self._tables.name}'s method without `_async`"
+                "method without `_async`, such as `service.send(db, …)`"
             )
         return driver
 

@@ -98,6 +98,11 @@ def is_database_failure(error: BaseException) -> bool:
     return any(library(each) and is_temporary(each) for each in causes(error))
 
 
+def is_read_only(error: BaseException) -> bool:
+    """Whether the error, or a cause of it, is the refusal of a write by a standby."""
+    return "25006" in map(sqlstate, causes(error))
+
+
 def is_full(error: BaseException) -> bool:
     """Whether the server has said that it has no disk space or no connection left."""
     if state := sqlstate(error):

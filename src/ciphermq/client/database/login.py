@@ -216,7 +216,8 @@ class Login:
             if not fetched and self._lacks_password(attempt.address):
                 return
         raise tables.error(
-            f"the {tables.name} can't connect to {attempt.address} ({'; '.join(attempt.reasons)})",
+            f"the {tables.name} can't connect to {attempt.address} ({'; '.join(attempt.reasons)})"
+            + attempt.remedy,
             temporary=attempt.is_temporary,
         )
 
@@ -234,6 +235,7 @@ class _Attempt:
         self.address = address
         self.local = local
         self.reasons: list[str] = []
+        self.remedy = ""
         self.is_temporary = self.is_refused = False
         self._errors = errors
 
@@ -246,10 +248,18 @@ class _Attempt:
             self.is_temporary |= failures.is_temporary(error)
             # libpq passes on no SQLSTATE while it connects.
             self.is_refused |= failures.is_login_refused(error) or "authentication" in str(error)
+            self.remedy = self._remedy(error) or self.remedy
         except ValueError:  # its text may quote the value
             raise UsageError(
                 f"a setting in the address of {self.address} has a value that is not allowed"
             ) from None
+
+    def _remedy(self, error: BaseException) -> str:
+        if self.is_refused:
+            return ": correct the user and the password in its address"
+        if failures.sqlstate(error) == "3D000":
+            return ": create that database, or correct its name in the address"
+        return ": is the server running?" * isinstance(error, ConnectionRefusedError)
 
     def _reason(self, error: BaseException) -> str:
         if isinstance(error, FileNotFoundError | PermissionError):  # that of `ssl` names no file

@@ -8,6 +8,7 @@ import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import Any, Final
 
+from ciphermq._common import django_connections
 from ciphermq._common.threads import in_thread
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.scheduler import HandlerCall, HandlerScheduler
@@ -66,10 +67,10 @@ async def run_in_tasks(
             call.on_timeout = task.cancel
             try:
                 result = call.context.run(handler, call.message)
-                if type(result) is types.CoroutineType:
-                    result = await _in_context(call, result)
-                elif result is not None and inspect.isawaitable(result):
-                    result = await _in_context(call, _result_of(result))
+                if type(result) is types.CoroutineType or (
+                    result is not None and inspect.isawaitable(result)
+                ):
+                    result = await _in_context(call, _coroutine_for(result))
             except (Exception, asyncio.CancelledError) as error:
                 # A timeout cancels the call too, and so may something that the handler waits for.
                 cancelled = ending.is_set() or (
@@ -103,6 +104,12 @@ def _raise_first_error(outcomes: list[BaseException | None]) -> None:
     for outcome in outcomes:
         if outcome is not None and not isinstance(outcome, asyncio.CancelledError):
             raise outcome
+
+
+def _coroutine_for(result: Awaitable[object]) -> Coroutine[Any, Any, object]:
+    if django_connections.is_used():
+        return django_connections.as_in_async_request(result)
+    return result if type(result) is types.CoroutineType else _result_of(result)
 
 
 async def _result_of(awaitable: Awaitable[object]) -> object:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
+from ciphermq._common import django_connections
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.scheduler import HandlerCall, HandlerScheduler
-from ciphermq.client.sync import django_connections
 
 _POLL = 0.1
 """Seconds between checks whether a thread that is waited for has timed out."""
@@ -33,14 +33,19 @@ class HandlerThreads:
         while (call := self._next_call()) is not None:
             self._calls[slot] = call
             try:
-                django_connections.close_broken()
-                result = call.context.run(self._handler, call.message)
+                result = call.context.run(self._call, call.message)
             except Exception as error:  # noqa: BLE001 - whatever it is, the next one is delivered
                 ask = self._scheduler.diagnosis(call, error)
                 self._scheduler.raised(call, error, ask() if ask else None)
             else:
                 self._scheduler.returned(call, result)
             del self._calls[slot]
+
+    def _call(self, message: Message) -> object:
+        if not django_connections.is_used():
+            return self._handler(message)
+        with django_connections.as_in_request():
+            return self._handler(message)
 
     def work_in_threads(
         self, count: int, stop: Callable[[], None], is_over: Callable[[], bool]
@@ -56,6 +61,7 @@ class HandlerThreads:
                 faults.append(error)
                 stop()
             finally:
+                django_connections.close_all()
                 ended[slot].set()
 
         def join() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser
 from importlib import import_module
 from pkgutil import resolve_name
+from traceback import extract_tb
 from typing import Any, Final
 
 from django.conf import settings
@@ -48,6 +49,8 @@ def _named(path: str) -> PostgresOutbox:
     try:
         found = resolve_name(path)
     except (ImportError, AttributeError, ValueError) as error:
+        if any(frame.name == "<module>" for frame in extract_tb(error.__traceback__)):
+            raise  # the project's own error, whose author needs to see where
         raise CommandError(f"{path} can't be imported: {error}") from error
     if not isinstance(found, PostgresOutbox):
         raise CommandError(f"{path} is not a PostgresOutbox: give a path such as {_EXAMPLE}")

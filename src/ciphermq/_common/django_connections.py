@@ -1,0 +1,79 @@
+"""Gives each call of a handler the care for connections that Django gives a request.
+
+Django closes a broken or old connection, and returns one to its pool, only around a request. A
+worker has none, so every message after a restart of the database would fail, and idle handler
+threads would keep the whole pool. Django is never imported here before the application has done so.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from importlib import import_module
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+def is_used() -> bool:
+    """Whether the application has imported Django's ORM."""
+    return "django.db" in sys.modules
+
+
+@contextmanager
+def as_in_request() -> Iterator[None]:
+    """Close this thread's unusable and obsolete connections, before and after the block."""
+    # A transaction that is open now belongs to the caller of `run`, such as a TestCase.
+    callers = [each for each in _connections() if _has_transaction(each)]
+    _each_except(callers, _close_if_old)
+    try:
+        yield
+    finally:
+        _each_except(callers, _close_if_old)
+
+
+async def as_in_async_request(call: Awaitable[T]) -> T:
+    """Give `call` a thread of its own for the ORM, as Django's ASGI handler does."""
+    asgiref = import_module("asgiref.sync")
+    async with asgiref.ThreadSensitiveContext() as context:
+        try:
+            return await call
+        finally:
+            # The thread is started only for a call that needs it.
+            if context in asgiref.SyncToAsync.context_to_thread_executor:
+                await asgiref.sync_to_async(close_all)()
+
+
+def close_all() -> None:
+    """Close the connections of a thread that ends."""
+    _each_except([it for it in _connections() if it.in_atomic_block], lambda it: it.close())
+
+
+def _has_transaction(connection: Any) -> bool:
+    return connection.in_atomic_block or (
+        connection.connection is not None and not connection.autocommit
+    )
+
+
+def _close_if_old(connection: Any) -> None:
+    connection.queries_log.clear()  # it grows with DEBUG
+    connection.close_if_unusable_or_obsolete()
+
+
+def _each_except(others: list[Any], step: Callable[[Any], object]) -> None:
+    for connection in _connections():
+        if connection not in others:
+            # A failed check must not fail the message, and a database backend may raise anything.
+            with suppress(Exception):
+                step(connection)
+
+
+def _connections() -> list[Any]:
+    with suppress(Exception):  # Django is not used, or another thread is still importing it
+        if sys.modules["django.conf"].settings.configured:
+            connections = sys.modules["django.db"].connections
+            if sys.modules["django"].VERSION < (4, 1):
+                return list(connections.all())
+            return list(connections.all(initialized_only=True))
+    return []

@@ -1,0 +1,40 @@
+"""``manage.py ciphermq_run``: ``ciphermq run`` with the project's settings."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError
+
+from ciphermq.cli.common import loop
+from ciphermq.cli.common.logs import logging_to_stderr, showing_application_log
+from ciphermq.cli.messages.run import load_service
+from ciphermq.errors import CipherMQError
+
+
+class RunCommand(BaseCommand):
+    """Imports a service, and runs it."""
+
+    help = "Run a service's handlers and its relay, until SIGTERM or Ctrl-C."
+    requires_system_checks = ()  # some need the database, for which a service waits
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument(
+            "service",
+            metavar="MODULE:NAME",
+            help="The module, such as billing.messages, and its Service: by default `service`.",
+        )
+        parser.add_argument("--url", help="The broker. Default: CIPHERMQ_URL, or the identity's.")
+        parser.add_argument("--http", metavar="HOST:PORT", help="Serve health checks and metrics.")
+
+    def handle(self, *, service: str, url: str | None, http: str | None, **_: Any) -> None:
+        try:
+            with showing_application_log(), logging_to_stderr():
+                loop.run(load_service(service).run(http=http, url=url))
+        except CipherMQError as error:
+            raise CommandError(str(error)) from error
+
+
+Command = RunCommand
+"""The name that Django looks for."""

@@ -1,0 +1,12 @@
+"""The tables of 2.0.0b4, among them that of a service."""
+
+from django.db.migrations import Migration as BaseMigration
+
+from ciphermq.django.tables import UpdateTables
+
+
+class Migration(BaseMigration):
+    """Adds what the first migration has not created."""
+
+    dependencies = (("ciphermq", "0001_initial"),)
+    operations = (UpdateTables(),)

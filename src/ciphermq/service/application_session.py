@@ -1,0 +1,104 @@
+"""The database, the schema and the role that the application's connections really have.
+
+A pool's hook, an engine's listener or a signal of Django's may set them after the login. If our own
+connections lacked them, handlers would write to one Outbox and the relay would read another.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any, Final, NamedTuple
+
+from ciphermq._common import django_connections
+from ciphermq.client.database import failures
+from ciphermq.client.database.operations import Operation, Rows, query
+from ciphermq.client.outbox.postgres_tables import TABLES
+from ciphermq.errors import CipherMQError, UsageError
+from ciphermq.service.leases import APPLICATION
+
+_DATABASE: Final = (
+    "SELECT datname || ' ' || oid::text FROM pg_catalog.pg_database"
+    " WHERE datname = current_database()"
+)
+_SESSION: Final = (
+    f"SELECT ({_DATABASE}), current_setting('role'), current_setting('search_path'),"
+    " current_schemas(false)::text[], to_regclass('ciphermq_outbox_schema') IS NOT NULL"
+)
+
+
+class ApplicationSession(NamedTuple):
+    """What one of the application's connections has."""
+
+    database: str
+    role: str
+    search_path: str
+    schemas: list[str]
+    has_outbox: bool
+
+    @property
+    def settings(self) -> dict[str, str]:
+        """What our own connections adopt."""
+        return {"role": self.role, "search_path": self.search_path}
+
+    def check_same_database(self, read: Callable[[Operation[Rows]], Rows], place: str) -> None:
+        """Raise `UsageError` unless our own connection, on which `read` runs, leads there."""
+        if read(query(_DATABASE)) != [(self.database,)]:
+            raise UsageError(
+                f"the application's connections lead to another database than their pool's "
+                f"address, {place}, to which the Inbox and the relay connect: put all settings "
+                "into the pool's URL"
+            )
+
+
+def session_on(db: object) -> ApplicationSession:
+    """Ask a blocking connection."""
+    return ApplicationSession(*APPLICATION.ask(db, _SESSION)[0])
+
+
+async def session_on_async(db: object) -> ApplicationSession:
+    """Ask an asynchronous connection."""
+    return ApplicationSession(*(await APPLICATION.ask_async(db, _SESSION))[0])
+
+
+def borrowed_session(pool: Any) -> ApplicationSession:
+    """Ask a connection of a blocking pool."""
+    with _explained(), ExitStack() as stack:
+        stack.enter_context(django_connections.as_in_request())
+        lease = stack.enter_context(pool.lease())
+        bare = session_on(lease.connection)
+        with lease.working() as db:
+            return _checked(bare, session_on(db))
+
+
+async def borrowed_session_async(pool: Any) -> ApplicationSession:
+    """Ask a connection of an asynchronous pool."""
+    with _explained():
+        async with pool.lease_async() as lease:
+            bare = await session_on_async(lease.connection)
+            async with lease.working_async() as db:
+                return _checked(bare, await session_on_async(db))
+
+
+def _checked(bare: ApplicationSession, handlers: ApplicationSession) -> ApplicationSession:
+    """The Inbox's entry is written before a session's listeners have run."""
+    if bare.schemas[:1] and bare.schemas[0] not in handlers.schemas:
+        raise UsageError(
+            f"a listener of SQLAlchemy's session removes the schema {bare.schemas[0]} from the "
+            "search_path, so handlers and relay would use different tables: set the search_path "
+            "in the engine's `connect` listener, or in its URL"
+        )
+    return bare
+
+
+@contextmanager
+def _explained() -> Iterator[None]:
+    try:
+        yield
+    except CipherMQError:
+        raise
+    except Exception as error:  # of the pool, its hooks or its driver
+        explained = failures.explained(error, TABLES, "the application's pool")
+        is_timeout = type(error).__name__ == "TimeoutError"  # SQLAlchemy's pool is in use
+        explained.temporary = is_timeout or failures.is_temporary(error)  # type: ignore[attr-defined]
+        raise explained from error

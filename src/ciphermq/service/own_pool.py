@@ -1,0 +1,238 @@
+"""The pools that a service makes for PostgreSQL's address: psycopg's connections, and asyncpg's.
+
+A connection is reset in the round trip that ends its transaction. Behind a pooler, that is also the
+only moment at which the reset reaches the server's session that has the handler's settings.
+psycopg's own pool would back off for minutes after a long outage.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import select
+import socket
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from importlib.util import find_spec
+from typing import Any, Final
+
+import asyncpg
+
+from ciphermq._common import clock
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.database import failures
+from ciphermq.client.database.guard import PooledSession
+from ciphermq.client.database.login import Login, SessionInfo
+from ciphermq.client.outbox.postgres_tables import TABLES
+from ciphermq.errors import CipherMQError, NotInstalled
+from ciphermq.service.leases import Lease
+
+SERVICE_SPARE_CONNECTIONS: Final = 10  # limit
+"""Connections that a service keeps for `Service.transaction`, beside those of its handlers."""
+
+SERVICE_SILENT_CONNECTION: Final = 10.0  # limit
+"""After a transaction has lasted this long, a service checks whether another server has become the
+primary, and then closes its connections to the former one. It also closes a connection whose
+``BEGIN`` has had no answer for three times as long."""
+
+_KEEPALIVE: Final = (
+    "SET LOCAL tcp_keepalives_idle = 30; SET LOCAL tcp_keepalives_interval = 10;"
+    " SET LOCAL tcp_keepalives_count = 3"
+)
+"""If this machine fails inside a handler's transaction, that locks the message for the other
+replicas until PostgreSQL notices. By default that takes two hours."""
+
+_RESET: Final = (
+    "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; CLOSE ALL; UNLISTEN *;"
+    " SELECT pg_catalog.pg_advisory_unlock_all(); DISCARD TEMP; DISCARD SEQUENCES"
+)
+"""``DISCARD ALL``, except that it keeps prepared statements and can follow ``COMMIT``."""
+
+_log = get_logger("client")
+
+
+class _Session(PooledSession):
+    """One connection of the pool."""
+
+    def __init__(self, info: SessionInfo, descriptor: int) -> None:
+        role = info.local.get("role", "").replace('"', '""')
+        super().__init__(_KEEPALIVE + f'; SET LOCAL ROLE "{role}"' * bool(role), _RESET)
+        self.server = info.server
+        self.borrowed_at: float | None = None
+        self.socket = socket.socket(fileno=os.dup(descriptor))
+        """A descriptor of our own: the driver's may be closed and reused at any time."""
+
+    def borrow(self) -> None:
+        self.has_begun, self.borrowed_at = False, clock.source.monotonic()
+
+    def is_quiet(self) -> bool:
+        """Whether it is still open. A server that has ended it has sent its reason."""
+        poll = select.poll()
+        poll.register(self.socket, select.POLLIN)
+        return not poll.poll(0)
+
+    def interrupt(self) -> None:
+        """Make the driver's waiting call, and each later one, fail."""
+        with suppress(OSError):
+            self.socket.shutdown(socket.SHUT_RDWR)
+
+
+class _AsyncpgConnection(asyncpg.Connection):  # type: ignore[misc]
+    ciphermq_session: _Session
+
+
+class OwnPool:
+    """Keeps connections while the service runs. At other times, each is used once."""
+
+    is_applications = False
+
+    def __init__(self, address: str) -> None:
+        self.login = Login(address)
+        self._idle: list[Any] = []
+        self._most_idle = 0
+        self._process = 0
+        """The process in which the service runs. A forked child must not use its connections."""
+        self._async_pools: dict[asyncio.AbstractEventLoop, Any] = {}
+        self._sessions: set[_Session] = set()
+
+    def check(self, *, is_async: bool) -> None:
+        """Raise `UsageError` unless it has such connections."""
+        if not is_async and find_spec("psycopg") is None:
+            raise NotInstalled(
+                "a plain function on PostgreSQL needs psycopg: install CipherMQ with its extra "
+                "`postgres`, or use `async def`"
+            )
+
+    @asynccontextmanager
+    async def pooling(self, size: int) -> AsyncIterator[None]:
+        """Keep connections for the time of the block."""
+        self._most_idle, self._process = size + SERVICE_SPARE_CONNECTIONS, os.getpid()
+        pool = self._async_pools[asyncio.get_running_loop()] = await asyncpg.create_pool(
+            min_size=0, max_size=self._most_idle, connect=self._connect_async, reset=_check_reset
+        )
+        watch = asyncio.create_task(self._watch(), name="ciphermq pool")
+        try:
+            yield
+        finally:
+            watch.cancel()
+            self._process = 0
+            self._async_pools.clear()
+            pool.terminate()
+            with suppress(IndexError):
+                while True:
+                    self._close(self._idle.pop())
+
+    @contextmanager
+    def lease(self) -> Iterator[Lease]:
+        """Borrow a connection of psycopg."""
+        connection = self._take_idle() or self._connect()
+        rows, cursors = connection.row_factory, connection.cursor_factory
+        try:
+            with self._lending(connection.ciphermq_session):
+                yield Lease(connection)
+        finally:
+            connection.row_factory, connection.cursor_factory = rows, cursors
+            is_wanted = self._process == os.getpid() and len(self._idle) < self._most_idle
+            is_idle = connection.info.transaction_status.name == "IDLE"
+            if is_wanted and is_idle and connection.ciphermq_session.is_reset:
+                self._idle.append(connection)
+            else:
+                self._close(connection)
+
+    @asynccontextmanager
+    async def lease_async(self) -> AsyncIterator[Lease]:
+        """Borrow a connection of asyncpg."""
+        pool = self._async_pools.get(asyncio.get_running_loop())
+        connection = await (self._connect_async() if pool is None else pool.acquire())
+        try:
+            with self._lending(connection.ciphermq_session):
+                yield Lease(connection, is_async=True)
+        finally:
+            if pool is None:
+                connection.terminate()
+            else:
+                with suppress(Exception):  # the pool has closed it, and the outcome is known
+                    await pool.release(connection)
+
+    @contextmanager
+    def _lending(self, session: _Session) -> Iterator[None]:
+        session.borrow()
+        try:
+            yield
+        except Exception as error:
+            if failures.is_read_only(error):  # the others lead to the former primary too
+                session.interrupt()
+                self._interrupt_idle()
+            raise
+        finally:
+            session.borrowed_at = None
+
+    def _take_idle(self) -> Any:
+        with suppress(IndexError):
+            while self._process == os.getpid():
+                if (connection := self._idle.pop()).ciphermq_session.is_quiet():
+                    return connection
+                self._close(connection)
+        return None
+
+    def _connect(self) -> Any:
+        connection, info = self.login.psycopg(TABLES)
+        session = _Session(info, connection.fileno())
+        failures.unwrapped(connection).ciphermq_session = session
+        self._sessions.add(session)
+        return connection
+
+    def _close(self, connection: Any) -> None:
+        connection.close()
+        self._forget(connection.ciphermq_session)
+
+    async def _connect_async(self, *_: object, **_of_pool: object) -> Any:
+        connection, info = await self.login.asyncpg(
+            TABLES, prepares=True, connection_class=_AsyncpgConnection
+        )
+        descriptor = connection._transport.get_extra_info("socket").fileno()  # noqa: SLF001
+        session = connection.ciphermq_session = _Session(info, descriptor)
+        self._sessions.add(session)
+        connection.add_termination_listener(lambda _: self._forget(session))
+        return connection
+
+    def _forget(self, session: _Session) -> None:
+        self._sessions.discard(session)
+        session.socket.close()
+
+    # --- connections that go silent -------------------------------------------------------------
+
+    async def _watch(self) -> None:
+        """A frozen server, or a proxy before a dead one, still answers TCP's keep-alives."""
+        while True:
+            await asyncio.sleep(SERVICE_SILENT_CONNECTION / 2)
+            now = clock.source.monotonic()
+            ages = {each: now - (each.borrowed_at or now) for each in self._sessions.copy()}
+            if max(ages.values(), default=0) < SERVICE_SILENT_CONNECTION:
+                continue
+            primary = await self._primary()
+            for session, age in ages.items():
+                is_silent = not session.has_begun and age > 3 * SERVICE_SILENT_CONNECTION
+                if age and (is_silent or primary not in (None, session.server)):
+                    _log.warning("the service closes a silent connection", place=str(self.login))
+                    session.interrupt()
+                    self._interrupt_idle()
+
+    async def _primary(self) -> str | None:
+        try:
+            connection, info = await self.login.asyncpg(TABLES, prepares=False)
+        except CipherMQError:
+            return None
+        connection.terminate()
+        return info.server
+
+    def _interrupt_idle(self) -> None:
+        for session in self._sessions.copy():
+            if session.borrowed_at is None:
+                session.interrupt()
+
+
+async def _check_reset(connection: Any) -> None:
+    """In place of asyncpg's own reset, which takes a round trip."""
+    if not connection.ciphermq_session.is_reset:
+        raise asyncpg.InterfaceError("the connection was not reset")  # the pool closes it

@@ -1,0 +1,88 @@
+"""Keeps a transaction in SQLite whole while the application has its connection.
+
+A handler's own commit would lack the Inbox's entry, and be repeated at each attempt. So would each
+write after a rollback, which SQLite also makes by itself: for ``INSERT OR ROLLBACK``, a trigger's
+``RAISE(ROLLBACK)`` or a full disk.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+from ciphermq.errors import UsageError
+
+_ENDS: Final = (
+    "the service commits when the handler or the block ends: leave out `db.commit()`, "
+    "`db.rollback()`, `db.close()`, `with db:` and `db.executescript()`"
+)
+_ENDED: Final = (
+    "an earlier error has made SQLite roll the whole transaction back, so nothing more can be "
+    "written: don't catch that error, or use ABORT in place of ROLLBACK in the SQL that raises it"
+)
+_FOREIGN_KEYS: Final = (
+    "`PRAGMA foreign_keys` has no effect inside a transaction: execute it in a function with the "
+    "decorator `@service.on_connect`"
+)
+_OFF: Final = ("0", "false", "no", "off")
+_REFUSALS: Final = (sqlite3.SQLITE_AUTH, sqlite3.SQLITE_INTERRUPT)
+
+
+class _Guard:
+    def __init__(self, db: sqlite3.Connection, may_commit: bool) -> None:
+        self.refusal = ""
+        self._db = db
+        self._may_commit = may_commit
+        self._has_foreign_keys = bool(db.execute("PRAGMA foreign_keys").fetchone()[0])
+
+    def authorise(self, action: int, first: str | None, second: str | None, *_: object) -> int:
+        if action == sqlite3.SQLITE_PRAGMA and second and str(first).lower() == "foreign_keys":
+            changes = (second.lower() not in _OFF) != self._has_foreign_keys
+            return self._refuse(_FOREIGN_KEYS) if changes and self._db.in_transaction else 0
+        if self._may_commit:
+            return sqlite3.SQLITE_OK
+        is_ours = action == sqlite3.SQLITE_SAVEPOINT and str(second).lower() == "ciphermq"
+        if action == sqlite3.SQLITE_TRANSACTION or is_ours:
+            return self._refuse(_ENDS)
+        return sqlite3.SQLITE_OK if self._db.in_transaction else self._refuse(_ENDED)
+
+    def trace(self, _statement: str) -> None:
+        """The authoriser isn't asked again for a statement that Python has cached."""
+        if not (self._may_commit or self._db.in_transaction):
+            self._refuse(_ENDED)
+            self._db.interrupt()
+
+    def close(self) -> None:
+        self._refuse(_ENDS)
+        raise UsageError(_ENDS)
+
+    def _refuse(self, reason: str) -> int:
+        self.refusal = self.refusal or reason
+        return sqlite3.SQLITE_DENY
+
+
+@contextmanager
+def guarding(db: Any, *, may_commit: bool = False) -> Iterator[None]:
+    """The application's block on one of the service's connections, with its row factory.
+
+    Raises `UsageError` if anything was refused, even if the block has caught that error.
+    """
+    guard = _Guard(db, may_commit)
+    db.set_authorizer(guard.authorise)
+    db.set_trace_callback(guard.trace)
+    db.close, db.row_factory = guard.close, db.applications_rows
+    try:
+        yield
+    except sqlite3.DatabaseError as error:
+        if guard.refusal and getattr(error, "sqlite_errorcode", None) in _REFUSALS:
+            raise UsageError(guard.refusal) from error
+        raise
+    finally:
+        del db.close
+        db.row_factory = None
+        db.set_trace_callback(None)
+        db.set_authorizer(None)
+    if guard.refusal or not (may_commit or db.in_transaction):
+        raise UsageError(guard.refusal or _ENDED)

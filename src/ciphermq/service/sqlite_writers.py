@@ -1,0 +1,67 @@
+"""Lets a process's transactions on one SQLite file wait in turn, without starving a web server."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from ciphermq._common import limits
+from ciphermq.errors import StoreError
+
+
+class WriterQueue:
+    """SQLite's own waiting writers poll, and one of many may never get the lock."""
+
+    def __init__(self) -> None:
+        self._locks: dict[int, threading.Lock] = {}
+        """By process: a forked child lacks the thread that would release its parent's."""
+
+    @contextmanager
+    def first(self) -> Iterator[None]:
+        """Wait for the others. Any thread may end the block."""
+        lock = self._locks.setdefault(os.getpid(), threading.Lock())
+        if not lock.acquire(blocking=False):
+            with _with_spare_thread():
+                acquired = lock.acquire(timeout=limits.STORE_TIMEOUT)
+            if not acquired:
+                raise StoreError(
+                    f"another `service.transaction()` has kept SQLite's write lock for "
+                    f"{limits.STORE_TIMEOUT:g} s: inside such a block, use its `db`"
+                )
+        try:
+            yield
+        finally:
+            lock.release()
+
+
+@contextmanager
+def _with_spare_thread() -> Iterator[None]:
+    """In a thread of AnyIO's pool, let that pool start another for the time of the block.
+
+    FastAPI enters a dependency in one thread, and needs another for the route. If all threads
+    waited here, the request that has the lock would get none.
+    """
+    if not _resize_pool(+1):
+        yield
+        return
+    try:
+        yield
+    finally:
+        _resize_pool(-1)
+
+
+def _resize_pool(change: int) -> bool:
+    if "anyio.from_thread" not in sys.modules:
+        return False
+
+    def resize() -> None:
+        sys.modules["anyio.to_thread"].current_default_thread_limiter().total_tokens += change
+
+    try:
+        sys.modules["anyio.from_thread"].run_sync(resize)
+    except RuntimeError:  # this thread is not of that pool
+        return False
+    return True

@@ -1,0 +1,89 @@
+"""`Service.transaction`: a transaction of its own, or a savepoint in a handler's."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from functools import wraps
+from typing import Any, TypeVar, cast
+
+from ciphermq.client.database import failures
+from ciphermq.errors import UsageError
+from ciphermq.service import enclosing
+from ciphermq.service.database import ServiceDatabase
+from ciphermq.service.unawaited import requiring_await
+
+F = TypeVar("F", bound=Callable[..., object])
+
+
+class ServiceTransaction:
+    """The context manager of `Service.transaction`, for `with` or for `async with`."""
+
+    def __init__(self, database: ServiceDatabase) -> None:
+        self._database = database
+        self._block: Any = None
+
+    def __enter__(self) -> Any:
+        self._block = self._blocking()
+        return self._block.__enter__()
+
+    def __exit__(self, *error: object) -> None:
+        self._block.__exit__(*error)
+
+    async def __aenter__(self) -> Any:
+        self._block = self._asynchronous()
+        return await self._block.__aenter__()
+
+    async def __aexit__(self, *error: object) -> None:
+        await self._block.__aexit__(*error)
+
+    @contextmanager
+    def _blocking(self) -> Iterator[Any]:
+        database, outer = self._database, self._joined()
+        block = database.transaction() if outer is None else database.savepoint(outer.lease)
+        with block as db, requiring_await(db):
+            yield db
+
+    @asynccontextmanager
+    async def _asynchronous(self) -> AsyncIterator[Any]:
+        database, outer = self._database, self._joined()
+        async with (
+            database.transaction_async() if outer is None else database.savepoint_async(outer.lease)
+        ) as db:
+            with requiring_await(db):
+                yield db
+
+    def _joined(self) -> enclosing.EnclosingTransaction | None:
+        outer = enclosing.present()
+        if outer is None or outer.database is not self._database:
+            return None
+        if outer.is_callers:
+            return outer
+        outer.warn_of_outside_write(
+            "call `service.transaction()` in the handler's own thread or task, where it joins the "
+            "handler's transaction: `asyncio.gather`, `wait_for` and `to_thread` use others"
+        )
+        return None
+
+
+def db_first(method: F) -> F:
+    """Name the mistake of a `send` whose `db` is missing, or comes after its payload."""
+
+    @wraps(method)
+    def call(self: object, *args: Any, **kwargs: Any) -> object:
+        lacks_one = len(args) == 1 and "payload" not in kwargs
+        if lacks_one or (
+            len(args) == 2 and _is_connection(args[1]) and not _is_connection(args[0])
+        ):
+            raise UsageError(
+                f"write `service.{method.__name__}(db, payload, to=…)`, with the handler's `db` or "
+                "that of `service.transaction()`"
+            )
+        return method(self, *args, **kwargs)
+
+    return cast("F", call)
+
+
+def _is_connection(value: object) -> bool:
+    return isinstance(value, sqlite3.Connection) or failures.library(value) is not None
