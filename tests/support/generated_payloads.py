@@ -122,7 +122,8 @@ class Generator:
         def several() -> list[str]:
             return [one() for _ in range(self.random.randrange(3))]
 
-        match self.random.randrange(8):
+        # pydantic 2.11 writes no aliases inside a named tuple.
+        match self.random.randrange(7 if in_pydantic else 8):
             case 0:
                 return Type(f"list[{it}]", lambda: f"[{', '.join(several())}]")
             case 1:

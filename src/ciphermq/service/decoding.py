@@ -63,7 +63,7 @@ def _decoder(shape: Shape) -> Decoder:
     if shape.annotation is str or shape.annotation is bytes:
         return lambda message: message.text if shape.cls is str else message.payload
     read_json = reader_for(shape)
-    if (read_raw := _raw_reader(shape, read_json)) is None:
+    if (read_raw := _raw_reader(shape)) is None:
         return lambda message: read_json(message.payload.removeprefix(codecs.BOM_UTF8))
 
     def decode(message: Message) -> Any:
@@ -78,17 +78,20 @@ def _decoder(shape: Shape) -> Decoder:
     return decode
 
 
-def _raw_reader(shape: Shape, read_json: Callable[[bytes], Any]) -> Callable[[bytes], Any] | None:
+def _raw_reader(shape: Shape) -> Callable[[bytes], Any] | None:
     """Reads a payload that is the text or the bytes themselves. None if the shape takes neither."""
-    takes_text = any(_is_text(each.bare) for each in shape.members)
-    takes_bytes = any(_is_subclass(each.bare, BINARY) for each in shape.members)
-    if takes_text and takes_bytes:
+    texts = [each for each in shape.members if _is_text(each.bare)]
+    binaries = [each for each in shape.members if _is_subclass(each.bare, BINARY)]
+    if texts and binaries:
         raise TypeError("nothing tells text from bytes, so take one of them")
-    if takes_text:
-        return lambda payload: read_json(msgspec.json.encode(payload.decode()))
-    if takes_bytes and uses_pydantic(shape) and not shape.has_record:
+    if not (taken := texts or binaries):
+        return None
+    if any(it not in taken and it.bare.cls is not NoneType for it in shape.members):
+        shape = shape_of(typing.Union[*(each.annotation for each in taken)])
+    if binaries and uses_pydantic(shape):
         return pydantic_parts.adapter_for(shape.annotation).validate_python
-    return (lambda payload: read_json(msgspec.json.encode(payload))) if takes_bytes else None
+    read = reader_for(shape)
+    return lambda payload: read(msgspec.json.encode(payload.decode() if texts else payload))
 
 
 def _is_text(shape: Shape) -> bool:

@@ -17,10 +17,10 @@ import msgspec
 from ciphermq.errors import UsageError
 from ciphermq.protocol.message import Payload
 from ciphermq.service.typed import records
-from ciphermq.service.typed.comparing import SCALARS, class_shape, difference
+from ciphermq.service.typed.comparing import difference
 from ciphermq.service.typed.misfits import Ambiguous, Misfit, misfit_of
 from ciphermq.service.typed.reading import reader_for
-from ciphermq.service.typed.shapes import Kind, Shape
+from ciphermq.service.typed.shapes import SCALARS, Kind, Shape, class_shape
 from ciphermq.service.typed.unions import TAG_REMEDY
 from ciphermq.service.typed.writing import parts_of, write, write_part
 
@@ -80,7 +80,7 @@ def _find_replaced(value: Any, *, has_null: bool, has_mask: bool) -> None:
             )
     else:
         for part in parts_of(value):
-            if part is not None and not isinstance(part, str | int):
+            if type(part) is float or type(part) not in SCALARS:
                 _find_replaced(part, has_null=has_null, has_mask=has_mask)
 
 

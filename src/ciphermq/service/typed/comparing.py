@@ -10,25 +10,17 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from datetime import datetime, timedelta
-from functools import lru_cache
+from enum import Enum
 from itertools import repeat
 from typing import Any, Final
 
 from ciphermq.service.typed import records
 from ciphermq.service.typed.misfits import Misfit
-from ciphermq.service.typed.shapes import Kind, Shape, shape_of
-
-SCALARS: Final = frozenset({str, int, bool, float, bytes, type(None)})
+from ciphermq.service.typed.shapes import SCALARS, Kind, Shape, class_shape
 
 _UNKNOWN: Final = Shape(None)
 _ABSENT: Final = object()
 _ZERO: Final = timedelta(0)
-
-
-@lru_cache(maxsize=1024)
-def class_shape(cls: type) -> Shape:
-    """The shape of a value's class."""
-    return shape_of(cls)
 
 
 def difference(sent: Any, got: Any, shape: Shape) -> Misfit | None:
@@ -59,6 +51,14 @@ def difference(sent: Any, got: Any, shape: Shape) -> Misfit | None:
 
 
 def _of_fields(sent: Any, got: Any, record: Shape) -> Misfit | None:
+    extra = getattr(sent, "__pydantic_extra__", None)
+    if extra and len(extra) != len(got.__pydantic_extra__ or ()):
+        return _changed()
+    try:
+        if (get := record.scalar_fields) is not None and get(sent) == get(got):
+            return None
+    except AttributeError:
+        pass  # a field with `init=False` may have no value
     for field, part in zip(record.fields, record.parts, strict=True):
         before, after = getattr(sent, field.name, _ABSENT), getattr(got, field.name, _ABSENT)
         if before is after or (found := difference(before, after, part)) is None:
@@ -66,8 +66,6 @@ def _of_fields(sent: Any, got: Any, record: Shape) -> Misfit | None:
         # A field that its class excludes is meant to stay with the sender.
         if not (record.is_pydantic_class and _is_excluded(part.metadata[-1], before)):
             return found.inside(record, field.name)
-    if extra := getattr(sent, "__pydantic_extra__", None):
-        return None if len(extra) == len(got.__pydantic_extra__ or ()) else _changed()
     return None
 
 
@@ -103,7 +101,8 @@ def _is_equal(sent: Any, got: Any) -> bool:
         )
     if (answer := sent == got) is True or type(sent) is not type(got):
         return answer is True
-    if type(sent).__eq__ is object.__eq__ and hasattr(sent, "__dict__"):
+    has_equality = any("__eq__" in vars(each) for each in type(sent).__mro__[:-1])
+    if not has_equality and hasattr(sent, "__dict__") and not isinstance(sent, Enum):
         return difference(vars(sent), vars(got), _UNKNOWN) is None
     # NaN is unequal to itself, and an array's `==` gives an array.
     has_no_answer = answer is not False or sent != sent

@@ -98,7 +98,7 @@ def _raised(error: object) -> str:
 def _of_msgspec(error: Exception, shape: Shape) -> Misfit:
     text = str(error)
     place = re.search(r" - at (?:`key` in )?`\$([^`]*)`$", text)
-    steps = re.findall(r"\.([^.\[]+)|\[(\d*)", place[1]) if place else []
+    steps = re.findall(r"\.([^.\[]+)|\[(\d*)\.*\]", place[1]) if place else []
     path = [name or (int(index) if index else "") for name, index in steps]
     problem = _raised(error.__cause__) if error.__cause__ else _phrase(_MSGSPEC, text) or _INVALID
     if problem == MISSING:

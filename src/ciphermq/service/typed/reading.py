@@ -11,6 +11,7 @@ import dataclasses
 import typing
 from collections import defaultdict
 from collections.abc import Callable, Sized
+from types import GenericAlias
 from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
@@ -122,7 +123,7 @@ class _Readers:
 
     def _mapping(self, shape: Shape) -> _Read:
         # JSON's keys are text, so a library converts them only as the keys of an object.
-        numbered = shape_of(dict[shape.parts[0].annotation, int])  # type: ignore[name-defined]
+        numbered = shape_of(GenericAlias(dict, (shape.parts[0].annotation, int)))
         read_keys = _msgspec_decoder(numbered) or pydantic_parts.reader(numbered)
         read_value = self.of(shape.parts[1])
         factory = (shape.parts[1].bare.cls,) if shape.cls is defaultdict else ()

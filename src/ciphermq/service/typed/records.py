@@ -98,7 +98,7 @@ def field_names(cls: Any) -> tuple[str, ...]:
         return tuple(each.name for each in dataclasses.fields(cls))
     if hasattr(cls, "__attrs_attrs__"):
         return tuple(each.name for each in cls.__attrs_attrs__)
-    return tuple(getattr(cls, "__struct_fields__", None) or getattr(cls, "__pydantic_fields__", ()))
+    return tuple(getattr(cls, "__struct_fields__", getattr(cls, "__pydantic_fields__", ())))
 
 
 def fields_of(annotation: Any) -> list[Field]:

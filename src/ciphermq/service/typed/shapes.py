@@ -7,11 +7,15 @@ import enum
 import sys
 import typing
 from collections import abc
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from functools import cached_property
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from functools import cached_property, lru_cache
+from operator import attrgetter
 from types import NoneType, SimpleNamespace, UnionType
 from typing import Any, Final
+from uuid import UUID
 
 import msgspec
 
@@ -41,6 +45,11 @@ _MAPPINGS: Final[dict[Any, type]] = {
     **{cls: cls for cls in (dict, collections.OrderedDict, collections.defaultdict)},
     **dict.fromkeys((abc.Mapping, abc.MutableMapping), dict),
 }
+SCALARS: Final = frozenset(
+    {str, int, bool, float, bytes, NoneType, Decimal, UUID, datetime, date, time, timedelta}
+)
+"""The usual classes without parts. A walk over a value skips them, to keep `send` quick."""
+
 _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 
 
@@ -79,6 +88,18 @@ class Shape:
     def is_pydantic_class(self) -> bool:
         """Whether it is a model or a dataclass of pydantic."""
         return self.kind is Kind.RECORD and records.is_pydantic(self.cls)
+
+    @cached_property
+    def scalar_fields(self) -> Callable[[Any], object] | None:
+        """Gets all fields of a record at once, if each is a scalar, a `Literal` or an enum."""
+        leaves = [member.bare for part in self.parts for member in part.members]
+        is_flat = all(
+            it.cls in SCALARS
+            or isinstance(it.cls, enum.EnumType)
+            or typing.get_origin(it.annotation) is typing.Literal
+            for it in leaves
+        )
+        return attrgetter(*(it.name for it in self.fields)) if self.fields and is_flat else None
 
     @cached_property
     def name(self) -> str:
@@ -121,6 +142,12 @@ class Shape:
 def shape_of(annotation: Any) -> Shape:
     """The shape of an annotation. What can't be evaluated is a `VALUE`, for a library to judge."""
     return _shape(annotation, [])
+
+
+@lru_cache(maxsize=1024)
+def class_shape(cls: type) -> Shape:
+    """The shape of a value's class."""
+    return shape_of(cls)
 
 
 def evaluate(annotation: Any, names: dict[str, Any]) -> Any:

@@ -10,9 +10,9 @@ import dataclasses
 import enum
 import hashlib
 import itertools
+import json
 import typing
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -132,12 +132,11 @@ def _best(values: dict[Shape, Any], data: bytes) -> list[Shape]:
         return list(values)
     if dropped := {each: set(_dropped(each, data)) for each in values if each.has_record}:
         return [it for it in dropped if not any(other < dropped[it] for other in dropped.values())]
-    # Text that looks like a UUID is text for `UUID | str`.
-    with suppress(msgspec.DecodeError):
-        plain = msgspec.json.decode(data)
-        unchanged = [each for each, value in values.items() if value == plain]
-        return sorted(unchanged, key=lambda it: type(values[it]) is not type(plain)) or list(values)
-    return list(values)
+    if documents.split(data) is not None:
+        return list(values)
+    # As in pydantic, text is for the first member that reads it, and 1 is an `int` if it can be.
+    exact = [each for each in values if type(values[each]) is type(json.loads(data)) is not str]
+    return (exact or list(values))[:1]
 
 
 def _dropped(shape: Shape, data: bytes, place: Path = ()) -> Iterator[Path]:

@@ -13,7 +13,8 @@ from typing import Any, Final
 import msgspec
 
 from ciphermq.service.typed import documents, records
-from ciphermq.service.typed.comparing import SCALARS, class_shape, difference
+from ciphermq.service.typed.comparing import difference
+from ciphermq.service.typed.shapes import SCALARS, class_shape
 
 _COLLECTIONS: Final = (list, tuple, set, frozenset)
 
@@ -32,11 +33,11 @@ def write_part(value: Any) -> bytes:
 
 def parts_of(value: Any) -> Iterable[Any]:
     """The values directly inside a container or a class with fields."""
+    if names := records.field_names(value.__class__):
+        return [getattr(value, name, None) for name in names]
     if isinstance(value, _COLLECTIONS):
         return value
-    if isinstance(value, Mapping):
-        return value.values()
-    return [getattr(value, name, None) for name in records.field_names(value.__class__)]
+    return value.values() if isinstance(value, Mapping) else ()
 
 
 def _by_pydantic(value: Any, *, round_trip: bool = True) -> bytes:
