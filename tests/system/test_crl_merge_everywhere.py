@@ -94,6 +94,16 @@ def test_a_client(made: Deployment, case: Case, tmp_path: Path) -> None:
         assert not each.refresh()
 
 
+@pytest.mark.parametrize("days_old", [-2, 9], ids=["postdated", "expired"])
+def test_an_identity_reports_its_revocation_by_a_crl_that_is_set_aside(
+    made: Deployment, first: RevocationList, days_old: int
+) -> None:
+    alice = made.load("alice")
+    assert alice.directory.revocation() is None
+    alice.install_crl(signed(made, 6, days_old, alice.certificate.serial_number).der)
+    assert "CRL 6" in str(alice.directory.revocation())
+
+
 def test_an_answer_of_the_ca(made: Deployment, case: Case) -> None:
     with suppress(RevocationListStale):
         import_crl(made.identity("alice"), case.second, now_ms())

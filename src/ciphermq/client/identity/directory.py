@@ -341,6 +341,7 @@ class IdentityDirectory:
         for der in self.crls():
             with suppress(RevocationListStale):
                 verifier.use_crl(der)
+        verifier.merge(self.set_aside_crls(), clock.now_ms())
         own = [name for name in files.CERTIFICATES if (self.path / name).exists()]
         try:
             for name in own:
