@@ -190,7 +190,7 @@ def _files(identity: str | None, home: Path | None) -> GroupFiles:
     from ciphermq.client.identity.files import GROUPS, IdentitySettings
     from ciphermq.client.identity.group_files import GroupFiles
 
-    path = lookup.find(identity, home_directory(home))
+    path = lookup.find_for_client(identity, home_directory(home))
     return GroupFiles(path / GROUPS, IdentitySettings.read(path).name)
 
 

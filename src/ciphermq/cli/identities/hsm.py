@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -44,7 +45,8 @@ _IdentityOption = Annotated[
     typer.Option(
         "--identity",
         "-i",
-        help="An identity's directory or name, instead of a file.",
+        help="An identity's directory or name, instead of a file. Default without a file: "
+        "CIPHERMQ_IDENTITY.",
         autocompletion=complete_identities,
         show_default=False,
     ),
@@ -198,18 +200,18 @@ def wrap(
     from ciphermq.crypto.keystore.pkcs11 import discovery
     from ciphermq.crypto.keystore.pkcs11.pin import check_source
 
-    _one_of(file, identity, out)
+    identity = _identity_unless(file, identity, out)
     check_source(pin_source, "--pin-source")
     chosen = discovery.key_id(key_id)
     if identity is not None:
-        path = lookup.find(identity, home_directory(home))
+        path = lookup.find_for_client(identity, home_directory(home))
         opened_token = _token_of(path, module, token, pin_file)
         needed = (path / files.WRAPPED).exists()
         phrase = passphrases.existing(passphrase_file, f"the identity {path.name!r}", needed=needed)
         wrap_identity(path, opened_token, chosen, phrase=phrase, pin_source=pin_source, pkcs1=pkcs1)
         done = path
     else:
-        assert file is not None  # noqa: S101 - `_one_of` has checked it
+        assert file is not None  # noqa: S101 - `_identity_unless` has checked it
         opened_token = tokens.open_token(module, token, pin_file)
         done = check_new(out) if out is not None else file
         wrap_file(file, done, opened_token, chosen, pkcs1=pkcs1)
@@ -239,9 +241,9 @@ def unwrap(
     from ciphermq.client.identity.tokens import unwrap_file, unwrap_identity
     from ciphermq.crypto.keystore.pkcs11.wrapping import read
 
-    _one_of(file, identity, out)
+    identity = _identity_unless(file, identity, out)
     if identity is not None:
-        path = lookup.find(identity, home_directory(home))
+        path = lookup.find_for_client(identity, home_directory(home))
         opened_token = _token_of(path, module, None, pin_file)
         phrase = None
         if not no_passphrase:
@@ -249,7 +251,7 @@ def unwrap(
         unwrap_identity(path, opened_token, phrase=phrase)
         done, state = path, "not encrypted" if phrase is None else "under its passphrase"
     else:
-        assert file is not None  # noqa: S101 - `_one_of` has checked it
+        assert file is not None  # noqa: S101 - `_identity_unless` has checked it
         opened_token = tokens.open_token(module, token, pin_file, wrapped=read(file))
         done, state = check_new(out) if out is not None else file, "not encrypted"
         unwrap_file(file, done, opened_token)
@@ -270,11 +272,15 @@ def _token_of(path: Path, module: Path | None, token: str | None, pin_file: Path
     return open_token(path, held, tokens.pin(pin_file, str(held.address())))
 
 
-def _one_of(file: Path | None, identity: str | None, out: Path | None) -> None:
+def _identity_unless(file: Path | None, identity: str | None, out: Path | None) -> str | None:
+    """The identity that the command is about; None if it is about `file`."""
+    if file is None and identity is None:
+        identity = os.environ.get("CIPHERMQ_IDENTITY") or None
     if (file is None) == (identity is None):
         raise UsageError("give either a file or --identity")
     if identity is not None and out is not None:
         raise UsageError("--out is only for a file: an identity stays in its directory")
+    return identity
 
 
 def _key(key: KeyInfo) -> dict[str, Any]:

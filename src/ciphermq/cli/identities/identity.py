@@ -150,6 +150,7 @@ def show(
         str | None,
         typer.Argument(
             metavar="[NAME]",
+            envvar="CIPHERMQ_IDENTITY",
             help="Name or directory.",
             autocompletion=complete_identities,
             show_default=False,
@@ -162,7 +163,7 @@ def show(
     from ciphermq.cli.common import protections
     from ciphermq.client.identity import lookup
 
-    path = lookup.find(name, home_directory(home))
+    path = lookup.find_for_client(name, home_directory(home))
     entry = describe(path)
     protected = protections.of_identity(path, entry)
     if as_json:

@@ -356,7 +356,7 @@ def _check_terminal() -> None:
 def _own_path(access: ConnectionOptions) -> Any:
     from ciphermq.client.identity import lookup
 
-    return lookup.find(access.identity, home_directory(access.home))
+    return lookup.find_for_client(access.identity, home_directory(access.home))
 
 
 def _trust_file(access: ConnectionOptions) -> Any:

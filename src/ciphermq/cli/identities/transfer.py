@@ -25,7 +25,13 @@ from ciphermq.cli.common.identities import (
     until,
     write_new,
 )
-from ciphermq.cli.common.options import HomeOption, JsonOption, PassphraseFileOption, home_directory
+from ciphermq.cli.common.options import (
+    HomeOption,
+    JsonOption,
+    PassphraseFileOption,
+    complete_identities,
+    home_directory,
+)
 from ciphermq.cli.common.output import print_json
 from ciphermq.errors import IdentityNotFound, UsageError
 
@@ -41,7 +47,15 @@ _ToOption = Annotated[
 
 
 def export(
-    name: NameArgument,
+    name: Annotated[
+        str,
+        typer.Argument(
+            metavar="NAME",
+            envvar="CIPHERMQ_IDENTITY",
+            help="The identity's name.",
+            autocompletion=complete_identities,
+        ),
+    ],
     file: Annotated[
         Path | None,
         typer.Argument(
@@ -56,8 +70,9 @@ def export(
     """Write all that a client's machine needs to one file, with a passphrase of its own."""
     from ciphermq.client.identity import enrol, files, lookup
 
-    path = lookup.find(name, home_directory(home))
-    file = check_new(file or Path(f"{path.name}.identity"))
+    path = lookup.find_for_client(name, home_directory(home))
+    name = files.IdentitySettings.read(path).name  # the directory may have any name
+    file = check_new(file or Path(f"{name}.identity"))
     phrase = None
     if not no_passphrase:
         phrase = passphrases.new(passphrase_file, f"the file {file}")
@@ -69,7 +84,7 @@ def export(
     if clear:
         print(
             f"warning: {file} holds private keys that are not encrypted; anybody who can read it "
-            f"can act as {path.name}",
+            f"can act as {name}",
             file=sys.stderr,
         )
     print(f"Wrote {file}. Next, on the other machine:\n  ciphermq identity import {file}")
@@ -98,7 +113,7 @@ def mount(
     from ciphermq.client.identity import bundle, files, lookup
     from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory, state_name
 
-    path = lookup.find(name, home_directory(home))
+    path = lookup.find_for_client(name, home_directory(home))
     # A key in a mount could never be deleted.
     rotates = files.IdentitySettings.read(path).rotation is not None
     source = IdentityDirectory(path)
@@ -348,7 +363,7 @@ def _own_place(name: str, home: Path | None, *, required: bool) -> Path:
 
     check_issuable(name)
     try:
-        return lookup.find(name, home_directory(home))
+        return lookup.find_for_client(name, home_directory(home))
     except IdentityNotFound:
         if required:
             raise
