@@ -192,7 +192,10 @@ def redrive(
     moved, left = administer(access, move)
     said = f"{counted(moved, 'message')} put back from {dead!r}"
     if left and count is None and broker_id is None:
-        said += f"; {left:,} still there: the queue is full or deleted, or another client's"
+        said += (
+            f"; {left:,} still there: the queue is full or deleted, or another client's, or they "
+            "have just failed again"
+        )
     report(said, {"queue": queue, "messages": moved, "left": left}, as_json=as_json)
 
 

@@ -88,6 +88,7 @@ class QueueAdministration:
         else:
             there = await self._declarations.purge(queue)
         self._backlog.emptied(queue)
+        await self._declarations.recount(queue)
         return here + there
 
     async def peek(self, queue: str, *, batches: int) -> list[Peeked]:
@@ -107,9 +108,11 @@ class QueueAdministration:
         """Move dead letters back to their original queues; return how many messages."""
         found, returned = await self._all_in_rabbitmq(queue)
         waiting, _ = await self._declarations.exact_counts(queue)
-        return await self._browser.redrive(
+        moved = await self._browser.redrive(
             found, messages, waiting=waiting, at_least=returned, check=check
         )
+        await self._declarations.recount(queue)
+        return moved
 
     async def read_dead(self, queue: str, broker_id: int) -> tuple[Peeked, bytes]:
         """Return the batch that has a dead letter."""
@@ -120,11 +123,13 @@ class QueueAdministration:
         """Move one dead letter back to its original queue."""
         found, _ = await self._all_in_rabbitmq(queue)
         await self._browser.redrive_dead(found, broker_id, check)
+        await self._declarations.recount(queue)
 
     async def drop_dead(self, queue: str, broker_id: int) -> None:
         """Delete one dead letter."""
         found, _ = await self._all_in_rabbitmq(queue)
         await self._browser.drop_dead(found, broker_id, self._payloads.purged)
+        await self._declarations.recount(queue)
 
     async def _all_in_rabbitmq(self, queue: str) -> tuple[Queue, int]:
         """Requeue this server's undelivered batches; return the queue and their number."""

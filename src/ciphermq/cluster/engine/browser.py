@@ -162,7 +162,7 @@ class QueueBrowser:
         `at_least`: how many batches are there for certain, though RabbitMQ may still be putting
         them back.
         """
-        moved = seen = polls = 0
+        moved = seen = kept = polls = 0
         problem: Refused | None = None
         async with self._channel() as channel:
             while seen < max(waiting, at_least) and (most is None or moved < most):
@@ -178,8 +178,11 @@ class QueueBrowser:
                     moved += await self._redrive_one(queue, message, most and most - moved, check)
                 except (AccessRefused, NotFound, QueueFull, Unroutable) as error:
                     problem = error
+                    kept += 1
                 else:
                     await channel.basic_ack(message.delivery_tag)
+        if kept:
+            await self._wait_for_return(queue.spec.name, kept)
         if problem is not None and not moved:
             raise problem
         if not moved and not queue.is_dead:

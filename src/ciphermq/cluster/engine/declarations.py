@@ -153,6 +153,7 @@ class Declarations:
     def __init__(self, connection: ClusterConnection) -> None:
         self._connection = connection
         self._counts: dict[str, _Counts] = {}
+        self._here: Callable[[str], int] = lambda _: 0
         self._asked: set[str] = set()
         self._wake = asyncio.Event()
         self._counter: asyncio.Task[None] | None = None
@@ -286,9 +287,14 @@ class Declarations:
 
         `here` returns how many of RabbitMQ's consumers of a queue are this server's.
         """
-        self._counter = asyncio.get_running_loop().create_task(self._count(names, here))
+        self._here = here
+        self._counter = asyncio.get_running_loop().create_task(self._count(names))
 
-    async def _count(self, names: Callable[[], list[str]], here: Callable[[str], int]) -> None:
+    async def recount(self, name: str) -> None:
+        """Bring `recent_counts` up to date, after a change whose result a client will look at."""
+        await self._count_these({name})
+
+    async def _count(self, names: Callable[[], list[str]]) -> None:
         loop = asyncio.get_running_loop()
         took, all_at = 0.0, loop.time()
         while True:
@@ -300,12 +306,12 @@ class Declarations:
             began = loop.time()
             if began >= all_at:
                 asked = set(names())
-            await self._count_these(asked, here)
+            await self._count_these(asked)
             if began >= all_at:
                 took = loop.time() - began
                 all_at = loop.time() + max(_COUNT_INTERVAL, _INTERVAL_FACTOR * took)
 
-    async def _count_these(self, names: set[str], here: Callable[[str], int]) -> None:
+    async def _count_these(self, names: set[str]) -> None:
         """Count on one channel; a queue that is gone closes it."""
         left = 0
         while 0 < len(names) != left:  # without a channel none is counted, until the next round
@@ -314,12 +320,14 @@ class Declarations:
             try:
                 async with self._channel("a queue") as channel:
                     while names:
-                        name = names.pop()
+                        name, asked_at = names.pop(), time.monotonic()
                         found = await channel.queue_declare(name, passive=True)
+                        if name in self._counts and self._counts[name].at > asked_at:
+                            continue  # a later count has overtaken this one
                         self._counts[name] = _Counts(
-                            time.monotonic(),
+                            asked_at,
                             found.message_count or 0,
-                            max(0, (found.consumer_count or 0) - here(name)),
+                            max(0, (found.consumer_count or 0) - self._here(name)),
                         )
                         self.on_count(name, found.message_count or 0)
             except NotFound:
