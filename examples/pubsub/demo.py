@@ -12,6 +12,7 @@ MAY_SUBSCRIBE = {
     "clients": ["website", "archive"],
     "actions": ["consume"],
     "objects": [f"exchange:{newsroom.EXCHANGE}"],
+    "keep_ownership": True,
 }
 
 with (

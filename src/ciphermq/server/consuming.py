@@ -259,6 +259,7 @@ class ConsumerHandler:
             if number in self.consumers and not self._may_consume(consumer.queue):
                 await self.cancel(Cancel(request=0, consumer=number, release=True))
                 reason = f"{self._client!r} may not consume queue {consumer.queue!r} any more"
+                self._context.refused(self._client, AccessRefused(reason))
                 self._connection.send(
                     Cancelled(consumer=number, code=AccessRefused.code, message=reason)
                 )

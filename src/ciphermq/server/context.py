@@ -27,6 +27,7 @@ from ciphermq.server.access.policy import (
     ResourceKind,
     queue_to_declare,
 )
+from ciphermq.server.access.refusal_log import RefusalLog
 from ciphermq.server.backpressure import Backpressure
 from ciphermq.server.catalog.interface import Catalog
 from ciphermq.server.client_session import ClientSession
@@ -102,6 +103,7 @@ class ServerContext:
     message_log: MessageLog = field(default_factory=MessageLog)
     """Logs each message, if the logs are configured for that."""
     refusals: Refusals = field(default_factory=lambda: Refusals(lambda: 0))
+    refusal_log: RefusalLog = field(default_factory=RefusalLog)
     audit: AuditTrail = field(default_factory=NoTrail)
     """Records who did what."""
     sessions: dict[ClientSession, None] = field(default_factory=dict)
@@ -111,9 +113,10 @@ class ServerContext:
     """None: the server takes no CRLs from clients."""
 
     def refused(self, client: str, error: Refused) -> None:
-        """Count a refusal that is sent to a client."""
+        """Count a refusal that is sent to a client, and log it if it is one of access."""
         if isinstance(error, AccessRefused):
             self.refusals.remember(client, error.code, str(error))
+            self.refusal_log.note(client, str(error))
         else:
             self.refusals.count(error.code)
 

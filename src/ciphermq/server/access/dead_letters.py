@@ -65,6 +65,8 @@ class DeadLetterPolicy:
         if self._may(client, target):
             return
         if self._access.refuses_foreign_dead_letters:
+            # The client gets no error if other dead letters of the same request have moved.
+            self._report_once(_DIVERTED, client, source, _resource(target))
             self._access.require(client, Action.DEAD_LETTER, _resource(target))
         self._report_once(_ALLOWED, client, source, _resource(target))
 

@@ -300,14 +300,23 @@ class Access:
         if actions is None:
             return ""
         action = actions[0] if actions else ACTIONS[-1]
-        kind = _OBJECT[resource.kind]
-        named = f"{kind}:{_name(resource)}" if kind != "broker" else kind
-        return self.rule_for(client, action, named)
+        return self.rule_for(client, action, resource)
 
-    def rule_for(self, client: str, action: str, target: str) -> str:
+    def rule_for(self, client: str, action: str, resource: Resource) -> str:
         """Return a rule that grants `client` that action, and takes none of its rights away."""
+        kind = _OBJECT[resource.kind]
+        target = kind if kind == "broker" else f"{kind}:{_lasting_name(resource)}"
         keep = action != "dead-letter" and not self.has_rules(client)
         return format_rule((client,), (action,), (target,), keep_ownership=keep)
+
+    def grants(self, client: str) -> list[tuple[str, ObjectPattern]]:
+        """Return the actions and objects of the rules for `client`."""
+        return [
+            (action, target)
+            for rule in self._rules_for(client)
+            for action in sorted(rule.actions)
+            for target in rule.objects
+        ]
 
     def _relation(self, client: str, resource: Resource) -> Relation:
         relation = Relation.ANYONE
@@ -387,7 +396,9 @@ def format_rule(
     }
     if keep_ownership:
         members["keep_ownership"] = True
-    return "{" + ", ".join(f"{name} = {json.dumps(each)}" for name, each in members.items()) + "}"
+    # TOML refuses the surrogate pairs with which JSON escapes some characters.
+    pairs = (f"{name} = {json.dumps(each, ensure_ascii=False)}" for name, each in members.items())
+    return "{" + ", ".join(pairs) + "}"
 
 
 def _own(resource: Resource, client: str) -> bool:
@@ -404,6 +415,17 @@ def _own(resource: Resource, client: str) -> bool:
 def _name(resource: Resource) -> str:
     """Return the name that patterns are compared with."""
     return resource.name if _OBJECT[resource.kind] != "broker" else ""
+
+
+def _lasting_name(resource: Resource) -> str:
+    """Return a pattern for the resource that still fits when its owner has started again: each
+    connection has another queue for replies, and each Outbox another for receipts."""
+    source = resource.name.removeprefix(DEAD_PREFIX)
+    if resource.kind is ResourceKind.QUEUE and (
+        reply_queue_owner(source) or receipt_queue_owner(source)
+    ):
+        return resource.name.rpartition("-")[0] + "-*"
+    return resource.name
 
 
 def _why(relation: Relation) -> str:

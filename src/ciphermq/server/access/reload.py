@@ -10,6 +10,7 @@ only a file that is the same at two reads, and drops ``[access]`` only when it i
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -18,6 +19,7 @@ from typing import Final
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
 from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.errors import ConfigError
+from ciphermq.server.access.narrowing import narrowings
 from ciphermq.server.access.policy import Access, format_rule
 from ciphermq.server.access.widening import widenings
 from ciphermq.server.reloader import Reloader, Stamp, stamp
@@ -29,7 +31,7 @@ _SETTLE: Final = 0.2
 """Seconds between the two reads of a requested reload."""
 _SETTLE_UNASKED: Final = 2.0
 """Seconds between the two reads of an automatic reload, unless checks are more frequent."""
-_WIDENINGS_LOGGED: Final = 10
+_CHANGES_LOGGED: Final = 10
 _SECTION: Final = "access"
 
 _log = get_logger("server")
@@ -67,14 +69,16 @@ class AccessReloader(Reloader):
         settings: ServerSettings,
         path: Path | None,
         audit: AuditTrail | None = None,
+        connected: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         """`path`: the file of `settings`; None: there is nothing to reload.
 
-        `audit`: the audit trail that records changes.
+        `audit`: the audit trail that records changes. `connected` returns the connected clients.
         """
         super().__init__("the access rules")
         self._audit = audit or NoTrail()
         self._access = access
+        self._connected = connected
         self._settings = settings
         self._settle_unasked = max(_SETTLE, min(_SETTLE_UNASKED, settings.tls.reload_seconds))
         self._path = path
@@ -148,9 +152,10 @@ class AccessReloader(Reloader):
             _log.warning("these sections count from the next start on", sections=", ".join(others))
         if new.access == before.access:
             return False
-        if wider := list(islice(widenings(before.access, new.access), _WIDENINGS_LOGGED)):
+        if wider := list(islice(widenings(before.access, new.access), _CHANGES_LOGGED)):
             _log.warning("the new access rules allow more than before", now="; ".join(wider))
         self._access.use(new.access)
+        self._log_lost_rights(Access(before.access))
         self.counters.add("access_reloads")
         self._audit.note("new access rules", **describe(new.access))
         _log.info(
@@ -160,6 +165,15 @@ class AccessReloader(Reloader):
             default_exchange=new.access.default_exchange,
         )
         return True
+
+    def _log_lost_rights(self, before: Access) -> None:
+        for client in sorted(set(self._connected())):
+            if lost := list(islice(narrowings(client, before, self._access), _CHANGES_LOGGED)):
+                _log.warning(
+                    "the new access rules take rights from a connected client",
+                    client=client,
+                    now="; ".join(lost),
+                )
 
     def _stamp(self) -> Stamp | None:
         return stamp(self._path)

@@ -12,6 +12,7 @@ from ciphermq.protocol.ids import check_client_id
 from ciphermq.server.access.policy import (
     BROKER,
     DEFAULT_EXCHANGE,
+    RIGHTS,
     Action,
     Decision,
     Resource,
@@ -49,11 +50,7 @@ async def check_access(context: ServerContext, client: str, frame: CheckAccess) 
         wanted = parse_question(frame.action, frame.object)
     except (UsageError, ValueError) as error:
         raise BadRequest(str(error)) from error
-    decision = await _decide(context, frame.client, frame.action, wanted)
-    if decision.rule:
-        rule = context.access.rule_for(frame.client, frame.action, str(wanted))
-        decision = decision._replace(rule=rule)
-    return decision._asdict()
+    return (await _decide(context, frame.client, frame.action, wanted))._asdict()
 
 
 async def _decide(
@@ -65,7 +62,14 @@ async def _decide(
     except AccessRefused as error:
         return Decision(False, str(error))
     decisions = [context.access.explain(client, each, resource) for each in needed]
-    return next((each for each in decisions if not each.allowed), decisions[0])
+    decision = next((each for each in decisions if not each.allowed), decisions[0])
+    if not decision.rule:
+        return decision
+    # One rule must grant all needed actions, and on an inbox most of them take `administer`.
+    rights = [RIGHTS.get((each, resource.kind)) for each in needed]
+    suffices = all(each and action in (each.grants or ()) for each in rights)
+    rule = context.access.rule_for(client, action if suffices else "administer", resource)
+    return decision._replace(rule=rule)
 
 
 async def _meant(

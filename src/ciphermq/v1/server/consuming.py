@@ -182,9 +182,9 @@ class V1ConsumerHandler:
         queues.update(each.what[0] for held in self._held.values() for each in held)
         for resource in map(context.queue, queues):
             if not context.access.decide(self._client, Action.CONSUME, resource):
-                self._on_failure(
-                    AccessRefused(f"{self._client!r} may not consume {resource} any more")
-                )
+                error = AccessRefused(f"{self._client!r} may not consume {resource} any more")
+                context.refused(self._client, error)
+                self._on_failure(error)
                 return
 
     async def fetch(self, queue: str) -> MessageReply | FixedReply:

@@ -428,7 +428,8 @@ class V1Session:
         self._context.access.require(self.client, Action.RESEND, own)
         try:
             here = await self._context.engine.requeue(batch_id, client=self.client)
-        except AccessRefused:
+        except AccessRefused as error:
+            self._context.refused(self.client, error)
             return FixedReply.RESEND_UNAUTHORISED
         except NotFound:
             return await self._explain_no_resend(message_id)
@@ -449,6 +450,8 @@ class V1Session:
         if row is None:
             return FixedReply.MESSAGE_NOT_FOUND
         if row["client"] != self.client:
+            error = AccessRefused("a message can only be sent again by its sender")
+            self._context.refused(self.client, error)
             return FixedReply.RESEND_UNAUTHORISED
         if row["acknowledged_time"] is None:
             return waits
@@ -460,7 +463,6 @@ class V1Session:
         refused = to_refusal(error, self.client)
         self._context.refused(self.client, refused)
         if isinstance(refused, AccessRefused):
-            _log.warning("access refused", client=self.client, reason=str(refused))
             record_refusal(self._context, self.client, refused, "1.x")
         if isinstance(refused, ConflictingDuplicate):
             return ErrorReply(
