@@ -201,8 +201,12 @@ class Shop:
 
     async def wait_until_ready(self) -> None:
         """Wait until all readiness checks pass."""
+
+        async def is_ready_or_replaced(unit: Unit) -> bool:
+            return unit not in self.all_units or await unit.is_ready()
+
         for unit in self.all_units:
-            await until(unit.is_ready, f"the readiness of {unit.name}")
+            await until(partial(is_ready_or_replaced, unit), f"the readiness of {unit.name}")
 
     async def _supervise(self) -> None:
         while True:
