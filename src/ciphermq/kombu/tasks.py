@@ -287,18 +287,26 @@ class TransactionalTask(Task):
         origin = (getattr(self.request, "properties", None) or {}).get(celery_hooks.ORIGIN)
         if origin is None:
             raise UsageError(f"{self.name} is a TransactionalTask, so its broker must be cmq://")
+        is_new = False
+
+        def note_commit() -> None:
+            if is_new:
+                transaction.note_commit()
+
         try:
-            with _RECEIVING.transaction(connection, transaction.note_commit):
-                if not inbox.claim(connection, *decode_origin(origin)):
-                    raise Ignore
-                yield
-                for add in transaction.retries:
-                    add(connection)
+            # A duplicate's transaction commits too, which makes the entry that it saw durable.
+            with _RECEIVING.transaction(connection, note_commit):
+                if is_new := inbox.claim(connection, *decode_origin(origin)):
+                    yield
+                    for add in transaction.retries:
+                        add(connection)
         except Exception:
             if not transaction.committed:
                 raise
             # As a failure, it would call the errbacks of a task whose chain goes on.
             _log.exception("a task is done, but its `on_commit` hook has failed", task=self.name)
+        if not is_new:
+            raise Ignore
         for publish in transaction.too_large:
             self._publish_after_commit(publish)
 

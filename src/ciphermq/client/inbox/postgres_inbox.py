@@ -13,7 +13,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from functools import partial
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Self, TypeVar
 
 from ciphermq._common import arguments, limits
 from ciphermq._common import clock as clocks
@@ -36,11 +36,15 @@ from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.remote_inbox import RemoteInbox
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.seen_numbers import SeenStreams, Sighting
-from ciphermq.errors import BatchError, InboxError, UsageError
+from ciphermq.errors import AlreadyDone, BatchError, InboxError, PartlyDone, UsageError
 from ciphermq.protocol.bitmap import Bitmap
 
 T = TypeVar("T")
 C = TypeVar("C")
+
+_SNAPSHOT_POLLS: Final = 20
+_SNAPSHOT_POLL: Final = 0.05
+"""Seconds between the looks of `prune` for statements that began before it."""
 
 _log = get_logger("client")
 
@@ -161,7 +165,7 @@ class PostgresInbox(RemoteInbox):
 
     @contextmanager
     def _transaction(self, connection: C, work: TransactionWork) -> Iterator[C]:
-        with work, ExitStack() as stack:
+        with work, self._confirming(connection, work), ExitStack() as stack:
             with before_block():
                 stack.enter_context(self._application.transaction(connection, work.committed))
                 work.leave_out(self._application.run(connection, self._claim(work.asked)))
@@ -175,13 +179,38 @@ class PostgresInbox(RemoteInbox):
     @asynccontextmanager
     async def _transaction_async(self, connection: C, work: TransactionWork) -> AsyncIterator[C]:
         with work:
-            async with AsyncExitStack() as stack:
+            async with self._confirming_async(connection, work), AsyncExitStack() as stack:
                 with before_block():
                     await stack.enter_async_context(self._application.transaction_async(connection))
                     claim = self._claim(work.asked)
                     work.leave_out(await self._application.run_async(connection, claim))
                 yield connection
                 work.before_commit()
+
+    @contextmanager
+    def _confirming(self, connection: object, work: TransactionWork) -> Iterator[None]:
+        """Make the entries durable for which a transaction was rolled back, before their acks."""
+        try:
+            yield
+        except (AlreadyDone, PartlyDone):
+            with work.confirming() as done, before_block():
+                if done:
+                    with self._application.transaction(connection, has_entry=False):
+                        self._application.run(connection, tables.confirm(done))
+            raise
+
+    @asynccontextmanager
+    async def _confirming_async(
+        self, connection: object, work: TransactionWork
+    ) -> AsyncIterator[None]:
+        try:
+            yield
+        except (AlreadyDone, PartlyDone):
+            with work.confirming() as done, before_block():
+                if done:
+                    async with self._application.transaction_async(connection, has_entry=False):
+                        await self._application.run_async(connection, tables.confirm(done))
+            raise
 
     def claim(self, connection: object, origin: DeliveryInfo, index: int) -> bool:
         """Note in the open transaction that one message is done, where there is no receiver.
@@ -194,20 +223,26 @@ class PostgresInbox(RemoteInbox):
             index: Its position there.
 
         Returns:
-            Whether it is new.
+            Whether it is new. If not, commit all the same: that makes the earlier entry durable.
 
         Raises:
             BatchTooOld: The Inbox may have forgotten the message. Roll the transaction back.
             DuplicateConflict: Its sender has used its id before.
             InboxError: The Inbox can't be written.
         """
-        return self._application.run(connection, self._claim([(origin, 1 << index)])) == [0]
+        work = [(origin, 1 << index)]
+        if not (is_new := self._application.run(connection, self._claim(work)) == [0]):
+            self._application.run(connection, tables.confirm(work))
+        return is_new
 
     def _claim(self, work: tables.Work) -> Operation[list[Bitmap]]:
         return tables.claim(work, sightings_of(work), self._now_ms())
 
     def prune(self) -> int:
         """Forget the messages that are older than `remember`. Receivers also do this, in steps.
+
+        While a statement or a snapshot from before this call lasts, newly expired messages are
+        left to the next call.
 
         Returns:
             The number of forgotten messages.
@@ -217,28 +252,43 @@ class PostgresInbox(RemoteInbox):
         """
         if self._remember is None:
             return 0
-        times = self._run(self._forget_before)
-        forgotten = count = self._run(partial(tables.forget, *times))
+        forgotten = self._forget_all()
+        self._run(self._forget_before)
+        for _ in range(_SNAPSHOT_POLLS):
+            if self._run(tables.forgettable) is not None:
+                break
+            clocks.source.sleep(_SNAPSHOT_POLL)
+        return forgotten + self._forget_all()
+
+    def _forget_all(self) -> int:
+        forgotten = count = self._run(self._forget)
         while count == tables.PRUNED_TOGETHER:
-            forgotten += (count := self._run(partial(tables.forget, *times)))
+            forgotten += (count := self._run(self._forget))
         return forgotten
 
-    def _forget_before(self) -> Operation[tuple[int, int]]:
-        now_ms, remember_ms = self._now_ms(), int((self._remember or 0) * 1000)
-        return (yield from tables.forget_before(now_ms, remember_ms)), now_ms - remember_ms
+    def _forget_before(self) -> Operation[None]:
+        return tables.forget_before(self._now_ms(), int((self._remember or 0) * 1000))
+
+    def _forget(self) -> Operation[int]:
+        count = yield from tables.forget(self._now_ms() - int((self._remember or 0) * 1000))
+        self._pruned_at = self._clock() if count < tables.PRUNED_TOGETHER else None
+        return count
 
     def _is_prune_due(self) -> bool:
         recent = 0 <= self._clock() - (self._pruned_at or 0) < STORE_PRUNE
         return self._remember is not None and not recent
 
-    def _prune_step(self, times: tuple[int, int]) -> Operation[None]:
-        """Delete a limited number of old messages: a receiver waits meanwhile.
+    def _prune_steps(self) -> Iterator[Callable[[], Operation[object]]]:
+        """The transactions that delete a limited number of messages: a receiver waits meanwhile.
 
-        `times` must be committed before. Otherwise a transaction that waits for a row to be deleted
-        would take its message for a new one.
+        In a busy database, some snapshot is always older than a time that was just stored. So what
+        the former time allows is deleted first.
         """
-        if (yield from tables.forget(*times)) < tables.PRUNED_TOGETHER:
-            self._pruned_at = self._clock()
+        if self._is_prune_due():
+            yield self._forget
+            if not self._is_prune_due():
+                yield self._forget_before
+                yield self._forget
 
     def _now_ms(self) -> int:
         return int(self._clock() * 1000)
@@ -260,17 +310,22 @@ class PostgresInbox(RemoteInbox):
         return self._filter_all(arrivals, known, teller, busy)
 
     def _find(self, arrivals: Sequence[UnsealedBatch]) -> list[Known]:
-        if self._is_prune_due():
-            self._run(partial(self._prune_step, self._run(self._forget_before)))
+        for step in self._prune_steps():
+            self._run(step)
         work = [(each.origin, each.live) for each in arrivals]
-        return self._run(partial(tables.find, work), reading=True)
+        known = self._run(partial(tables.find, work), reading=True)
+        if tables.duplicates(work, known):
+            return self._run(partial(tables.find_durably, work))
+        return known
 
     async def _find_async(self, arrivals: Sequence[UnsealedBatch]) -> list[Known]:
-        if self._is_prune_due():
-            times = await self._run_async(self._forget_before)
-            await self._run_async(partial(self._prune_step, times))
+        for step in self._prune_steps():
+            await self._run_async(step)
         work = [(each.origin, each.live) for each in arrivals]
-        return await self._run_async(partial(tables.find, work), reading=True)
+        known = await self._run_async(partial(tables.find, work), reading=True)
+        if tables.duplicates(work, known):
+            return await self._run_async(partial(tables.find_durably, work))
+        return known
 
     def _filter_all(
         self,
@@ -291,6 +346,10 @@ class PostgresInbox(RemoteInbox):
     async def knows_async(self, arrival: UnsealedBatch) -> bool:
         return _nothing_new(arrival, *await self._find_async([arrival]))
 
+    def has_done(self, message: Message) -> bool:
+        work = [(message.origin, message.bits)]
+        return bool(tables.duplicates(work, self._own.run(tables.find_durably(work))))
+
     def finish(
         self, done: Sequence[tuple[BatchAcks, Bitmap]], sightings: Sequence[Sighting] = ()
     ) -> None:
@@ -308,7 +367,7 @@ class PostgresInbox(RemoteInbox):
         self, done: Sequence[tuple[BatchAcks, Bitmap]], sightings: Sequence[Sighting]
     ) -> Callable[[], Operation[object]]:
         work = [(settling.origin, bits) for settling, bits in done]
-        return partial(tables.mark, work, [*sightings_of(work), *sightings], self._now_ms())
+        return partial(tables.finish, work, [*sightings_of(work), *sightings], self._now_ms())
 
     def review(
         self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]

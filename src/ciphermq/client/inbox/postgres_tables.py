@@ -5,6 +5,10 @@ second transaction that inserts it waits for the first, and then finds it. One r
 in SQLite, would make all handlers of that batch wait for each other.
 
 The rows of a transaction are inserted in one order, so two transactions can't deadlock on them.
+
+Seeing a row proves nothing: its commit may be unflushed, or cancelled while it waited for the
+standby. So whoever finds a duplicate locks a row and commits, before any ack. The lock writes to
+the WAL, which makes that commit wait for the disk and the standby, and with it all earlier ones.
 """
 
 from __future__ import annotations
@@ -101,6 +105,19 @@ _FIND: Final = """
     ORDER BY w.n, cardinality(d.places)
 """
 """One statement, with one snapshot: `forget_before` commits its time before rows are deleted."""
+_LOCK_ONE: Final = """
+    SELECT 1 FROM ciphermq_inbox_done WHERE batch_id = ANY ($1::bytea[]) LIMIT 1 FOR KEY SHARE
+"""
+"""The weakest lock, for which only a prune would wait. It leaves no dead row, and no change for
+logical replication."""
+_SEEN_BY_ALL: Final = """
+    SELECT before_ms FROM ciphermq_inbox_forgotten f WHERE NOT EXISTS (
+        SELECT FROM pg_catalog.pg_stat_activity
+        WHERE datname = current_database() AND usesysid IS NOT NULL AND pid <> pg_backend_pid()
+            AND age(backend_xmin) >= age(f.xmin) AND age(f.xmin) > 0)
+"""
+"""The stored time, if every snapshot has it. A statement with an older snapshot would insert a
+deleted entry again, and take its message for a new one. Autovacuum has no user."""
 _FORGET: Final = """
     WITH gone AS (
         DELETE FROM ciphermq_inbox_done WHERE ctid = ANY (ARRAY(
@@ -135,6 +152,39 @@ def find(work: Work, marked: Mapping[_Key, Bitmap] | None = None) -> Operation[l
         error = too_old(origin, rows[0][4] or 0, _PLACE) if live & ~done else None
         found.append(reused_id(origin) if reused else error or done)
     return found
+
+
+def duplicates(work: Work, known: Sequence[Known]) -> list[bytes]:
+    """The ids of the batches of which a done message has arrived."""
+    return [
+        origin.batch_id
+        for (origin, live), done in zip(work, known, strict=True)
+        if not isinstance(done, BatchError) and live & done
+    ]
+
+
+def find_durably(work: Work) -> Operation[list[Known]]:
+    """`find`, such that the duplicates' entries are durable once this transaction is committed."""
+    while True:
+        known = yield from find(work)
+        if not (seen := duplicates(work, known)) or (yield Sql(_LOCK_ONE, seen)):
+            return known  # otherwise a prune has come between the two
+
+
+def confirm(work: Work) -> Operation[None]:
+    """Make entries durable that an earlier transaction has seen. Raises if they are gone."""
+    for (_, bits), known in zip(work, (yield from find_durably(work)), strict=True):
+        if isinstance(known, BatchError):
+            raise known
+        if bits & ~known:
+            raise TABLES.error("the inbox has just lost the entry of a message", temporary=True)
+
+
+def finish(work: Work, sightings: Sequence[Sighting], now_ms: int) -> Operation[None]:
+    """`mark` acked messages. Their entries are durable after the commit, whoever has made them."""
+    marked, _ = yield from mark(work, sightings, now_ms)
+    if work and not marked:
+        yield Sql(_LOCK_ONE, [origin.batch_id for origin, _ in work])
 
 
 def mark(
@@ -216,8 +266,8 @@ def review(
     return result
 
 
-def forget_before(now_ms: int, remember_ms: int) -> Operation[int]:
-    """Store and return the time before which batches may be deleted."""
+def forget_before(now_ms: int, remember_ms: int) -> Operation[None]:
+    """Store the time before which batches may be deleted."""
     newest = yield Sql(
         "SELECT batch_id FROM ciphermq_inbox_done WHERE seen_ms IS NULL"
         " ORDER BY batch_id DESC LIMIT 1"
@@ -239,11 +289,19 @@ def forget_before(now_ms: int, remember_ms: int) -> Operation[int]:
         " WHERE f.before_ms < $1::bigint",
         before_ms,
     )
-    return before_ms
 
 
-def forget(before_ms: int, seen_before_ms: int) -> Operation[int]:
-    """Delete up to `PRUNED_TOGETHER` old messages, and return how many."""
+def forgettable() -> Operation[int | None]:
+    """The time before which batches may be deleted; None while an older snapshot exists."""
+    rows = yield Sql(_SEEN_BY_ALL)
+    if not rows and (yield Sql("SELECT 1 FROM ciphermq_inbox_forgotten")):
+        return None
+    return int(rows[0][0]) if rows else 0
+
+
+def forget(seen_before_ms: int) -> Operation[int]:
+    """Delete up to `PRUNED_TOGETHER` messages from before that time, and return how many."""
+    before_ms = max(0, min((yield from forgettable()) or 0, seen_before_ms))
     rows = yield Sql(_FORGET, before_ms.to_bytes(6, "big"), seen_before_ms, PRUNED_TOGETHER)
     return int(rows[0][0])
 

@@ -42,6 +42,7 @@ from ciphermq._common.quantities import Seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.inbox import sqlite_streams, sqlite_tables
 from ciphermq.client.inbox.pending import PendingDelivery, PendingMessages, Rejected
+from ciphermq.client.inbox.sqlite_store import DurableStore
 from ciphermq.client.inbox.sqlite_tables import InboxTables
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo, sightings_of
 from ciphermq.client.receiving.inbox_base import (
@@ -54,7 +55,6 @@ from ciphermq.client.receiving.inbox_base import (
 from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.runs import UnsealedBatch as UnsealedBatch  # noqa: PLC0414
 from ciphermq.client.receiving.seen_numbers import SeenStreams, Sighting
-from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import AlreadyDone, BatchError, BatchTooOld, DuplicateConflict, InboxError
 from ciphermq.protocol.bitmap import Bitmap
 
@@ -72,7 +72,7 @@ class Inbox(InboxBase):
 
     Args:
         where: A file for the Inbox alone, created if needed, or the application's own connection.
-            That keeps its settings, which decide how durable a commit is.
+            That keeps its settings, except that the Inbox's own commits are always synced.
         store_payloads: Store opened messages until they are done, and ack them to the broker at
             once. They are readable in the database.
         timeout: How long to wait for another process that is writing to the file.
@@ -104,7 +104,7 @@ class Inbox(InboxBase):
         self._clock = from_source(clock)
         self._lock: int | None = None
         try:
-            self._store = SqliteStore(
+            self._store = DurableStore(
                 where,
                 name="inbox",
                 schema=sqlite_tables.SCHEMA,
@@ -185,7 +185,7 @@ class Inbox(InboxBase):
         """
         todo = TransactionWork(self, work)
         with todo, self._store.transaction() as connection:
-            todo.leave_out([self._done(each.settling) for each in work])
+            todo.leave_out([self._done(each.settling, each.bits) for each in work])
             yield connection
             for origin, bits in todo.fresh:
                 if bits:
@@ -193,10 +193,12 @@ class Inbox(InboxBase):
             sqlite_streams.add(self._store, sightings_of(todo.asked))
             todo.before_commit()
 
-    def _done(self, settling: BatchAcks) -> Bitmap:
-        if isinstance(settling.delivery, PendingDelivery) and settling.delivery.is_stored:
-            return self._rows.done(settling.origin)
-        return self._rows.admitted(settling.origin)
+    def _done(self, settling: BatchAcks, bits: Bitmap) -> Bitmap:
+        is_stored = isinstance(settling.delivery, PendingDelivery) and settling.delivery.is_stored
+        done = (self._rows.done if is_stored else self._rows.admitted)(settling.origin)
+        if done & bits:
+            self._store.sync_log()
+        return done
 
     def apply(self, work: Message | Batch, effect: Callable[[sqlite3.Connection], object]) -> bool:
         """Call `effect` inside a `transaction`, unless `work` is already done.
@@ -263,7 +265,7 @@ class Inbox(InboxBase):
                 batches += self._keep(list(some), teller)
                 continue
             # All are looked up first: after an error, the caller brings them all again.
-            for arrival, known in [(each, self._known(each.origin)) for each in some]:
+            for arrival, known in [(each, self._known(each.origin, each.live)) for each in some]:
                 batches += self._filter(arrival, known, teller)
         return batches
 
@@ -271,11 +273,19 @@ class Inbox(InboxBase):
         known = self._known(arrival.origin)
         return isinstance(known, BatchError) or not arrival.live & ~known
 
-    def _known(self, origin: DeliveryInfo) -> Known:
+    def has_done(self, message: Message) -> bool:
+        known = self._known(message.origin, message.bits)
+        return not isinstance(known, BatchError) and bool(known & message.bits)
+
+    def _known(self, origin: DeliveryInfo, acking: Bitmap = 0) -> Known:
+        """`acking`: the messages that are acked if they are done."""
         try:
-            return self._rows.admitted(origin)
+            done = self._rows.admitted(origin)
         except (DuplicateConflict, BatchTooOld) as error:
             return error
+        if done & acking:
+            self._store.sync_log()
+        return done
 
     def _keep(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
         """Store the new messages in one transaction, and then ack all to the broker."""
@@ -292,6 +302,8 @@ class Inbox(InboxBase):
                 if (seq := self._mark(origin, 0)) is not None:  # otherwise all of it is done
                     fresh = self._kept.add(seq, origin, arrival.messages, fresh)
                 stored.append((arrival, origin, arrival.live & known, fresh, seq))
+        if any(arrival.live & ~fresh for arrival, _, _, fresh, _ in stored):
+            self._store.sync_log()  # duplicates have given the commit nothing to write
         batches = []
         for arrival, origin, done, fresh, seq in stored:
             self.duplicates += (arrival.live & ~fresh).bit_count()

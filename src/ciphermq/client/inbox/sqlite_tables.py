@@ -28,6 +28,7 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from ciphermq.client.inbox import pending
+from ciphermq.client.inbox.sqlite_store import DurableStore
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.inbox_base import (
     SHORT_DIGEST,
@@ -40,7 +41,6 @@ from ciphermq.client.receiving.inbox_base import (
     reused_id,
     too_old,
 )
-from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import DuplicateConflict
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
@@ -172,7 +172,7 @@ class InboxTables:
 
     def __init__(
         self,
-        store: SqliteStore,
+        store: DurableStore,
         clock: Callable[[], float],
         remember: float | None,
         on_done: Callable[[int, int, Bitmap], None],
@@ -237,6 +237,8 @@ class InboxTables:
             with suppress(DuplicateConflict):
                 self.mark(replace(origin, routing_key="", receiver="", carrier=None), bits)
         known = self._find(origin)
+        if bits & known.done:  # the caller's commit may have nothing to write
+            self._store.sync_log()
         done, seq = known.done | bits, known.seq
         whole = done == bitmap.full(origin.count)
         if seq is None:

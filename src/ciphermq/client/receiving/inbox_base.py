@@ -5,8 +5,8 @@ from __future__ import annotations
 import inspect
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Final, TypeVar
 
 from ciphermq._common import clock, limits
@@ -86,6 +86,22 @@ class InboxBase(ABC):
 
         Returns:
             Whether `admit` would deliver nothing of it.
+        """
+
+    @abstractmethod
+    def has_done(self, message: Message) -> bool:
+        """Look up whether a message's effect is durable, after a commit without a clear answer.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            message: A delivered message.
+
+        Returns:
+            Whether it may be acked.
+
+        Raises:
+            InboxError: The Inbox can't be used.
         """
 
     @abstractmethod
@@ -239,6 +255,14 @@ class TransactionWork:
             self.fresh.append((each.settling.origin, fresh))
             if isinstance(each, Batch):
                 each.narrow(fresh)
+
+    @contextmanager
+    def confirming(self) -> Iterator[list[tuple[DeliveryInfo, Bitmap]]]:
+        """Yield the done messages that have kept the transaction from running. They are acked only
+        if this block, which is to make their entries durable, ends without an error."""
+        repeated, self._repeated = self._repeated, []
+        yield [(each.settling.origin, bits) for each, bits in repeated if bits]
+        self._repeated = repeated
 
     def _has_twins(self) -> bool:
         """Whether a `Message` is also here from another delivery, as after a lost connection."""
