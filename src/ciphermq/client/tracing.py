@@ -1,4 +1,4 @@
-"""W3C trace context in the headers of messages, for applications that use OpenTelemetry.
+"""W3C trace context in the headers of messages, and handlers' spans, for users of OpenTelemetry.
 
 Headers are sealed, so the trace continues at the receiver and the broker sees none of it. Baggage
 stays out: it is data of the application, which nobody asked to send. The package is not imported
@@ -8,8 +8,11 @@ here: an application without spans has none to pass on.
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Final
+
+from ciphermq.version import __version__
 
 PARENT_HEADER: Final = "traceparent"
 
@@ -45,3 +48,45 @@ def continue_trace(headers: Mapping[str, str]) -> None:
         from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
         context.attach(TraceContextTextMapPropagator().extract(headers))
+
+
+@contextmanager
+def processing(
+    queue: str,
+    message_id: str,
+    headers: Mapping[str, str],
+    error_type: Callable[[BaseException], str | None],
+) -> Iterator[None]:
+    """Make the block a span, by the messaging conventions. To be called only if `API` is imported.
+
+    `error_type` names an error of the block; None: it is no failure. The span gets neither the
+    error's text nor its traceback, which may quote the message.
+    """
+    from opentelemetry import context, trace
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+    # An empty context: without a header, the span that the service was started in is no parent.
+    sent_in = TraceContextTextMapPropagator().extract(headers, context.Context())
+    creation = trace.get_current_span(sent_in).get_span_context()
+    with trace.get_tracer("ciphermq", __version__).start_as_current_span(
+        f"process {queue}",
+        context=sent_in,
+        kind=trace.SpanKind.CONSUMER,
+        attributes={
+            "messaging.system": "ciphermq",
+            "messaging.operation.name": "process",
+            "messaging.operation.type": "process",
+            "messaging.destination.name": queue,
+            "messaging.message.id": message_id,
+        },
+        links=[trace.Link(creation)] if creation.is_valid else [],
+        record_exception=False,
+        set_status_on_exception=False,
+    ) as span:
+        try:
+            yield
+        except BaseException as error:
+            if (name := error_type(error)) is not None:
+                span.set_attribute("error.type", name)
+                span.set_status(trace.StatusCode.ERROR)
+            raise

@@ -83,13 +83,14 @@ class CrashIsolation:
 class MessageHistory:
     """The operations on the row of one delivered copy. Each needs a transaction of its own."""
 
-    def __init__(self, queue: str, message: Message) -> None:
+    def __init__(self, queue: str, message: Message, max_tries: int | None = None) -> None:
+        """`max_tries`: the queue's present limit, if that is known."""
         origin = message.origin
         self._message = message
         self._key = f"{queue} {message.sender} {message.id} {origin.digest[:8].hex()}"
         self._copy = (origin.carrier or origin).batch_id.hex()
         self._dead_letter_key = f"{self._key} {self._copy}"
-        self._policy = RetryPolicy(queue, origin.max_tries)
+        self._policy = RetryPolicy(queue, max_tries or origin.max_tries)
 
     def exists(self) -> Operation[bool]:
         """Whether the message has a row. This only reads."""

@@ -7,20 +7,26 @@ its `Settlement`, which the receiver's scheduler applies.
 from __future__ import annotations
 
 import asyncio
+import math
+import sys
 from collections.abc import Callable, Hashable, Iterator
-from contextlib import contextmanager, suppress
-from typing import Any, cast
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import partial
+from typing import Any, Final, NamedTuple, cast
 
 from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
+from ciphermq.client import tracing
 from ciphermq.client.receiving import handling, settlements
 from ciphermq.client.receiving.handling import HandlerFailure
+from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.remote_inbox import RemoteInbox
 from ciphermq.client.receiving.settlements import Disposition, Settlement
 from ciphermq.client.receiving.settler import Settler
 from ciphermq.errors import (
+    AlreadyDone,
     BatchTooLarge,
     CertificateError,
     InboxError,
@@ -33,9 +39,20 @@ from ciphermq.service.database import ServiceDatabase, is_unavailable
 from ciphermq.service.handler_message import HandlerMessage
 from ciphermq.service.handlers import HandlerDefinition
 from ciphermq.service.metrics import ServiceMetrics
+from ciphermq.service.queue_limit import QueueLimit
 from ciphermq.service.unawaited import requiring_await
 
+_RESUMING: Final = 2.0
+"""Seconds after a pause in which its message is delivered again, unless another replica has it."""
+
 _log = get_logger("client")
+
+
+class CallSource(NamedTuple):
+    """What the calls of one receiver share."""
+
+    inbox: InboxBase
+    max_tries: QueueLimit
 
 
 class _RollBack(Exception):
@@ -53,6 +70,7 @@ class Attempts(Settler):
         isolation: CrashIsolation,
         on_error: Callable[[Exception], object],
     ) -> None:
+        super().__init__()
         self.running: dict[Message, float] = {}
         """When each running call began, on the monotonic clock."""
         self._handler = handler
@@ -60,39 +78,59 @@ class Attempts(Settler):
         self._metrics = metrics
         self._isolation = isolation
         self._on_error = on_error
+        self._calls: set[Message] = set()
+        """Those in `running`, and those that use the database before or after that."""
+        self._database_failed = False
+        """Whether a call has met the database's outage, and no transaction has begun since."""
+        self._paused_until = -math.inf
 
-    def call(self, inbox: Any, delivered: Message) -> Settlement:
+    @property
+    def waits_for_database(self) -> bool:
+        """Whether the calls are paused for an outage of the database, or are trying it again."""
+        is_paused = clock.source.monotonic() < self._paused_until + _RESUMING
+        return self._database_failed and (is_paused or bool(self._calls))
+
+    def call(self, source: CallSource, delivered: Message) -> Settlement:
         """Handle a message with a plain function."""
-        message, known = HandlerMessage(delivered), _may_have_history(delivered)
-        if known and (instead := self._begin(message)) is not None:
-            return instead
-        try:
-            with self._measured(message):
-                payload = self._decode(message)
-                with self._database.handling(inbox, message) as db, requiring_await(db), _no_exit():
-                    _before_commit(message, self._invoke(payload, db, message))
-        except Exception as error:  # noqa: BLE001 - `_end` raises what is not the message's fault
-            return self._end(inbox, message, error)
-        if known:
-            self._forget(message)
-        return settlements.ACK
+        message, known = HandlerMessage(delivered, is_async=False), _may_have_history(delivered)
+        with self._calling(message):
+            if known and (instead := self._begin(source, message)) is not None:
+                return instead
+            try:
+                with self._measured(message):
+                    payload = self._decode(message)
+                    with self._database.handling(source.inbox, message) as db:  # noqa: SIM117
+                        with requiring_await(db), _no_exit():
+                            _before_commit(message, self._invoke(payload, db, message))
+            except Exception as error:  # noqa: BLE001 - `_end` raises the service's own faults
+                outcome = self._end(source, message, error)
+            else:
+                outcome = settlements.ACK
+                if known:
+                    self._forget(message)
+        message.send_replies(outcome)
+        return outcome
 
-    async def call_async(self, inbox: Any, delivered: Message) -> Settlement:
+    async def call_async(self, source: CallSource, delivered: Message) -> Settlement:
         """Handle a message with a coroutine function."""
-        message, known = HandlerMessage(delivered), _may_have_history(delivered)
-        if known and (instead := await in_thread(self._begin, message)) is not None:
-            return instead
-        try:
-            with self._measured(message):
-                payload = self._decode(message)
-                async with self._database.handling_async(inbox, message) as db:
-                    with requiring_await(db), _no_exit(), _failing_if_cancelled():
-                        _before_commit(message, await self._invoke(payload, db, message))
-        except Exception as error:  # noqa: BLE001 - `_end` raises what is not the message's fault
-            return await in_thread(self._end, inbox, message, error)
-        if known:
-            await in_thread(self._forget, message)
-        return settlements.ACK
+        message, known = HandlerMessage(delivered, is_async=True), _may_have_history(delivered)
+        with self._calling(message):
+            if known and (instead := await in_thread(self._begin, source, message)) is not None:
+                return instead
+            try:
+                with self._measured(message):
+                    payload = self._decode(message)
+                    async with self._database.handling_async(source.inbox, message) as db:
+                        with requiring_await(db), _no_exit(), _failing_if_cancelled():
+                            _before_commit(message, await self._invoke(payload, db, message))
+            except Exception as error:  # noqa: BLE001 - `_end` raises the service's own faults
+                outcome = await in_thread(self._end, source, message, error)
+            else:
+                outcome = settlements.ACK
+                if known:
+                    await in_thread(self._forget, message)
+        await message.send_replies_async(outcome)
+        return outcome
 
     def key_of(self, key: Callable[[Any], Hashable], message: Message) -> Hashable:
         """The message's key. Without one, its call fails in the same way, and is counted."""
@@ -109,9 +147,14 @@ class Attempts(Settler):
     def timed_out(self, message: Message) -> Settlement:
         """Requeue the message of an overdue call. This runs in the event loop, which can't wait for
         the database, so only the next delivery can reject the message."""
-        self._on_error(TimeoutError(f"handler `{self._handler.name}` has timed out"))
-        self._metrics.count("failed_attempts", self._handler.queue)
+        if not message.settling.committed & message.bits:  # otherwise only its reply is late
+            self._on_error(TimeoutError(f"handler `{self._handler.name}` has timed out"))
+            self._metrics.count("failed_attempts", self._handler.queue)
         return settlements.release()
+
+    def paused(self, until: float) -> None:
+        """See `Settler.paused`."""
+        self._paused_until = until
 
     def _decode(self, message: HandlerMessage) -> Any:
         if len(message.payload) > self._handler.max_size:
@@ -124,7 +167,8 @@ class Attempts(Settler):
         message.reject("invalid-payload")
         raise _RollBack
 
-    def _invoke(self, payload: object, db: object, message: Message) -> Any:
+    def _invoke(self, payload: object, db: object, message: HandlerMessage) -> Any:
+        message.was_handled, self._database_failed = True, False
         handler = self._handler
         if handler.key is not None:
             hash(handler.key(payload))  # raises what `key_of` has hidden
@@ -133,10 +177,19 @@ class Attempts(Settler):
         return handler.function(payload, db)
 
     @contextmanager
-    def _measured(self, message: Message) -> Iterator[None]:
-        began = self.running[message] = clock.source.monotonic()
+    def _calling(self, message: Message) -> Iterator[None]:
+        self._calls.add(message)
         try:
             yield
+        finally:
+            self._calls.remove(message)
+
+    @contextmanager
+    def _measured(self, message: HandlerMessage) -> Iterator[None]:
+        began = self.running[message] = clock.source.monotonic()
+        try:
+            with _span(message) if tracing.API in sys.modules else nullcontext():
+                yield
         finally:
             self._metrics.add_duration(clock.source.monotonic() - began)
             del self.running[message]
@@ -144,56 +197,87 @@ class Attempts(Settler):
 
     # --- steps that block -----------------------------------------------------------------------
 
-    def _begin(self, message: Message) -> Settlement | None:
+    def _begin(self, source: CallSource, message: Message) -> Settlement | None:
         """Record the call, or return what to do instead of it."""
-        history, database = self._history(message), self._database
-        with _pausing_in_outages():
+        database = self._database
+        with self._pausing_in_outages():
             # A broker that has lost its data gets a whole backlog again, which needs no writes.
-            if not (message.redelivered or database.update_history(history.exists())):
+            if not (
+                message.redelivered or database.update_history(self._history(message).exists())
+            ):
                 return None
+            history = self._history(message, source.max_tries.recent())
             instead = database.update_history(history.begin(self._handler.timeout, self._isolation))
-        return None if instead is None else self._noted(message, instead)
+            return None if instead is None else self._unless_done(source, message, instead)
 
-    def _end(self, inbox: object, message: HandlerMessage, error: Exception) -> Settlement:
+    def _end(self, source: CallSource, message: HandlerMessage, error: Exception) -> Settlement:
         """Record a call that has raised `error`, and return what to do."""
         if message.settling.timed_out & message.bits:
             raise error
-        failure = HandlerFailure.MESSAGE if message.wish else _diagnose(inbox, error, message)
+        failure = (
+            HandlerFailure.MESSAGE if message.wish else _diagnose(source.inbox, error, message)
+        )
         if failure is HandlerFailure.ALREADY_DONE:
             self._forget(message)
             raise error
-        history = self._history(message)
-        if failure is not HandlerFailure.MESSAGE:
-            if _may_have_history(message):
-                with suppress(InboxError):  # the next call that ends corrects the count
-                    self._database.update_history(history.end(settlements.release()))
-            if failure is HandlerFailure.OUTAGE:
-                raise Requeue(str(error).partition("\n")[0]) from error
+        if failure is HandlerFailure.CONFLICT and (retry := self._conflicts.retry(message)):
+            self._end_uncounted(message)
+            return retry
+        if failure is HandlerFailure.OUTAGE:
+            self._database_failed |= _is_of_database(error, message)
+            self._end_uncounted(message)
+            raise Requeue(str(error).partition("\n")[0]) from error
+        if failure is HandlerFailure.RECEIVER:
+            self._end_uncounted(message)
             raise error
         if not isinstance(error, _RollBack):
             self._on_error(error)
             _log.warning("a handler failed", **self._names(message), exc_info=error)
-        if (wish := message.wish or settlements.nack()).action is Disposition.NACK:
+        wish, max_tries = message.wish or settlements.nack(), None
+        if wish.action is Disposition.NACK:
             self._metrics.count("failed_attempts", self._handler.queue)
-        with _pausing_in_outages():
-            return self._noted(message, self._database.update_history(history.end(wish)))
+            max_tries = source.max_tries.now()
+        with self._pausing_in_outages():
+            outcome = self._database.update_history(self._history(message, max_tries).end(wish))
+            return self._unless_done(source, message, outcome)
+
+    def _end_uncounted(self, message: Message) -> None:
+        if _may_have_history(message):
+            with suppress(InboxError):  # the next call that ends corrects the count
+                self._database.update_history(self._history(message).end(settlements.release()))
 
     def _forget(self, message: Message) -> None:
         with suppress(InboxError):  # the row is pruned later
             self._database.update_history(self._history(message).forget())
 
-    def _history(self, message: Message) -> MessageHistory:
-        return MessageHistory(self._handler.queue, message)
+    def _history(self, message: Message, max_tries: int | None = None) -> MessageHistory:
+        return MessageHistory(self._handler.queue, message, max_tries)
 
-    def _noted(self, message: Message, settlement: Settlement) -> Settlement:
-        if settlement is FURTHER_COPY:
-            _log.warning(
-                "a copy of a rejected message is a dead letter too", **self._names(message)
-            )
-        elif settlement.action is Disposition.REJECT:
-            reason = self._metrics.count_rejection(self._handler.queue, settlement.reason)
-            _log.error("a message is rejected", **self._names(message), reason=reason)
-        return settlement
+    def _unless_done(self, source: CallSource, message: Message, outcome: Settlement) -> Settlement:
+        """Check, count and log a rejection. A commit may have happened although its answer was
+        lost, or came after the timeout."""
+        if outcome.action is not Disposition.REJECT:
+            return outcome
+        if source.inbox.has_done(message):
+            self._forget(message)
+            return settlements.ACK
+        names = self._names(message)
+        if outcome is FURTHER_COPY:
+            _log.warning("a copy of a rejected message is a dead letter too", **names)
+        else:
+            reason = self._metrics.count_rejection(self._handler.queue, outcome.reason)
+            _log.error("a message is rejected", **names, reason=reason)
+        return outcome
+
+    @contextmanager
+    def _pausing_in_outages(self) -> Iterator[None]:
+        try:
+            yield
+        except InboxError as error:
+            if is_unavailable(error):
+                self._database_failed = True
+                raise Requeue(str(error)) from error
+            raise
 
     def _names(self, message: Message) -> dict[str, Any]:
         names = handling.names_of(message)
@@ -231,14 +315,25 @@ def _failing_if_cancelled() -> Iterator[None]:
         raise RuntimeError("the handler awaited something that was cancelled") from error
 
 
-@contextmanager
-def _pausing_in_outages() -> Iterator[None]:
-    try:
-        yield
-    except InboxError as error:
-        if is_unavailable(error):
-            raise Requeue(str(error)) from error
-        raise
+def _span(message: HandlerMessage) -> AbstractContextManager[None]:
+    error_type = partial(_error_type, message)
+    return tracing.processing(message.queue, message.id, message.headers, error_type)
+
+
+def _error_type(message: HandlerMessage, error: BaseException) -> str | None:
+    if isinstance(error, _RollBack) and message.wish is not None:
+        names = {Disposition.NACK: "nack", Disposition.REJECT: message.wish.reason}
+        return names.get(message.wish.action)
+    if isinstance(error, AlreadyDone):
+        return None
+    return f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
+
+
+def _is_of_database(outage: Exception, message: HandlerMessage) -> bool:
+    """Whether it is the database that is out, and not the Outbox's capacity or another system."""
+    if isinstance(outage, ExceptionGroup):
+        return any(_is_of_database(each, message) for each in outage.exceptions)
+    return not (message.was_handled and isinstance(outage, Requeue | OutboxFull | CertificateError))
 
 
 def _diagnose(inbox: object, error: Exception, message: Message) -> HandlerFailure:

@@ -3,24 +3,47 @@
 A settlement waits for the rollback and for the service's own count of attempts. The broker must
 count none: a dead letter that it makes has no receipt, so its sender would send the message again
 forever.
+
+A reply waits for the commit, or for the handler's own rejection to be stored. Otherwise it could
+tell the requester of an effect that is then rolled back.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client import tracing
+from ciphermq.client.receiving.handling import names_of
 from ciphermq.client.receiving.messages import Message
-from ciphermq.client.receiving.settlements import Settlement
+from ciphermq.client.receiving.settlements import Disposition, Settlement
+from ciphermq.client.sending.outgoing import as_bytes, as_headers
+from ciphermq.errors import CipherMQError, UsageError
+from ciphermq.protocol.body import encode_properties
+from ciphermq.service.encoding import encode
+
+_log = get_logger("client")
 
 
 class HandlerMessage(Message):
     """A message as its handler sees it."""
 
-    __slots__ = ("wish",)
+    __slots__ = ("_is_async", "_replies", "_sends_at_once", "was_handled", "wish")
 
-    def __init__(self, message: Message) -> None:
+    def __init__(self, message: Message, *, is_async: bool) -> None:
         opened = message._messages  # noqa: SLF001
         super().__init__(message.index, opened, message.origin, message.settling)
         self.wish: Settlement | None = None
         """The handler's first nack, release or reject."""
+        self.was_handled = False
+        """Whether its transaction has begun, and so the handler has run."""
+        self._is_async = is_async
+        self._replies: list[Callable[[], Any]] = []
+        self._sends_at_once = False
+        """The replies were let go, and a task that the handler has started may add another."""
 
     @property
     def settled(self) -> bool:
@@ -29,3 +52,55 @@ class HandlerMessage(Message):
     def _settle(self, settlement: Settlement) -> None:
         if not self.settled:
             self.wish = settlement
+
+    def reply(
+        self,
+        payload: object,
+        *,
+        headers: Mapping[str, str] | None = None,
+        content_type: str | None = None,
+    ) -> Any:
+        """Hold a reply. Its mistakes are raised now, while they can still roll the call back."""
+        if not self.wants_reply:
+            raise UsageError(f"{self!r} is not a request: its sender waits for no reply")
+        data, media_type = encode(payload)
+        content_type = media_type if content_type is None else content_type
+        headers = as_headers(tracing.traced(as_headers(headers)))
+        encode_properties(content_type, headers)
+        send = partial(super().reply, as_bytes(data), headers=headers, content_type=content_type)
+        if self._sends_at_once:
+            return send()
+        self._replies.append(send)
+        return _Held() if self._is_async else None
+
+    def send_replies(self, outcome: Settlement) -> None:
+        """Send the held replies, if they are true after this `outcome` of the call."""
+        for send in self._due(outcome):
+            with self._logging_errors():
+                send()
+
+    async def send_replies_async(self, outcome: Settlement) -> None:
+        """Do what `send_replies` does, for an async handler."""
+        for send in self._due(outcome):
+            with self._logging_errors():
+                await send()
+
+    def _due(self, outcome: Settlement) -> list[Callable[[], Any]]:
+        is_rejected = outcome is self.wish and outcome.action is Disposition.REJECT
+        self._sends_at_once = is_rejected or bool(self.settling.committed & self.bits)
+        return self._replies if self._sends_at_once else []
+
+    @contextmanager
+    def _logging_errors(self) -> Iterator[None]:
+        """The outcome stands, and a retry of the message would not call the handler again."""
+        try:
+            yield
+        except CipherMQError as error:
+            _log.warning("a reply is lost", **names_of(self), code=error.code, reason=str(error))
+
+
+class _Held:
+    """What an async handler may await in place of a reply's confirm."""
+
+    def __await__(self) -> Generator[None, None, None]:
+        yield from ()

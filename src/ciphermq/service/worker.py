@@ -16,10 +16,11 @@ from ciphermq.errors import AccessRefused, Refused, Unfinished
 from ciphermq.service import topology
 from ciphermq.service.borrowed_loop import BorrowedLoop
 from ciphermq.service.database import ServiceDatabase
-from ciphermq.service.handler_calls import Attempts
+from ciphermq.service.handler_calls import Attempts, CallSource
 from ciphermq.service.handlers import SERVICE_MAX_SIZE, HandlerDefinition, is_async
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.outages import retrying
+from ciphermq.service.queue_limit import QueueLimit
 
 SERVICE_PREFETCH: Final = 16  # limit
 """A service's prefetch for each concurrent call. With more, replicas would share less evenly."""
@@ -60,10 +61,19 @@ class QueueWorker:
 
     @property
     def ready(self) -> bool:
-        """Whether it consumes, or stands by for an exclusive queue."""
-        if (receiver := self._receiver) is None or receiver.closed:
-            return False
-        return receiver.source.consuming or receiver.source.feed.standby
+        """Whether `why_not_ready` has no reason."""
+        return self.why_not_ready() is None
+
+    def why_not_ready(self) -> str | None:
+        """None if it consumes, or stands by for an exclusive queue, and can use its database."""
+        receiver, queue = self._receiver, self.handler.queue
+        if receiver is None or receiver.closed:
+            return f"the service doesn't consume from {queue}"
+        if self._attempts.waits_for_database:
+            return f"the handler of {queue} is paused for its database"
+        if not (receiver.source.consuming or receiver.source.feed.standby):
+            return f"the service doesn't consume from {queue}"
+        return None
 
     def check_not_hung(self) -> None:
         """Raise `Unfinished` if only a new process can help: a thread can't be cancelled."""
@@ -112,21 +122,23 @@ class QueueWorker:
         self._receiving, loop = True, BorrowedLoop()
         try:
             if not is_async(self.handler.function):
-                await in_daemon_thread(partial(self._receive_blocking, sync.Client(loop, client)))
+                await in_daemon_thread(partial(self._receive_blocking, client, loop))
                 return
             with self._database.inbox() as inbox:
-                await self._run_receiver(client, inbox, self._attempts.call_async)
+                await self._run_receiver(client, loop, inbox, self._attempts.call_async)
         finally:
             self._receiving, loop.returned = False, True
 
-    def _receive_blocking(self, client: sync.Client) -> None:
+    def _receive_blocking(self, client: Client, loop: BorrowedLoop) -> None:
         try:
             with self._database.inbox() as inbox:
-                self._run_receiver(client, inbox, self._attempts.call)
+                self._run_receiver(sync.Client(loop, client), loop, inbox, self._attempts.call)
         finally:
             django_connections.close_all()  # this thread ends
 
-    def _run_receiver(self, client: Client | sync.Client, inbox: Any, call: Any) -> Any:
+    def _run_receiver(
+        self, client: Client | sync.Client, loop: BorrowedLoop, inbox: Any, call: Any
+    ) -> Any:
         """Returns what the receiver's `run` does: for an async client, a coroutine."""
         handler, prefetch = self.handler, SERVICE_PREFETCH * self.concurrency
         # The receiver refuses without a receipt, so it lets through all that an Outbox can send.
@@ -146,8 +158,9 @@ class QueueWorker:
         if self._stopping:
             receiver.stop()
         key = None if handler.key is None else partial(self._attempts.key_of, handler.key)
+        source = CallSource(inbox, QueueLimit(receiver.source.counts, loop))
         return receiver._run(  # noqa: SLF001
-            partial(call, inbox), self._attempts, self.concurrency, key, handler.timeout
+            partial(call, source), self._attempts, self.concurrency, key, handler.timeout
         )
 
     def _count_gap(self, gap: MessageGap) -> None:

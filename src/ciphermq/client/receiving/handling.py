@@ -16,6 +16,7 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, SupportsIndex
 
 from ciphermq._common import arguments
+from ciphermq.client.database import failures
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.remote_inbox import RemoteInbox
 from ciphermq.errors import AlreadyDone, InboxError, ReceiverFault, Requeue, UsageError
@@ -127,6 +128,8 @@ class HandlerFailure(enum.IntEnum):
     """No message can be handled now."""
     RECEIVER = enum.auto()
     """The receiver can't go on, for example because its Inbox has failed."""
+    CONFLICT = enum.auto()
+    """The database asks for the transaction to be repeated."""
     MESSAGE = enum.auto()
 
 
@@ -145,6 +148,8 @@ def failure_of(error: BaseException, *, database_is_up: bool = False) -> Handler
 
 def ask_database(inbox: RemoteInbox, error: BaseException, message: Message) -> HandlerFailure:
     """What a handler's error means, in view of the Inbox's database. This blocks."""
+    if any(failures.sqlstate(each) in failures.CONFLICTS for each in failures.causes(error)):
+        return HandlerFailure.CONFLICT
     if inbox.is_outage(error, message.id):
         return HandlerFailure.OUTAGE
     return failure_of(error, database_is_up=True)

@@ -30,9 +30,9 @@ from ciphermq.client.receiving import handling
 from ciphermq.client.receiving.acks import BatchAcks, DeliveryHolder
 from ciphermq.client.receiving.handling import HandlerFailure, KeyFunction
 from ciphermq.client.receiving.key_queues import KeyedMessage, KeyQueues
-from ciphermq.client.receiving.messages import Message, redelivery_of
+from ciphermq.client.receiving.messages import Message, identity_of, redelivery_of
 from ciphermq.client.receiving.receive_loop import RETRY_INTERVAL, ReceiveLoop
-from ciphermq.client.receiving.scheduler import HandlerCall, HandlerScheduler, identity_of
+from ciphermq.client.receiving.scheduler import HandlerCall, HandlerScheduler
 from ciphermq.client.receiving.settler import Settler
 from ciphermq.errors import UsageError
 from ciphermq.protocol.bitmap import Bitmap
@@ -100,6 +100,7 @@ class KeyedScheduler(HandlerScheduler):
         self._newest: DeliveryHolder | None = None
         """The last delivery taken from the buffer. A consumer's deliveries are lost together."""
         self._confirmations: list[asyncio.Task[None]] = []
+        self._asking: asyncio.Task[None] | None = None
         self._confirmed: list[Hashable] = []
         """Keys whose reject the broker has stored. Only the client's event loop uses this."""
         self._worker_waits = False
@@ -196,6 +197,7 @@ class KeyedScheduler(HandlerScheduler):
             failures = self._failures[identity] = self._failures.pop(identity, 0) + 1
             if len(self._failures) > self._queues.count + self._concurrency + _COUNTED_MESSAGES:
                 self._failures.popitem(last=False)
+            self._call_soon(self._ask_max_tries)
             verdict = self._policy(running.message).after(failures, delay)
             delay = verdict.delay if isinstance(verdict, Retry) else 0
         if running.position < self._requeued_before and self._rejection(running.message) is None:
@@ -208,7 +210,7 @@ class KeyedScheduler(HandlerScheduler):
         return True
 
     def _policy(self, message: Message) -> RetryPolicy:
-        return RetryPolicy(message.queue, message.origin.max_tries)
+        return RetryPolicy(message.queue, self._source.counts.max_tries or message.origin.max_tries)
 
     def _rejection(self, message: Message) -> Reject | None:
         """What ends a message that has no attempt left."""
@@ -303,6 +305,14 @@ class KeyedScheduler(HandlerScheduler):
         super().close()
         for task in self._confirmations:
             task.cancel()
+        if self._asking is not None:
+            self._asking.cancel()
+
+    def _ask_max_tries(self) -> None:
+        """Learn during a back-off whether an operator has changed the queue's limit."""
+        if self._timer is not None and (self._asking is None or self._asking.done()):
+            asking = self._source.counts.ask_max_tries()
+            self._asking = self._source.loop.create_task(asking, name="ciphermq max_tries")
 
     def _await_reject(self, key: Hashable) -> None:
         async def wait() -> None:

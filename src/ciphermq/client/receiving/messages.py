@@ -6,7 +6,7 @@ batch and a number; a payload is copied out when it is read.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from itertools import repeat
 from pathlib import Path
@@ -169,7 +169,7 @@ class Message:
 
     def reply(
         self,
-        payload: Payload,
+        payload: Payload | Any,
         *,
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
@@ -177,6 +177,10 @@ class Message:
         """Answer a request. The reply is sealed for the request's sender only.
 
         Await the result, except in `ciphermq.sync`. Settle the request like any other message.
+
+        In a handler of a `Service`, `payload` is any value that `Service.send` takes. The reply is
+        held until the commit, or until the handler's own `reject` is stored, and is dropped after a
+        failure. The result is None, and an error in sending the reply is only logged.
 
         Args:
             payload: Bytes, another buffer, or text, which is sent as UTF-8.
@@ -280,6 +284,13 @@ class Message:
 
     def __repr__(self) -> str:
         return f"<Message {self.id} from {self.sender or 'an unknown sender'}>"
+
+
+def identity_of(message: Message) -> Hashable:
+    """What all deliveries of a message have in common."""
+    origin = message.origin
+    # Senders choose ids. With the id alone, one message could be acked for another.
+    return origin.sender, origin.batch_id, origin.digest, message.index
 
 
 def redelivery_of(message: Message) -> Message:

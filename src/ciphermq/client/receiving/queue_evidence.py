@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final, NamedTuple
 
+from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.receiving.deliveries import ConsumerDeliveries
@@ -50,6 +51,8 @@ class QueueEvidence:
         """Whether the broker counts switches, so that no other consumer goes unnoticed."""
         self.exact = False
         """Whether the broker's counts of waiting messages are exact."""
+        self.max_tries: int | None = None
+        """The answer to `ask_max_tries`, unless a consumer has started since."""
         self._most = 0
         """The most switches that are explained."""
         self._had_others = False
@@ -59,6 +62,7 @@ class QueueEvidence:
         """The receiver has a new consumer, which has started."""
         first, self._consumer = self._consumer is None, consumer
         switches, former = consumer.switches, self._most
+        self.max_tries = None
         self.skew_ms = consumer.connection.skew_ms
         self.sees_others = switches is not None
         self.exact = consumer.connection.hello.guarantees.get("counts", False)
@@ -80,6 +84,14 @@ class QueueEvidence:
     def _live_consumer(self) -> ConsumerDeliveries | None:
         consumer = self._consumer
         return consumer if consumer is not None and consumer.connection.alive else None
+
+    async def ask_max_tries(self) -> None:
+        """Bring `max_tries` up to date, if the broker answers."""
+        if (consumer := self._live_consumer()) is not None:
+            row = await _queue_row(consumer.connection, self.queue)
+            # A row leaves out the properties that have their defaults.
+            if row and consumer.max_tries is not None:
+                self.max_tries = max(_number(row, "max_tries"), 0) or limits.MAX_TRIES
 
     async def look(self) -> QueueLook | None:
         """Ask the broker; None without a connection. A refusal says that nothing is known."""

@@ -46,13 +46,6 @@ _TIMER_MARGIN: Final = 0.25
 """Seconds by which the timer may be late before the event loop counts as blocked."""
 
 
-def identity_of(message: Message) -> Hashable:
-    """What all deliveries of a message have in common."""
-    origin = message.origin
-    # Senders choose ids. With the id alone, one message could be acked for another.
-    return origin.sender, origin.batch_id, origin.digest, message.index
-
-
 class HandlerCall:
     """One call of a handler. It keeps its slot until the handler returns, however late."""
 
@@ -222,6 +215,7 @@ class HandlerScheduler:
         if now >= self._paused_until:  # otherwise this handler began before the pause
             pause = self._backoff.next()
             self._paused_until = now + pause
+            self._settler.paused(self._paused_until)
             _log.warning("handlers can't work now", reason=str(error), pause=round(pause, 1))
         self._call_soon(self._check)
 

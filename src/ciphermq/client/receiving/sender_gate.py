@@ -62,7 +62,10 @@ class SenderGate:
                 return True
         if self._unavailable.intersection(groups):
             return False
-        raise SenderNotAllowed(f"{sender!r} is not among this receiver's senders")
+        raise SenderNotAllowed(
+            f"{sender!r} is not among this receiver's senders: add it to `senders` (--from), and "
+            "redrive the dead letter"
+        )
 
     async def _fetch_members(self, group: str) -> frozenset[str]:
         try:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving import handling, settlements
+from ciphermq.client.receiving.conflicts import ConflictRetries
 from ciphermq.client.receiving.handling import HandlerFailure
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.settlements import Settlement
@@ -17,6 +18,9 @@ _log = get_logger("client")
 
 class Settler:
     """Leaves the counting of attempts to whoever holds the message. No method may block."""
+
+    def __init__(self) -> None:
+        self._conflicts = ConflictRetries()
 
     def returned(self, message: Message, result: object) -> Settlement:
         """The handler has returned. Raises `UsageError` if `result` is work that has not run."""
@@ -37,6 +41,8 @@ class Settler:
             raise error
         if failure is HandlerFailure.OUTAGE:
             return None
+        if failure is HandlerFailure.CONFLICT and (retry := self._conflicts.retry(message)):
+            return retry
         _log.warning("a handler failed", **handling.names_of(message), exc_info=error)
         return settlements.nack()
 
@@ -44,3 +50,6 @@ class Settler:
         """The call has outlasted its timeout, and may still be running. This is called in the
         client's event loop, and returns a nack or a release."""
         return settlements.nack()
+
+    def paused(self, until: float) -> None:
+        """All handlers pause until this time of the monotonic clock."""
