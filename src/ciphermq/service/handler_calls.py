@@ -36,6 +36,7 @@ from ciphermq.errors import (
 )
 from ciphermq.service.attempt_counts import FURTHER_COPY, CrashIsolation, MessageHistory
 from ciphermq.service.database import ServiceDatabase, is_unavailable
+from ciphermq.service.decoding import describe_invalid
 from ciphermq.service.handler_message import HandlerMessage
 from ciphermq.service.handlers import HandlerDefinition
 from ciphermq.service.metrics import ServiceMetrics
@@ -164,6 +165,8 @@ class Attempts(Settler):
             return self._handler.decode(message)
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
             self._on_error(error)
+            # No traceback: the error's cause may quote the payload.
+            _log.warning("a payload is invalid", **self._names(message), **describe_invalid(error))
         message.reject("invalid-payload")
         raise _RollBack
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import enum
 import inspect
+import sys
 from collections.abc import Callable, Hashable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, SupportsIndex
@@ -42,9 +43,11 @@ def _check_takes_message(argument: str, given: object) -> None:
         raise UsageError(
             f"{argument} must be a function that takes a message, not a {type(given).__name__}"
         )
+    # An annotation may name what only type checkers import. 3 is `annotationlib.Format.FORWARDREF`.
+    options: dict[str, Any] = {"annotation_format": 3} if sys.version_info >= (3, 14) else {}
     try:
         # A decorator may supply further arguments of the function that it wraps.
-        inspect.signature(given, follow_wrapped=False).bind(None)
+        inspect.signature(given, follow_wrapped=False, **options).bind(None)
     except TypeError as error:
         raise UsageError(f"{argument} can't be called with a message alone: {error}") from None
     except ValueError:
