@@ -71,7 +71,9 @@ class QueueWorker:
             return f"the service doesn't consume from {queue}"
         if self._attempts.waits_for_database:
             return f"the handler of {queue} is paused for its database"
-        if not (receiver.source.consuming or receiver.source.feed.standby):
+        # A backup of a service that was ready must show what a restore loses.
+        watches = receiver._gaps.reviewed  # noqa: SLF001
+        if not (watches and (receiver.source.consuming or receiver.source.feed.standby)):
             return f"the service doesn't consume from {queue}"
         return None
 

@@ -100,10 +100,15 @@ class _Due(NamedTuple):
     at: float
     seq: int
     bits: Bitmap
+    batch_id: bytes
 
 
 class PendingMessages:
-    """An Inbox's pending messages. `seq` is the number of a batch's row there."""
+    """An Inbox's pending messages.
+
+    `seq` is the number of a batch's row there. After a restore under a running receiver, another
+    batch may get that number, so one that was kept in memory counts only with the batch's id.
+    """
 
     def __init__(
         self,
@@ -176,21 +181,25 @@ class PendingMessages:
             with self._store.transaction():
                 for statement in _REKEY_REJECTED:
                     self._store.run(statement)
-        for seq, queue, count, opened, origin in self._store.ask(
+        for seq, queue, count, opened, encoded in self._store.ask(
             "SELECT seq, queue, count, open, origin FROM ciphermq_inbox_pending ORDER BY seq"
         ):
             # 2.0.0b2 has stored a retry queue's copy separately. The other may be done by now.
+            origin = _decode_origin(encoded)
             with suppress(DuplicateConflict):
-                if stale := done(_decode_origin(origin)) & bitmap.decode(opened, count):
+                if stale := done(origin) & bitmap.decode(opened, count):
                     with self._store.transaction():
                         self.finish(seq, count, stale)
-            self._due[queue].append(_Due(0.0, seq, bitmap.decode(opened, count)))
+            self._due[queue].append(_Due(0.0, seq, bitmap.decode(opened, count), origin.batch_id))
 
-    def has_pending(self, seq: int | None = None) -> bool:
-        """Whether a stored message, of the batch `seq` or of any, is neither done nor rejected."""
-        if seq is None:
-            return bool(self._store.ask("SELECT 1 FROM ciphermq_inbox_pending LIMIT 1"))
-        return bool(self._store.ask("SELECT 1 FROM ciphermq_inbox_pending WHERE seq = ?", (seq,)))
+    def has_pending(self) -> bool:
+        """Whether any stored message is neither done nor rejected."""
+        return bool(self._store.ask("SELECT 1 FROM ciphermq_inbox_pending LIMIT 1"))
+
+    def holds(self, seq: int, origin: DeliveryInfo) -> bool:
+        """Whether the row `seq` has pending messages of this batch."""
+        rows = self._store.ask("SELECT origin FROM ciphermq_inbox_pending WHERE seq = ?", (seq,))
+        return bool(rows) and _decode_origin(rows[0][0]).batch_id == origin.batch_id
 
     # --- delivering -------------------------------------------------------------------------
 
@@ -213,7 +222,7 @@ class PendingMessages:
             opened, tries, encoded, plaintext = rows[0]
             origin = _decode_origin(encoded)
             bits = due.bits & bitmap.decode(opened, origin.count)
-            if bits:
+            if bits and origin.batch_id == due.batch_id:
                 most = max(bitmap.by_level(_levels(tries, origin.count), bits))
                 origin = msgspec.structs.replace(origin, redelivered=True, redeliveries=most)
                 settling = BatchAcks(
@@ -226,9 +235,10 @@ class PendingMessages:
         """The time on the clock for delays."""
         return self._passing()
 
-    def deliver_at(self, at: float, seq: int, queue: str, bits: Bitmap) -> None:
+    def deliver_at(self, at: float, seq: int, origin: DeliveryInfo, bits: Bitmap) -> None:
         """Deliver these messages at `at`: no receiver holds them any more."""
-        heapq.heappush(self._due[queue], _Due(at, seq, bits))
+        queue = origin.queue
+        heapq.heappush(self._due[queue], _Due(at, seq, bits, origin.batch_id))
         for wake in self._wakers[queue]:
             wake()
 
@@ -251,6 +261,8 @@ class PendingMessages:
         """
         rejected = 0
         with self._store.transaction():
+            if not self.holds(seq, origin):
+                return 0
             levels = self._tries(seq, origin.count)
             bitmap.raise_levels(levels, bits)
             tries = {level: bitmap.encode(those, origin.count) for level, those in levels.items()}
@@ -263,7 +275,7 @@ class PendingMessages:
                 self.reject(seq, origin, those, verdict.reason, f"requeued {level} times")
                 rejected |= those
             else:
-                self.deliver_at(self._passing() + verdict.delay, seq, origin.queue, those)
+                self.deliver_at(self._passing() + verdict.delay, seq, origin, those)
         return rejected
 
     def reject(
@@ -272,11 +284,11 @@ class PendingMessages:
         """Never deliver these messages again, but retain them for the operator."""
         now_ms = int(self._clock() * 1000)
         with self._store.transaction():
+            if not self.holds(seq, origin):  # another delivery has completed the batch
+                return
             rows = self._store.ask(
                 "SELECT plaintext FROM ciphermq_inbox_pending WHERE seq = ?", (seq,)
             )
-            if not rows:  # another delivery has completed the batch
-                return
             messages = body.decode(rows[0][0])
             for index in bitmap.indices(bits):
                 self._store.run(
@@ -347,7 +359,7 @@ class PendingDelivery:
     @property
     def is_stored(self) -> bool:
         """Whether the Inbox still has messages of this batch, so that no prune has forgotten it."""
-        return self._kept.has_pending(self._seq)
+        return self._kept.holds(self._seq, self._origin)
 
     def ack(self, bits: Bitmap) -> None:
         """Does nothing: the Inbox has already committed them as done."""
@@ -366,8 +378,8 @@ class PendingDelivery:
             self._flusher.receipt(self._origin, rejected, rejected=True)
         else:
             at = self._kept.now() + delay if delay else 0.0
-            self._kept.deliver_at(at, self._seq, self._origin.queue, bits)
+            self._kept.deliver_at(at, self._seq, self._origin, bits)
 
     def release(self, bits: Bitmap) -> None:
         """Leave these messages to the next receiver."""
-        self._kept.deliver_at(0.0, self._seq, self._origin.queue, bits)
+        self._kept.deliver_at(0.0, self._seq, self._origin, bits)

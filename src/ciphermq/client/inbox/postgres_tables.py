@@ -19,6 +19,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Final, TypeVar
 
+from ciphermq._common import chance
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.database.schema import TableSet
 from ciphermq.client.receiving import seen_numbers
@@ -81,8 +82,8 @@ _Key = tuple[bytes, str, str]
 _PLACE: Final = "the inbox"
 _MARK: Final = """
     WITH sighted AS (
-        INSERT INTO ciphermq_inbox_sighting (queue, sighting)
-        SELECT unnest($8::text[]), unnest($9::bytea[])
+        INSERT INTO ciphermq_inbox_sighting (queue, sighting, seq) OVERRIDING SYSTEM VALUE
+        SELECT unnest($8::text[]), unnest($9::bytea[]), unnest($10::bigint[])
     )
     INSERT INTO ciphermq_inbox_done
     SELECT batch_id, sender, queue, generate_series(low, high - 1), digest,
@@ -94,7 +95,10 @@ _MARK: Final = """
     ON CONFLICT DO NOTHING
     RETURNING batch_id, sender, queue, place, (SELECT before_ms FROM ciphermq_inbox_forgotten)
 """
-"""Planning costs more than the inserts. So `mark` sorts and groups, and nothing here is a join."""
+"""Planning costs more than the inserts. So `mark` sorts and groups, and nothing here is a join.
+
+A sighting's `seq` is random, and above those that older releases take from the column's sequence.
+Logical replication leaves a sequence behind, which would then give numbers that rows still have."""
 _FIND: Final = """
     SELECT w.n, d.queue, d.digest, d.places, (SELECT max(before_ms) FROM ciphermq_inbox_forgotten)
     FROM unnest($1::bytea[], $2::text[]) WITH ORDINALITY AS w (batch_id, sender, n)
@@ -206,6 +210,7 @@ def mark(
         now_ms,
         [each.queue for each in sightings],
         [seen_numbers.encode(each) for each in sightings],
+        [1 << 62 | chance.ids.getrandbits(62) for _ in sightings],
     )
     marked: defaultdict[_Key, Bitmap] = defaultdict(int)
     for row in rows:
@@ -251,8 +256,7 @@ def review(
         queue,
     )
     rows = yield Sql(
-        "WITH folded AS (DELETE FROM ciphermq_inbox_sighting WHERE queue = $1::text"
-        " RETURNING seq, sighting) SELECT sighting FROM folded ORDER BY seq",
+        "DELETE FROM ciphermq_inbox_sighting WHERE queue = $1::text RETURNING sighting",
         queue,
     )
     streams = seen_numbers.restored(stored, [row[0] for row in rows], sightings)

@@ -1,6 +1,6 @@
 """The tables in which an Inbox in SQLite keeps the numbers that its receivers have settled.
 
-They are made when the first numbered message is, and are no new version of the Inbox's tables: a
+They are made when there is something to store, and are no new version of the Inbox's tables: a
 released program can still open the file.
 """
 
@@ -52,7 +52,9 @@ def review(
     """See `InboxBase.review`."""
     made = "SELECT 1 FROM sqlite_master WHERE name = 'ciphermq_inbox_streams'"
     if not sightings and not store.ask(made):
-        return change(SeenStreams())
+        result = change(streams := SeenStreams())
+        if not streams.since_ms:
+            return result
     with store.transaction():
         _create(store)
         found = store.ask("SELECT streams FROM ciphermq_inbox_streams WHERE queue = ?", (queue,))

@@ -149,7 +149,9 @@ class GapWatch:
         if ids.group_owner(self._queue) and not (self._strict or isinstance(inbox, RemoteInbox)):
             self._off = True  # other members take messages, also while this one is not running
         self._wake = wake
-        self._reviewed = False
+        self.reviewed = False
+        """Whether a check has read, and if needed begun, the stored state of the streams."""
+        self._began_ms = clock.now_ms()
         self._stored_switches: int | None = None
         self._reader = 0
         self._streams = SeenStreams()
@@ -164,8 +166,9 @@ class GapWatch:
         self._checked_at = 0.0
         self._look_at = clock.source.monotonic() + _LOOK_AGAIN
         if inbox is not None and not self._off:
-            # An earlier receiver may have left missing numbers.
-            self._due = clock.source.monotonic() + GAP_CHECK
+            # An earlier receiver may have left missing numbers. One with the whole stream checks
+            # at once, which stores its start.
+            self._due = clock.source.monotonic() + (0 if self._strict else GAP_CHECK)
 
     # --- numbers ------------------------------------------------------------------------------
 
@@ -301,7 +304,7 @@ class GapWatch:
             yield from self._review(SeenStreams.missing)
             return True
         missing = yield from self._review(self._missing)
-        self._reviewed = True
+        self.reviewed = True
         self._forget_arrived(missing)
         if not missing:
             self._pause = GAP_CHECK
@@ -323,7 +326,11 @@ class GapWatch:
         return True
 
     def _missing(self, streams: SeenStreams) -> Missing:
-        if streams.contested and not self._reviewed:
+        if self._strict and self._inbox is not None:
+            # Not only with the first message: after a restore of a backup from before that, the
+            # lost messages would pass for an earlier consumer's.
+            streams.since_ms = streams.since_ms or self._began_ms
+        if streams.contested and not self.reviewed:
             # Those whom an earlier receiver has noticed will have gone on while it was away.
             self._restarts(streams)
         if not self._strict and not isinstance(self._inbox, RemoteInbox | None):
@@ -337,7 +344,7 @@ class GapWatch:
             streams.switches = None  # these workers cause switches themselves
             return
         left = streams.switches
-        if not self._reviewed and left is not None and counts.switches_before > left:
+        if not self.reviewed and left is not None and counts.switches_before > left:
             # They may also have gone to a receiver of this Inbox that was killed at once.
             streams.restart(clock.now_ms(), certain=False)
         streams.switches = counts.switches

@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 from itertools import islice
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -108,7 +109,7 @@ class SeenStreams(msgspec.Struct, array_like=True):
     """The streams of one queue, as one receiver or all receivers of one Inbox have seen them."""
 
     since_ms: int = 0
-    """What was sealed later can only have come to these receivers; 0: they have seen nothing."""
+    """What was sealed later can only have come to these receivers; 0: not known yet."""
     backlog: bool = False
     """Whether that also holds for what waited in the queue then."""
     contested: bool = False
@@ -205,5 +206,5 @@ _decode_sighting: Final = msgspec.msgpack.Decoder(Sighting).decode
 def restored(stored: bytes | None, rows: Iterable[bytes], more: Iterable[Sighting]) -> SeenStreams:
     """A queue's streams as an Inbox has stored them, with its `rows` of sightings and `more`."""
     streams = _decode_streams(stored) if stored else SeenStreams()
-    streams.fold([*map(_decode_sighting, rows), *more])
+    streams.fold([*sorted(map(_decode_sighting, rows), key=attrgetter("at_ms")), *more])
     return streams
