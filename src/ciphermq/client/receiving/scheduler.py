@@ -316,7 +316,8 @@ def _settle(call: HandlerCall, settlement: Settlement) -> None:
     settling, bits = call.message.settling, call.message.bits
     settlement.apply(settling, bits)
     if call.redeliveries:
-        _settle_redeliveries(call, done=not settling.nacked & bits)
+        is_ack = settlement.action is Disposition.ACK
+        _settle_redeliveries(call, done=is_ack and not settling.nacked & bits)
 
 
 def _settle_redeliveries(call: HandlerCall, *, done: bool) -> None:
