@@ -12,6 +12,7 @@ import pytest
 
 from ciphermq import Client, Inbox, Message, Outbox, Receipts, Requeue
 from ciphermq._common import limits
+from ciphermq.client.receiving.acks import AckFlusher
 from ciphermq.errors import InboxError, UsageError, WaitTimeout
 from support.broker import Broker
 from support.handler_worker import Handler, Worker, kind, take, url, worker
@@ -361,9 +362,16 @@ async def test_retried_and_dead_messages_get_their_receipts(
 
 
 @pytest.mark.parametrize("kind", ["sqlite"])
-async def test_a_waiting_message_that_is_sent_again_makes_no_dead_letter(
-    broker: Broker, alice: Client, bob: Client, worker: Worker, tmp_path: Path
+async def test_the_copy_of_a_waiting_message_is_kept_and_makes_no_dead_letter(
+    broker: Broker,
+    alice: Client,
+    bob: Client,
+    worker: Worker,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    copies, settle = [], AckFlusher.settle_twins
+    monkeypatch.setattr(AckFlusher, "settle_twins", lambda *args: copies.append(settle(*args)))
     await bob.update_queue("bob", max_tries=1)
     receipts = Receipts(resend_after=0.05, max_attempts=2)
     with Outbox(tmp_path / "outbox", identity=alice.identity, receipts=receipts) as outbox:
@@ -372,7 +380,8 @@ async def test_a_waiting_message_that_is_sent_again_makes_no_dead_letter(
         async with alice.relay(outbox):
             await broker.reaches("bob", 2, 0)
     start(worker, hold_up_a)
-    await broker.reaches("bob", 0, 1)
+    await broker.until(lambda _: len(copies) >= 2)  # it has come back, with one attempt allowed
+    assert sum(broker.queue("bob")) == 2
     assert "dead.bob" not in [row["name"] async for row in bob.rows("queues")]
 
 
