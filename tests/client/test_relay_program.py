@@ -171,7 +171,7 @@ async def test_the_commands_inspect_retry_and_cancel(
     assert run(["outbox", "failed", str(stored.where)]) == 0
     assert sent[0] in capsys.readouterr().out
     assert command("failed")[1][0]["message_ids"] == sent
-    assert command("cancel", sent[0]) == (0, {"messages": 1})
+    assert command("cancel", sent[0]) == (0, {"messages": 1, "already_sent": 1})
     assert command("retry", *sent[:2]) == (1, {"messages": 1})
     assert command("retry", "--all") == (0, {"messages": 1})
     assert run(["outbox", "retry", str(stored.where), "--all"]) == 0

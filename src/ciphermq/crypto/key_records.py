@@ -8,7 +8,7 @@ client's key unnoticed (the pin on the client's certificate key).
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, cast
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -18,7 +18,7 @@ from ciphermq.crypto.keystore import signatures
 from ciphermq.crypto.keystore.interface import Signer
 from ciphermq.crypto.keystore.keys import key_id
 from ciphermq.crypto.pki import dates, names
-from ciphermq.crypto.pki.verify import ChainVerifier, SignerInfo
+from ciphermq.crypto.pki.verify import ChainVerifier, SignerInfo, key_sha256
 from ciphermq.errors import (
     CertificateKeyChanged,
     KeyRecordError,
@@ -148,6 +148,25 @@ def verify(
     # 7. The record is not an older one, whose private key others may know by now.
     check_version(verified, highest_version)
     return verified
+
+
+def revoked_key(
+    record: bytes, client: str, verifier: ChainVerifier, now_ms: int
+) -> tuple[bytes, int] | None:
+    """The SHA-256 of the certificate key and the version of a record, if `client` has signed it
+    with a certificate that is on the CRL. None for any other record."""
+    try:
+        signed = keyrecord.parse(record)
+        verifier.check_signer(signed.chain, now_ms, now_ms)
+    except SenderRevoked:
+        certificate = names.load(signed.chain[0])
+        is_own = names.client_id_of(certificate) == signed.record.client == client
+        if is_own and is_signed_by(signed, certificate):
+            key = cast("ec.EllipticCurvePublicKey", certificate.public_key())
+            return key_sha256(key), signed.record.version
+    except (KeyRecordError, UntrustedSender):
+        pass
+    return None
 
 
 def check_pin(client: str, key_sha256: bytes, pinned_key_sha256: bytes | None) -> None:

@@ -121,7 +121,8 @@ def relay(
 def status(database: DatabaseArgument, as_json: JsonOption = False) -> None:
     """Count the messages that wait, that lack a receipt, and that have failed.
 
-    It also lists each destination that has messages, with the oldest one's id.
+    It also lists each destination that has messages, with the oldest one's id, and each revoked
+    reader that was left out.
     """
     import msgspec
 
@@ -132,6 +133,8 @@ def status(database: DatabaseArgument, as_json: JsonOption = False) -> None:
     said = f"{found.waiting:,} waiting, {found.owed:,} without a receipt, {found.failed:,} failed"
     if found.waiting or found.owed:
         said += f"; the oldest has waited for {found.oldest_age:,.0f} s"
+    for reader, count in found.left_out.items():
+        said += f"\n{reader} was left out of {counted(count, 'message')}, because it was revoked"
     data = msgspec.to_builtins(found) | {"destinations": msgspec.to_builtins(backlogs)}
     report(said, data, as_json=as_json)
     if backlogs and not as_json:
@@ -248,12 +251,66 @@ def cancel(
     message_ids: Annotated[list[str], typer.Argument(metavar="ID...", help="The messages' ids.")],
     as_json: JsonOption = False,
 ) -> None:
-    """Discard waiting or failed messages. An earlier attempt may still be delivered."""
+    """Discard waiting or failed messages.
+
+    This recalls nothing from the broker, which gets even a delayed message at once. The command
+    says how many of the messages were sent already.
+    """
+    from ciphermq._common.clock import now_ms
+    from ciphermq.client.outbox import outcomes
+
     with _open(database) as outbox:
-        count = outbox.cancel(*message_ids)
-    report(f"{counted(count, 'message')} cancelled", {"messages": count}, as_json=as_json)
+        count, sent = outbox._write(outcomes.cancel(message_ids, now_ms()))  # noqa: SLF001
+    said = f"{counted(count, 'message')} cancelled"
+    if sent:
+        said += (
+            f", but {counted(sent, 'message')} had been sent already: the broker delivers what it "
+            "has, also after a delay"
+        )
+    report(said, {"messages": count, "already_sent": sent}, as_json=as_json)
     if (left := len(set(message_ids)) - count) > 0:
-        raise Unfinished(f"the outbox has nothing to cancel for {counted(left, 'id')}")
+        raise Unfinished(
+            f"the outbox has nothing to cancel for {counted(left, 'id')}: a message leaves it with "
+            "its receipt or, if it asks for none, as soon as the broker has it"
+        )
+
+
+@group.command("forget-failed")
+def forget_failed(
+    database: DatabaseArgument,
+    *,
+    until: Annotated[
+        datetime | None,
+        typer.Option(
+            "--until",
+            parser=TimeParser(),
+            metavar="TIME",
+            help="Only those that failed until then, such as '7d ago'.",
+        ),
+    ] = None,
+    retryable: Annotated[
+        bool,
+        typer.Option("--retryable", help="Also those that `retry` could send. They are then lost."),
+    ] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Remove messages from the list of failed ones, which ends their alert.
+
+    Messages that can be retried stay, unless you give --retryable.
+    """
+    from ciphermq._common.clock import now_ms
+    from ciphermq.client.outbox import outcomes
+
+    until_ms = 1 << 62 if until is None else int(until.timestamp() * 1000)
+    forgetting = outcomes.forget_failed(
+        until_ms, unless_retryable_at=None if retryable else now_ms()
+    )
+    with _open(database) as outbox:
+        count, kept = outbox._write(forgetting)  # noqa: SLF001
+    said = f"{counted(count, 'failed message')} forgotten"
+    if kept:
+        said += f"; {kept:,} kept for `ciphermq outbox retry`, which --retryable would discard"
+    report(said, {"messages": count, "kept": kept}, as_json=as_json)
 
 
 def _is_postgres(database: str) -> bool:

@@ -31,10 +31,12 @@ from ciphermq.client.outbox.relay_operations import (
 )
 from ciphermq.client.outbox.relay_receipts import ReceiptTracker, RelayClient
 from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.outbox.revoked_readers import RevokedReaders
 from ciphermq.client.outbox.row_reader import WaitingMessages
 from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
 from ciphermq.client.sending.sealing import Route, Sealer
 from ciphermq.client.sending.window import InFlightBatch
+from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.errors import (
     AfterRefusal,
     BadRequest,
@@ -117,6 +119,7 @@ class ActiveRelay:
             parts.client, parts.tables, parts.in_thread, policy, state, parts.wake
         )
         self._parts = parts
+        self._readers = RevokedReaders(parts.client.context, parts.sealer, state.left_out)
         self._rows = parts.tables
         self._in_thread = parts.in_thread
         self._loop = asyncio.get_running_loop()
@@ -308,6 +311,7 @@ class ActiveRelay:
         Returns the new rows.
         """
         confirmed, failed = self._confirmed.copy(), self._failed.copy()
+        returned = sorted(self._readers.returned)
         with self.tracker.saving() as receipts:
             rows = await self._in_thread(
                 self._rows.move,
@@ -316,7 +320,9 @@ class ActiveRelay:
                 failed=failed,
                 lost=lost,
                 receipts=receipts,
+                returned=returned,
             )
+        self._readers.returned.clear()
         del self._confirmed[: len(confirmed)], self._failed[: len(failed)]
         self._written_at = self._loop.time()
         return rows
@@ -423,14 +429,17 @@ class ActiveRelay:
             if numbered and unconfirmed and waiting.is_last:
                 return None
         route = self._rows.routes[number]
+        keys, token = await self._readers.keys(route), self.tracker.token
         try:
-            batch = await seal_rows(self._parts.sealer, waiting, route, stream, self.tracker.token)
+            batch = await seal_rows(self._parts.sealer, waiting, route, stream, token, keys)
         except BatchExpired:
             if self._parts.client.confirmed_now_ms():
                 raise
             return None  # without a connection, the sealer has only this machine's clock
         if batch.stream is not None:
             streams[number] = batch.stream, numbered or streams[number][1]
+        if len(keys) < len(route.to):
+            return batch._replace(left_out=self._readers.missing(route, keys))
         return batch
 
     # --- sent -----------------------------------------------------------------------------------
@@ -543,17 +552,25 @@ def takes_numbers(sealer: Sealer, waiting: WaitingMessages) -> bool:
 
 
 async def seal_rows(
-    sealer: Sealer, waiting: WaitingMessages, route: Route, stream: RouteStream | None, token: str
+    sealer: Sealer,
+    waiting: WaitingMessages,
+    route: Route,
+    stream: RouteStream | None,
+    token: str,
+    keys: list[ReceiverKey] | None = None,
 ) -> BatchToStore:
     """Seal rows as the next batch of `stream`, which is None if they need neither ids nor numbers.
 
-    `token` names the queue for receipts. The result may have only the first row.
+    `token` names the queue for receipts. `keys`: those of the readers, by default all of the route.
+    The result may have only the first row.
     """
-    keys, rows = await sealer.keys(route.to), waiting.rows
+    keys, rows = keys or await sealer.keys(route.to), waiting.rows
     if stream is None:
         sealed = await sealer.seal(waiting.body(), route, keys, waiting.expires_ms)
         return BatchToStore(waiting, sealed.data, (), 0, None)
-    numbered, following, runs = takes_numbers(sealer, waiting), stream.next, []
+    if numbered := takes_numbers(sealer, waiting):
+        stream = stream._replace(next=max(stream.next, stream.least))
+    following, runs = stream.next, []
     for row in rows:
         runs.append(Run(row.id, row.count, following if numbered else row.first, row.skip))
         following += row.count * numbered

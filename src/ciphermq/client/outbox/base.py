@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
 from ciphermq._common import arguments, clock, limits
 from ciphermq._common.quantities import Seconds
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import lost_messages, outcomes
 from ciphermq.client.outbox.capacity import IF_SENT, IF_WAITING, OutboxCapacity
@@ -44,6 +45,8 @@ _PENDING: Final = ("waiting", "sent")
 _RETRIED_TOGETHER: Final = 100
 """Rows in one transaction of `retry`, which the relay has to wait for."""
 
+_log = get_logger("client")
+
 
 class RelayDatabase(Protocol):
     """A relay's own connection to an Outbox. One thread uses it, and each call may block.
@@ -54,7 +57,8 @@ class RelayDatabase(Protocol):
     place: str
     """Names the database in messages."""
     deposed: bool
-    """Whether the last failure was only that another relay may have taken over."""
+    """Whether the last failure was only that another relay may have taken over, or that the tables
+    may have been restored."""
 
     @property
     def active(self) -> bool:
@@ -68,6 +72,9 @@ class RelayDatabase(Protocol):
 
     def renew(self) -> None:
         """Stay the active relay. It is called often."""
+
+    def check_route(self, number: int, route: Route) -> None:
+        """Stop being the active relay, and raise, if this number is now another route's."""
 
     def read(self, operation: Operation[T]) -> T:
         """Perform an operation that changes nothing."""
@@ -234,7 +241,7 @@ class OutboxBase(ABC):
                     *(base_id, key.id, int(asks), everything),
                 )
                 yield from self._insert(row, route, key)
-                self._capacity.use(number, body.count)
+                self._capacity.use(route, body.count)
             added.append((base_id, body.count))
         if source is not None:
             yield from note_position(source, position)
@@ -455,7 +462,9 @@ class OutboxBase(ABC):
     def cancel(self, *message_ids: str) -> int:
         """Give messages up, waiting or failed. They are then in `failed`, and can't be retried.
 
-        This recalls nothing: an attempt that was made or has begun may still be delivered.
+        This recalls nothing: an attempt that was made or has begun may still be delivered. The
+        relay sends a delayed message at once, and the broker delivers it when it is due. For a
+        message that was sent, this logs a warning, and its `FailedMessages.detail` says so.
 
         Args:
             *message_ids: What `add` has returned.
@@ -467,7 +476,10 @@ class OutboxBase(ABC):
             UsageError: One of them is no message id.
             StoreError: The Outbox can't be written.
         """
-        return self._write(outcomes.cancel(message_ids, int(self._clock() * 1000)))
+        count, sent = self._write(outcomes.cancel(message_ids, int(self._clock() * 1000)))
+        if sent:
+            _log.warning("cancelled messages were sent, and may still arrive", messages=sent)
+        return count
 
     def _state(self, message_id: str) -> Operation[MessageState]:
         if self._receipts is None:

@@ -40,11 +40,12 @@ class OutboxCapacity:
     """One process's latest count of each route. Threads that race only count more often."""
 
     def __init__(self) -> None:
-        self._counts: dict[int, _RouteCount] = {}
+        self._counts: dict[object, _RouteCount] = {}
+        """By the route's names: SQLite reuses its number after a rollback or a restore."""
 
     def check(self, number: int, route: Route, most: int, now_ms: int) -> Operation[None]:
         """Raise `OutboxFull` if `most` messages of this route lack a receipt."""
-        known = self._counts.get(number)
+        known = self._counts.get(_names(route))
         if (
             known is None
             or not 0 <= now_ms - known.at_ms < known.lasts_ms
@@ -52,14 +53,18 @@ class OutboxCapacity:
         ):
             if len(self._counts) >= _MOST_ROUTES:
                 self._counts = {}
-            known = self._counts[number] = yield from _count(number, route, most, now_ms)
+            known = self._counts[_names(route)] = yield from _count(number, route, most, now_ms)
         if known.refusal:
             raise OutboxFull(known.refusal)
 
-    def use(self, number: int, messages: int) -> None:
+    def use(self, route: Route, messages: int) -> None:
         """Messages were added to this route."""
-        if (known := self._counts.get(number)) is not None:
+        if (known := self._counts.get(_names(route))) is not None:
             known.allowed -= messages
+
+
+def _names(route: Route) -> object:
+    return route.to, route.exchange, route.routing_key
 
 
 def _count(number: int, route: Route, most: int, now_ms: int) -> Operation[_RouteCount]:

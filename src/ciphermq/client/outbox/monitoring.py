@@ -28,6 +28,7 @@ FAMILIES: Final = (
     Family("waiting_messages", "gauge", "Messages that are not sent or not confirmed"),
     Family("owed_receipts", "gauge", "Messages that were sent and have no receipt"),
     Family("failed_messages", "gauge", "Messages that the relay has stopped sending", ("code",)),
+    Family("left_out_messages", "gauge", "Messages that a revoked reader has missed", ("reader",)),
     Family("oldest_age_seconds", "gauge", "Age of the first message that is waiting or owed"),
 )
 
@@ -82,6 +83,7 @@ class RelayMonitor:
             values["waiting_messages"] = [((), status.waiting)]
             values["owed_receipts"] = [((), status.owed)]
             values["failed_messages"] = [((code,), count) for code, count in failed.items()]
+            values["left_out_messages"] = [((name,), n) for name, n in status.left_out.items()]
             values["oldest_age_seconds"] = [((), status.oldest_age)]
         return render(PREFIX, FAMILIES, values)
 

@@ -14,14 +14,14 @@ from typing import Final, Literal
 import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, together
-from ciphermq.client.outbox import failed_payloads, kept_payloads
+from ciphermq.client.outbox import failed_payloads, kept_payloads, revoked_readers
 from ciphermq.client.outbox.resending import (
     Destination,
     destinations,
 )
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.receipts import VerifiedReceipt
-from ciphermq.errors import BatchExpired, CipherMQError, ReceiptInvalid
+from ciphermq.errors import BatchExpired, CipherMQError, NoReceipt, ReceiptInvalid
 from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.receipt import parse as parse_receipt
@@ -29,6 +29,8 @@ from ciphermq.protocol.receipt import parse as parse_receipt
 # ruff: noqa: S608 - only numbers and placeholders are put into statements
 
 _PRUNED_TOGETHER: Final = 10_000
+_CANCELLED: Final = "the application cancelled it"
+_CANCELLED_LATE: Final = f"{_CANCELLED} after it was sent, so the broker may still deliver it"
 LOCK: Final = "UPDATE ciphermq_outbox_relay SET token = token"
 """Each transaction of a relay changes this row too, so the two don't overlap."""
 
@@ -41,7 +43,8 @@ class FailedMessages(msgspec.Struct, frozen=True):
         exchange: Their exchange; empty for the default exchange.
         routing_key: Their routing key or queue; empty for inbox queues.
         count: The number of messages.
-        code: The `code` of the error, or `cancelled`.
+        code: The `code` of the error, `cancelled`, or `reader-revoked` for messages that were sent
+            to their other readers.
         detail: The text of the error.
         at_ms: When they failed, in milliseconds since 1970.
         message_ids: Their ids. An Outbox with receipts always knows them; otherwise they may be
@@ -195,7 +198,7 @@ def failed(now_ms: int) -> Operation[list[FailedMessages]]:
     )
     return [
         FailedMessages(
-            tuple(to.split(",")) if to else (),
+            _receivers(to, code, detail),
             exchange or "",
             key or "",
             count,
@@ -209,11 +212,28 @@ def failed(now_ms: int) -> Operation[list[FailedMessages]]:
     ]
 
 
-def forget_failed(until_ms: int) -> Operation[None]:
-    """See `Outbox.forget_failed`."""
+def _receivers(names: str | None, code: str, detail: str) -> tuple[str, ...]:
+    if code == revoked_readers.CODE:
+        return (revoked_readers.reader_in(detail),)
+    return tuple(names.split(",")) if names else ()
+
+
+def forget_failed(
+    until_ms: int, *, unless_retryable_at: int | None = None
+) -> Operation[tuple[int, int]]:
+    """See `Outbox.forget_failed`. With `unless_retryable_at`, the entries stay that can be retried
+    at that time. Returns how many messages were removed, and how many stay for that reason."""
     yield Sql(LOCK)
-    yield Sql("DELETE FROM ciphermq_outbox_failed WHERE at_ms <= $1::bigint", until_ms)
+    those, stays = "FROM ciphermq_outbox_failed AS f WHERE at_ms <= $1::bigint", "1 = 0"
+    if unless_retryable_at is not None:
+        stays = yield from failed_payloads.retryable(unless_retryable_at)
+    ((total, staying),) = yield Sql(
+        f"SELECT sum(count)::bigint, sum(CASE WHEN {stays} THEN count END)::bigint {those}",
+        until_ms,
+    )
+    yield Sql(f"DELETE {those} AND NOT ({stays})", until_ms)
     yield from failed_payloads.release()
+    return (total or 0) - (staying or 0), staying or 0
 
 
 def by_row(message_ids: Iterable[str]) -> dict[bytes, Bitmap]:
@@ -245,24 +265,26 @@ def retry(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
     return retried
 
 
-def cancel(message_ids: Iterable[str], now_ms: int) -> Operation[int]:
-    """See `Outbox.cancel`."""
+def cancel(message_ids: Iterable[str], now_ms: int) -> Operation[tuple[int, int]]:
+    """See `Outbox.cancel`. Returns how many were cancelled, and how many of those were sent."""
     asked = by_row(message_ids)
     yield Sql(LOCK)
-    retryable, cancelled = (yield from failed_payloads.retryable(now_ms)), 0
+    retryable, cancelled, sent = (yield from failed_payloads.retryable(now_ms)), 0, 0
     # Also the entries that can't be retried: their alert fires until they are cancelled.
     pending = f"(f.code NOT IN ('cancelled', 'batch-expired') OR {retryable})"
     for base, wanted in asked.items():
         rows = yield Sql(
-            "SELECT 0, seq, route, count, unsettled FROM ciphermq_outbox_waiting"
-            " WHERE id = $1::bytea UNION ALL SELECT 1, seq, route, count, bits"
+            "SELECT 0, seq, route, count, unsettled, attempts > 0 FROM ciphermq_outbox_waiting"
+            " WHERE id = $1::bytea UNION ALL SELECT 1, seq, route, count, bits,"
+            f" code = '{NoReceipt.code}'"
             f" FROM ciphermq_outbox_failed f WHERE id = $1::bytea AND {pending} ORDER BY 1, 2",
             base,
         )
-        found, left = 0, _Remainders()
-        for has_failed, seq, route, count, unsettled in rows:
+        found, found_sent, left = 0, 0, _Remainders()
+        for has_failed, seq, route, count, unsettled, was_sent in rows:
             if bits := wanted & _bits(unsettled):
                 found |= bits
+                found_sent |= bits if was_sent else 0
                 if has_failed:
                     left.of_failed(seq, base, _bits(unsettled) & ~bits)
                 else:
@@ -270,17 +292,18 @@ def cancel(message_ids: Iterable[str], now_ms: int) -> Operation[int]:
                 yield Sql(
                     "INSERT INTO ciphermq_outbox_failed"
                     " (route, count, code, detail, at_ms, id, bits) VALUES ($1::bigint, $2::bigint,"
-                    " 'cancelled', 'the application cancelled it', $3::bigint, $4::bytea,"
-                    " $5::bytea)",
+                    " 'cancelled', $6::text, $3::bigint, $4::bytea, $5::bytea)",
                     route,
                     bits.bit_count(),
                     now_ms,
                     base,
                     _explicit(bits),
+                    _CANCELLED_LATE if was_sent else _CANCELLED,
                 )
         yield from left.store()
         cancelled += found.bit_count()
-    return cancelled
+        sent += found_sent.bit_count()
+    return cancelled, sent
 
 
 # --- receipts -----------------------------------------------------------------------------------

@@ -17,9 +17,10 @@ from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.outbox.base import INSERT_ROW, OutboxBase, RelayDatabase
+from ciphermq.client.outbox.base import OutboxBase, RelayDatabase
 from ciphermq.client.outbox.capacity import OutboxCapacity
 from ciphermq.client.outbox.ownership import OutboxOwner
+from ciphermq.client.outbox.postgres_sequences import WaitingOrder
 from ciphermq.client.outbox.postgres_tables import TABLES, PostgresRelayDatabase
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.sqlite_outbox import adding_key
@@ -34,11 +35,6 @@ T = TypeVar("T")
 
 OUTBOXES: Final[WeakSet[PostgresOutbox]] = WeakSet()
 """The Outboxes of this process, among which ``manage.py ciphermq_relay`` finds the project's."""
-
-_INSERT_IF_KNOWN: Final = (
-    f"{INSERT_ROW} WHERE EXISTS (SELECT FROM ciphermq_outbox_key WHERE id = $7::bytea)"  # noqa: S608
-    " AND EXISTS (SELECT FROM ciphermq_outbox_route WHERE id = $1::bigint) RETURNING 1"
-)
 
 
 class PostgresOutbox(OutboxBase):
@@ -85,6 +81,7 @@ class PostgresOutbox(OutboxBase):
         self._tables = TABLES.owned_by(OutboxOwner(identity))
         self._application = ApplicationSide(self._tables, prepare=prepare)
         self._own = self._connection()
+        self._order = WaitingOrder()
         OUTBOXES.add(self)
 
     @property
@@ -416,9 +413,7 @@ class PostgresOutbox(OutboxBase):
         return int.from_bytes(digest[:8], "big") >> 1
 
     def _insert(self, row: tuple[object, ...], route: Route, key: RowKey) -> Operation[None]:
-        if (yield Sql(_INSERT_IF_KNOWN, *row)):
-            return
-        yield Sql(
+        store_names = Sql(
             "WITH new_key AS (INSERT INTO ciphermq_outbox_key (id, sealed, made_ms)"
             " SELECT $1::bytea, $2::bytea, $3::bigint"
             " WHERE NOT EXISTS (SELECT 1 FROM ciphermq_outbox_key WHERE id = $1::bytea))"
@@ -428,7 +423,7 @@ class PostgresOutbox(OutboxBase):
             *(key.id, key.sealed, now_ms()),
             *(row[0], ",".join(route.to), route.exchange, route.routing_key),
         )
-        yield from super()._insert(row, route, key)
+        yield from self._order.insert(row, store_names)
 
     def _relay_database(self, *, standby: bool) -> RelayDatabase:
         return PostgresRelayDatabase(self._connection())

@@ -7,8 +7,12 @@ The lease is a row, because a pooler in transaction mode keeps no session's lock
 decides when another relay may take over. What keeps two relays apart is the fence: each transaction
 of a relay begins by raising the row's counter from the value that the relay has left there. That
 also fails after a failover or a restore which has lost the relay's last commits. And it fails on
-any other server than the one that gave the lease: a standby that lacks a row which the relay has
-read can give that row's `seq` to another message.
+any other server or table than that of the lease: a standby or a backup that lacks a row which the
+relay has read can give that row's `seq` to another message.
+
+A relay sends only what it has committed itself. That commit waits for the disk and the synchronous
+standby, and it follows the application's in the log. So the application's commit is durable by
+then, even if it was asynchronous or its wait was cancelled.
 """
 
 from __future__ import annotations
@@ -20,7 +24,8 @@ from ciphermq._common import chance, clock
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import Operation, Sql, query, together
 from ciphermq.client.database.schema import TableSet
-from ciphermq.client.outbox import failed_payloads, kept_payloads
+from ciphermq.client.outbox import failed_payloads, kept_payloads, postgres_sequences
+from ciphermq.client.sending.sealing import Route
 from ciphermq.errors import StoreError
 
 # ruff: noqa: S608 - only constants are put into statements
@@ -199,7 +204,11 @@ TABLES: Final = _OutboxTableSet("outbox", (_FIRST,), failure=StoreError)
 replication needs. Ciphertext doesn't compress, so PostgreSQL need not try."""
 
 _NOW_MS: Final = "(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
-_SERVER: Final = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint"
+_SERVER: Final = (
+    "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint"
+    " + pg_relation_filenode('ciphermq_outbox_waiting')::bigint"
+)
+"""Changes with a restart, with a failover, and with a dump that is restored in place."""
 
 
 class PostgresRelayDatabase:
@@ -233,6 +242,7 @@ class PostgresRelayDatabase:
             )
         )
         if rows:
+            self._connection.run(postgres_sequences.advance_all())
             self.active = True
             self._fence, self._server = rows[0]
             self._renewed_at = clock.source.monotonic()
@@ -241,6 +251,9 @@ class PostgresRelayDatabase:
     def renew(self) -> None:
         if clock.source.monotonic() - self._renewed_at > OUTBOX_LEASE / 4:
             self.write(together())
+
+    def check_route(self, number: int, route: Route) -> None:
+        """Nothing to do: a route's number is a digest of its names."""
 
     def read(self, operation: Operation[T]) -> T:
         self.deposed = False
@@ -268,7 +281,7 @@ class PostgresRelayDatabase:
             self.deposed = True
             raise StoreError(
                 f"another relay has taken over the outbox in {self.place}, or the database has "
-                "restarted, failed over or lost this relay's last commits"
+                "restarted, failed over, been restored or lost this relay's last commits"
             )
         return (yield from operation)
 

@@ -35,6 +35,7 @@ from ciphermq.client.outbox.relay_operations import (
 )
 from ciphermq.client.outbox.relay_receipts import RelayClient
 from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.outbox.sqlite_tables import SqliteRelayDatabase
 from ciphermq.client.sending.publisher import OrderedPublisher
 from ciphermq.client.sending.sealing import Sealer
 from ciphermq.errors import (
@@ -393,7 +394,9 @@ class Relay:
         if not self._database.active:
             await self._end()
         if self._database.deposed:
-            _log.warning("this relay stops sending for now", reason=str(error))
+            # In SQLite, the application's own migrations have the same effect as a restore.
+            log = _log.info if isinstance(self._database, SqliteRelayDatabase) else _log.warning
+            log("this relay stops sending for now", reason=str(error))
         elif not self._parts.retries_forever or self._closing:
             raise error
         else:

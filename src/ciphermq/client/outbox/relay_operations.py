@@ -12,7 +12,8 @@
     retained the rows of failed messages: see `failed_payloads`
     kept     the rows of messages that have their receipts: see `kept_payloads`
     stream   a route's numbers. Those from `since` on are confirmed, up to the first in `sealed`
-             dropped        the ranges among them whose batches were deleted without a confirm
+             dropped        the ranges among them that were skipped, or whose batches were deleted
+                            without a confirm
 
 Rows leave the state "to be sealed" one by one, and nothing remembers a position: a transaction can
 commit a lower `seq` long after a higher one.
@@ -22,9 +23,10 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 import msgspec
@@ -33,15 +35,16 @@ from ciphermq._common import chance, limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, query, together
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.outbox import kept_payloads
+from ciphermq.client.outbox import kept_payloads, postgres_sequences, revoked_readers
 from ciphermq.client.outbox.base import RelayDatabase
 from ciphermq.client.outbox.outcomes import fail_where, numbers, routes_where
 from ciphermq.client.outbox.resending import Receipts, backoff_ms
+from ciphermq.client.outbox.revoked_readers import RevokedKey
 from ciphermq.client.outbox.row_reader import RowReader, WaitingMessages
 from ciphermq.client.sending.sealing import Route
 from ciphermq.errors import CipherMQError, StoreError, UsageError
 from ciphermq.protocol import spans
-from ciphermq.protocol.numbering import MAX_CONFIRMED, new_stream
+from ciphermq.protocol.numbering import MAX_CONFIRMED, began_ms, new_stream
 from ciphermq.protocol.spans import Spans
 
 # ruff: noqa: S608 - only numbers are put into statements
@@ -53,6 +56,12 @@ since their receiver may have deleted its former key."""
 _FEW_ROUTES: Final = 64
 """A longer list of routes with messages is used up before it is read again: reading it for each
 commit would take quadratic time."""
+
+_NUMBERS_PER_MS: Final = 1000
+"""No stream uses more numbers than this on average. A relay can't know whether its database was
+restored, and a number that is used twice would hide a gap. So each relay continues a stream at the
+number that this rate gives for the stream's age. A new stream would not do: its batches could not
+show the loss of the former relay's last ones."""
 
 _RANGES: Final = re.compile(r"([0-9]{1,18}, [0-9]{1,18}(, |\Z))*")
 
@@ -102,6 +111,8 @@ class RouteStream(NamedTuple):
     id: bytes
     next: int
     confirmed: Spans
+    least: int = 0
+    """New numbers begin no lower than this: see `_NUMBERS_PER_MS`."""
 
 
 class _StoredStream(msgspec.Struct):
@@ -113,6 +124,7 @@ class _StoredStream(msgspec.Struct):
     next: int = 1
     sealed: dict[int, int] = msgspec.field(default_factory=dict)
     """The first number of each sealed batch that has numbers, by its `seq`."""
+    is_stored: bool = True
 
 
 class BatchToStore(NamedTuple):
@@ -126,6 +138,8 @@ class BatchToStore(NamedTuple):
     """The route's next number before this batch."""
     stream: RouteStream | None
     """The route's stream after this batch, if the batch names it."""
+    left_out: Mapping[str, RevokedKey] = MappingProxyType({})
+    """The route's readers that it is not sealed for."""
 
     @property
     def span(self) -> tuple[int, int]:
@@ -163,6 +177,8 @@ class RelayState(NamedTuple):
     store: str
     """The id of the broker's store that has the messages which await a receipt."""
     awaits_receipts: bool
+    left_out: Mapping[str, RevokedKey]
+    """The revoked readers."""
 
 
 class OutboxTables:
@@ -181,6 +197,10 @@ class OutboxTables:
         self._next_routes: deque[int] = deque()
         self._streams: dict[int, _StoredStream] = {}
         """By route. Only the active relay changes a stream, so it reads each one once."""
+        self._continued: set[int] = set()
+        """The routes in whose streams this relay has used numbers: see `_NUMBERS_PER_MS`."""
+        self._last_sealed = 0
+        """The highest `seq` among the sealed batches that this relay has found."""
 
     def begin(self) -> RelayState | None:
         """Become the active relay; None while another is.
@@ -190,7 +210,8 @@ class OutboxTables:
         """
         if not self.database.acquire():
             return None
-        self._streams = {}
+        self._streams, self._continued, self._next_routes = {}, set(), deque()
+        self.reader.forget()
         state = self.database.write(self._begin())
         self.reader.read_routes()
         return state
@@ -238,7 +259,9 @@ class OutboxTables:
             kept = numbers(row.kept)
             yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE seq IN ({kept})")
         awaiting = yield Sql("SELECT 1 FROM ciphermq_outbox_waiting WHERE again_ms > 0 LIMIT 1")
-        return RelayState(sorted({*sealed} - {*again}), token, store, bool(awaiting))
+        self._last_sealed = max((row.seq for row in sealed), default=0)
+        left_out = yield from revoked_readers.read_left_out()
+        return RelayState(sorted({*sealed} - {*again}), token, store, bool(awaiting), left_out)
 
     def empty(self) -> bool:
         """Whether no message is unconfirmed or awaits a receipt, except in skipped rows."""
@@ -300,7 +323,10 @@ class OutboxTables:
         unconfirmed = stored.sealed.keys() - {row.seq for row in confirmed}
         end = min((stored.sealed[seq] for seq in unconfirmed), default=stored.next)
         known = spans.without(spans.of([(stored.since, end)]), stored.dropped)
-        return RouteStream(stored.id, stored.next, known), bool(unconfirmed)
+        least = 0
+        if stored.is_stored and route not in self._continued:
+            least = (now_ms() - began_ms(stored.id)) * _NUMBERS_PER_MS
+        return RouteStream(stored.id, stored.next, known, least), bool(unconfirmed)
 
     def move(
         self,
@@ -310,14 +336,28 @@ class OutboxTables:
         failed: Sequence[FailedBatch] = (),
         lost: Sequence[FailedRows] = (),
         receipts: Operation[None] | None = None,
+        returned: Sequence[str] = (),
     ) -> list[SealedRow]:
         """Commit together what was sealed, confirmed, and can't be sent, and the operation that
-        settles `receipts`. Returns the new rows."""
+        settles `receipts`. `returned`: readers that are no longer left out.
+
+        Returns the new rows.
+        """
+        # Reversed, so that each route gets the number of its first batch.
+        firsts = {
+            it.waiting.route: it.began
+            for it in reversed(sealed)
+            if any(it.span) and it.waiting.route not in self._continued
+        }
 
         def changes(now: int) -> Operation[list[SealedRow]]:
             for row, error in failed:
                 yield from _fail_sealed(row, error, now)
+            for route, first in firsts.items():
+                yield from _skip_to(route, first)
             added = yield from self._store(sealed, confirmed, now)
+            yield from revoked_readers.count_missed(_missed(sealed), now)
+            yield from revoked_readers.note_returned(returned)
             if receipts is not None:
                 yield from receipts
             for seqs, error in lost:
@@ -326,8 +366,9 @@ class OutboxTables:
 
         streams, self._streams = self._streams, {}  # after an error, they are read again
         added = self.database.write(changes(now_ms()))
-        for row, _ in failed:
-            streams.pop(row.route, None)
+        self._continued.update(firsts)
+        for route in (*firsts, *(row.route for row, _ in failed)):
+            streams.pop(route, None)
         for row in confirmed:
             if row.route in streams:
                 streams[row.route].sealed.pop(row.seq, None)
@@ -357,6 +398,8 @@ class OutboxTables:
                 _INSERT_SEALED, [(*head, numbers(it.kept), *it.span, it.data) for head, it in new]
             ),
         )
+        if sealed and seqs[0][0] <= self._last_sealed:
+            raise postgres_sequences.left_behind("ciphermq_outbox_sealed")
         return [
             SealedRow(seq, *head, it.kept) for (seq,), (head, it) in zip(seqs, new, strict=True)
         ]
@@ -382,7 +425,7 @@ def _read_stream(route: int) -> Operation[_StoredStream]:
         route,
     )
     if not rows:
-        return _StoredStream(new_stream(now_ms()))
+        return _StoredStream(new_stream(now_ms()), is_stored=False)
     stream, since, dropped, following, *_ = rows[0]
     sealed = {seq: first for *_, seq, first in rows if first}
     return _StoredStream(stream, since, _ranges(dropped), following, sealed)
@@ -407,17 +450,41 @@ def _drop_sealed(row: SealedRow) -> Operation[None]:
         " WHERE s.seq = $1::bigint AND s.first_number > 0",
         row.seq,
     )
-    if found:
-        since, earlier, first, following = found[0]
-        dropped = spans.of([*_ranges(earlier), (first, following)])
-        if len(dropped) >= MAX_CONFIRMED:
-            since, dropped = max(since, dropped[-MAX_CONFIRMED][1]), dropped[1 - MAX_CONFIRMED :]
-        yield Sql(
-            "UPDATE ciphermq_outbox_stream SET since = $1::bigint, dropped = $2::text"
-            " WHERE route = $3::bigint",
-            *(since, numbers(chain.from_iterable(dropped)), row.route),
-        )
+    for since, earlier, first, following in found:
+        yield from _drop_numbers(row.route, since, earlier, (first, following))
     yield Sql("DELETE FROM ciphermq_outbox_sealed WHERE seq = $1::bigint", row.seq)
+
+
+def _skip_to(route: int, first: int) -> Operation[None]:
+    """A stream continues at `first`. No batch may name the numbers in between as confirmed."""
+    found = yield Sql(
+        "SELECT since, dropped, next_number FROM ciphermq_outbox_stream"
+        " WHERE route = $1::bigint AND next_number < $2::bigint",
+        *(route, first),
+    )
+    for since, earlier, following in found:
+        yield from _drop_numbers(route, since, earlier, (following, first))
+
+
+def _drop_numbers(route: int, since: int, earlier: str, span: tuple[int, int]) -> Operation[None]:
+    dropped = spans.of([*_ranges(earlier), span])
+    if len(dropped) >= MAX_CONFIRMED:
+        since, dropped = max(since, dropped[-MAX_CONFIRMED][1]), dropped[1 - MAX_CONFIRMED :]
+    yield Sql(
+        "UPDATE ciphermq_outbox_stream SET since = $1::bigint, dropped = $2::text"
+        " WHERE route = $3::bigint",
+        *(since, numbers(chain.from_iterable(dropped)), route),
+    )
+
+
+def _missed(sealed: Sequence[BatchToStore]) -> dict[str, tuple[int, RevokedKey, int]]:
+    """For each reader that is left out: one of its routes, its key, and how many messages."""
+    missed: dict[str, tuple[int, RevokedKey, int]] = {}
+    for batch in sealed:
+        for reader, key in batch.left_out.items():
+            before = missed[reader][2] if reader in missed else 0
+            missed[reader] = batch.waiting.route, key, before + batch.waiting.messages
+    return missed
 
 
 def _fail_sealed(row: SealedRow, error: CipherMQError, now: int) -> Operation[None]:

@@ -148,6 +148,12 @@ class RowReader:
         self._encrypted = encrypted
         self._warned = False
 
+    def forget(self) -> None:
+        """Drop all that is known by a number: a restore gives those to other routes and rows."""
+        self._routes.clear()
+        self.destinations.clear()
+        self.skipped = {}
+
     def read_routes(self, number: int | None = None) -> None:
         """Read one route, or all."""
         which = "" if number is None else f" WHERE id = {number:d}"
@@ -183,6 +189,8 @@ class RowReader:
         if route not in self._routes:
             self.read_routes(route)
         rows, are_all, has_keys = self._database.read(_oldest(route, batches, self.not_skipped))
+        if (known := self._routes.get(route)) is not None:
+            self._database.check_route(route, known)
         if has_keys and not (self._encrypted or self._warned):
             self._warned = True
             _log.warning(

@@ -7,11 +7,12 @@ import re
 from collections.abc import Iterable
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 from ciphermq._common import disk
 from ciphermq.client.database.operations import PARAMETER, JoinedSql, Operation, Rows, Sql, perform
 from ciphermq.client.outbox import failed_payloads, kept_payloads
+from ciphermq.client.sending.sealing import Route
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import StoreError, StoreNotWritten
 
@@ -224,9 +225,12 @@ def perform_on(store: SqliteStore, operation: Operation[T]) -> T:
 
 class SqliteRelayDatabase:
     """An `base.RelayDatabase`. The active relay is the one that has a lock on a file, which
-    ends with its process: so it needs neither a lease nor fencing."""
+    ends with its process: so it needs no lease.
 
-    deposed = False
+    A restore under a running relay gives the numbers of routes and rows to others. SQLite's
+    `.restore` raises the file's schema version, as does any other change of its tables. So each
+    operation checks that version, and the relay reads all anew if it has changed.
+    """
 
     def __init__(self, path: Path, *, standby: bool, keeps_payloads: bool = False) -> None:
         """`standby`: whether another active relay is a reason to wait, or an error."""
@@ -237,10 +241,14 @@ class SqliteRelayDatabase:
         self._store: SqliteStore
         self._opened = False
         self._lock: int | None = None
+        self.deposed = self._is_stale = False
+        self._inode: int | None = None
+        self._schema_version: int | None = None
+        """What the active relay has found in its first operation."""
 
     @property
     def active(self) -> bool:
-        return self._lock is not None
+        return self._lock is not None and not self._is_stale
 
     def open(self) -> None:
         if self._opened:
@@ -249,11 +257,15 @@ class SqliteRelayDatabase:
             self._path, name="outbox", schema=SCHEMA, failure=StoreError, guest=True
         )
         self._opened = True
+        self._inode = self._present_inode()
         for statement in self._more_tables:
             self._store.run(statement)
 
     def acquire(self) -> bool:
-        path = self._path
+        path, self._schema_version, self.deposed = self._path, None, False
+        if self._is_stale:
+            self.open()  # the file may be another one, or lack the tables without a version
+            self._is_stale = False
         try:
             if self._lock is None:
                 self._lock = disk.claim(path.with_name(path.name + ".relay"))
@@ -270,14 +282,44 @@ class SqliteRelayDatabase:
         return self.active
 
     def renew(self) -> None:
-        """Nothing to do: the lock stays."""
+        if self._present_inode() not in (None, self._inode):
+            self._depose()
+
+    def check_route(self, number: int, route: Route) -> None:
+        rows = self._store.ask(
+            "SELECT receivers, exchange, routing_key FROM ciphermq_outbox_route WHERE id = ?",
+            (number,),
+        )
+        found = [(tuple(dict.fromkeys(to.split(","))), *where) for to, *where in rows]
+        if found != [(route.to, route.exchange, route.routing_key)]:
+            self._depose()
 
     def read(self, operation: Operation[T]) -> T:
-        return perform_on(self._store, operation)
+        result = perform_on(self._store, operation)
+        self._check_schema_version()  # afterwards, or a restore could come in between
+        return result
 
     def write(self, operation: Operation[T]) -> T:
         with self._store.transaction():
-            return self.read(operation)
+            self._check_schema_version()
+            return perform_on(self._store, operation)
+
+    def _check_schema_version(self) -> None:
+        if self._lock is not None:
+            ((found,),) = self._store.ask("PRAGMA schema_version")
+            if self._schema_version not in (None, found):
+                self._depose()
+            self._schema_version = found
+
+    def _present_inode(self) -> int | None:
+        try:
+            return self._path.stat().st_ino
+        except OSError:
+            return None
+
+    def _depose(self) -> NoReturn:
+        self.deposed = self._is_stale = True
+        raise StoreError(f"the tables in {self.place} were changed or restored")
 
     def wipe_log(self) -> bool:
         return self._store.wipe_log()

@@ -7,6 +7,7 @@ from contextlib import suppress
 import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.outbox import revoked_readers
 from ciphermq.errors import BatchError
 from ciphermq.protocol import bitmap, body, ids
 
@@ -21,6 +22,8 @@ class OutboxStatus(msgspec.Struct, frozen=True):
         failed_by_code: The failed messages for each `FailedMessages.code`.
         oldest_age: Seconds since the first waiting or owed message was added or, if it was delayed,
             became due. It is 0 if there is none.
+        left_out: For each reader that was left out because it was revoked, how many messages it has
+            missed. They count as failed.
     """
 
     waiting: int
@@ -28,6 +31,7 @@ class OutboxStatus(msgspec.Struct, frozen=True):
     failed: int
     failed_by_code: dict[str, int]
     oldest_age: float
+    left_out: dict[str, int] = {}
 
 
 def read_status(now_ms: int) -> Operation[OutboxStatus]:
@@ -56,7 +60,8 @@ def read_status(now_ms: int) -> Operation[OutboxStatus]:
             times.append(max(added_ms, due_ms))
     failed = {row[0]: row[1] for row in codes}
     waiting, age = (unsealed or 0) + (sealed or 0), (now_ms - min(times)) / 1000
-    return OutboxStatus(waiting, owed or 0, sum(failed.values()), failed, age)
+    left_out = (yield from revoked_readers.read_missed()) if revoked_readers.CODE in failed else {}
+    return OutboxStatus(waiting, owed or 0, sum(failed.values()), failed, age, left_out)
 
 
 class RouteBacklog(msgspec.Struct, frozen=True):

@@ -1,0 +1,182 @@
+"""Leaves a revoked reader out of the batches that have other readers, so that those don't wait.
+
+Only a verified CRL does that. For any other fault of a key the route waits, since the broker could
+have invented the fault. A reader stays left out while its revoked key is the latest that this
+identity trusts: its new key may still lack a person's confirmation, or the broker may have lost the
+revoked record.
+
+The messages that a reader has missed are counted in one entry of `ciphermq_outbox_failed`, so each
+release and each alert on failed messages shows them. The entry's `detail` begins with the reader's
+name, and its `bits` have the revoked key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
+from ciphermq.client.context import ClientContext
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.sending.sealing import Route, Sealer
+from ciphermq.crypto import key_records
+from ciphermq.crypto.sealing.seal import ReceiverKey
+from ciphermq.errors import KeyRecordError, KeyRecordRevoked, NotFound
+from ciphermq.protocol import ids
+from ciphermq.protocol.cmq2 import frames
+
+# ruff: noqa: S608 - only constants are put into statements
+
+READER_RECHECK: Final = 1.0  # limit
+"""How often a relay asks for the key of a revoked reader that it leaves out, while it has messages
+for that reader."""
+
+CODE: Final = "reader-revoked"
+"""The `FailedMessages.code` of the messages that were sent without one of their readers."""
+
+_LEFT_OUT: Final = "is revoked, so these messages were sent only to their other readers"
+_RETURNED: Final = "has a new key now. These messages were sent only to their other readers"
+_ENTRIES: Final = "FROM ciphermq_outbox_failed WHERE id IS NULL AND code = $1::text"
+_ENTRY: Final = "id IS NULL AND code = $1::text AND detail = $2::text"
+
+RevokedKey = bytes
+"""The version of a revoked key record in eight bytes, and the SHA-256 of its certificate key."""
+
+_log = get_logger("client")
+
+
+def reader_in(detail: str) -> str:
+    """The reader that an entry with `CODE` is about."""
+    return detail.partition(" ")[0]
+
+
+def read_left_out() -> Operation[dict[str, RevokedKey]]:
+    """The readers that are left out now."""
+    rows = yield Sql(f"SELECT detail, bits {_ENTRIES}", CODE)
+    return {reader_in(detail): bytes(key) for detail, key in rows if detail.endswith(_LEFT_OUT)}
+
+
+def read_missed() -> Operation[dict[str, int]]:
+    """How many messages each reader has missed."""
+    rows = yield Sql(f"SELECT detail, count {_ENTRIES}", CODE)
+    missed: Counter[str] = Counter()
+    for detail, count in rows:
+        missed[reader_in(detail)] += count
+    return dict(missed)
+
+
+def count_missed(missed: Mapping[str, tuple[int, RevokedKey, int]], at_ms: int) -> Operation[None]:
+    """Add to the readers' entries. `missed` has a route, the key and a number of messages."""
+    for reader, (route, key, count) in missed.items():
+        values = CODE, f"{reader} {_LEFT_OUT}", count, at_ms, key
+        yield Sql(
+            "INSERT INTO ciphermq_outbox_failed (code, detail, route, count, at_ms)"
+            " SELECT $1::text, $2::text, $3::bigint, 0, 0"
+            f" WHERE NOT EXISTS (SELECT 1 FROM ciphermq_outbox_failed WHERE {_ENTRY})",
+            *(*values[:2], route),
+        )
+        yield Sql(
+            "UPDATE ciphermq_outbox_failed SET at_ms = $4::bigint, bits = $5::bytea, count = CASE"
+            f" WHEN count < 2000000000 THEN count + $3::int ELSE count END WHERE {_ENTRY}",
+            *values,
+        )
+
+
+def note_returned(readers: Iterable[str]) -> Operation[None]:
+    """These readers have usable keys again. Their entries stay until `forget_failed`."""
+    for reader in readers:
+        yield Sql(
+            f"UPDATE ciphermq_outbox_failed SET detail = $3::text WHERE {_ENTRY}",
+            *(CODE, f"{reader} {_LEFT_OUT}", f"{reader} {_RETURNED}"),
+        )
+
+
+class RevokedReaders:
+    """Chooses the keys of one active relay's batches."""
+
+    def __init__(
+        self, context: ClientContext, sealer: Sealer, left_out: Mapping[str, RevokedKey]
+    ) -> None:
+        """`left_out`: the result of `read_left_out`."""
+        self.returned: set[str] = set()
+        """The readers for `note_returned`, which the relay's next commit takes."""
+        self._context = context
+        self._sealer = sealer
+        self._loop = asyncio.get_running_loop()
+        self._left_out = dict(left_out)
+        self._asked_at: dict[str, float] = {}
+        self._logged: set[str] = set()
+
+    async def keys(self, route: Route) -> list[ReceiverKey]:
+        """The keys of a route's readers, except those that are left out.
+
+        Raises as `Sealer.keys` does, also if no reader would be left.
+        """
+        if self._left_out.keys().isdisjoint(route.to):
+            try:
+                return await self._sealer.keys(route.to)
+            except KeyRecordRevoked:
+                if len(route.to) == 1:
+                    raise
+        readers = [name for name in route.to if not await self._leaves_out(name)]
+        keys = await self._sealer.keys(readers or route.to)
+        for name in sorted(self.missing(route, keys).keys() - self._logged):
+            self._logged.add(name)
+            _log.warning(
+                "a reader is revoked, so messages go only to their other readers: give it a new "
+                "key, or take it out of `to`",
+                reader=name,
+            )
+        return keys
+
+    def missing(self, route: Route, keys: list[ReceiverKey]) -> dict[str, RevokedKey]:
+        """The readers that the last call of `keys` has left out."""
+        present = {key.client for key in keys}
+        return {name: self._left_out[name] for name in route.to if name not in present}
+
+    async def _leaves_out(self, name: str) -> bool:
+        now = self._loop.time()
+        if name in self._left_out and now - self._asked_at.get(name, -math.inf) < READER_RECHECK:
+            return True
+        try:
+            await self._sealer.keys([name])
+        except KeyRecordError as error:
+            key = await self._revoked_key(name) if isinstance(error, KeyRecordRevoked) else None
+            key = max(key or b"", self._left_out.get(name, b""))
+            is_latest = await in_thread(_is_latest, self._context.identity, name, key)
+            if not (key and is_latest):
+                raise
+            self._left_out[name], self._asked_at[name] = key, now
+            self.returned.discard(name)
+            return True
+        if self._left_out.pop(name, None) is not None:
+            self._logged.discard(name)
+            self.returned.add(name)
+            _log.info("a reader that was revoked gets messages again", reader=name)
+        return False
+
+    async def _revoked_key(self, name: str) -> RevokedKey | None:
+        """The key in a reader's record, if the record is its own and the CRL revokes it."""
+        if ids.group_owner(name) is not None:
+            return None  # its members are not revoked, and get the messages after its renewal
+        context = self._context
+        try:
+            record = await context.request(
+                frames.KeyGet, again=True, limit=context.timeouts.send, client=name, awaited=False
+            )
+        except NotFound:
+            return None
+        found = key_records.revoked_key(record, name, context.identity.verifier, now_ms())
+        return None if found is None else found[1].to_bytes(8, "big") + found[0]
+
+
+def _is_latest(identity: Identity, name: str, key: RevokedKey) -> bool:
+    """Whether this identity knows of no later key. A broker could replay a replaced record."""
+    known, version = identity.trust.known(name), int.from_bytes(key[:8], "big")
+    return known is None or (identity.trust.allows(known, key[8:]) and version >= known.version)

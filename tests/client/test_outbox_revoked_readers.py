@@ -1,0 +1,167 @@
+"""A revoked reader holds up no other reader, and only a verified CRL leaves one out."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from ciphermq import Client
+from ciphermq.cli.main import run
+from ciphermq.client.outbox import revoked_readers
+from ciphermq.client.outbox.monitoring import RelayMonitor
+from ciphermq.crypto.pki.verify import key_sha256
+from ciphermq.errors import KeyRecordError, KeyRecordRevoked, NotFound
+from support.adversary_kit import flipped, key_record
+from support.broker import TIMEOUT, Broker
+from support.clients import Join
+from support.deployment import Deployment, now_ms
+from support.outboxes import MakeOutbox, make_outbox
+
+__all__ = ["make_outbox"]
+
+BOTH = ["bob", "carol"]
+EVENT = {"exchange": "orders", "routing_key": "eu"}
+
+
+@pytest.fixture
+async def carol(deployment: Deployment, alice: Client, bob: Client, join: Join) -> Client:
+    """She and bob subscribe to alice's exchange, and alice knows both their keys."""
+    deployment.add("carol")
+    carol = await join("carol")
+    await carol.register_key()
+    await alice.declare_exchange("orders", "topic")
+    admin = await join("admin")
+    for reader in (bob, carol):
+        await admin.bind("orders", reader.name, "#")
+        await alice.key_record(reader.name)
+    return carol
+
+
+Revoke = Callable[[str], Awaitable[Client]]
+
+
+@pytest.fixture
+def revoke(deployment: Deployment, join: Join, monkeypatch: pytest.MonkeyPatch) -> Revoke:
+    """Revoke a client, and return an alice who has that CRL."""
+    monkeypatch.setattr(revoked_readers, "READER_RECHECK", 0)
+
+    async def revoke(name: str) -> Client:
+        deployment.revoke(name)
+        shutil.copy(deployment.ca_dir / "crl.pem", deployment.identity("alice") / "crl.pem")
+        return await join("alice")
+
+    return revoke
+
+
+def serve(broker: Broker, patch: pytest.MonkeyPatch, name: str, record: bytes | None) -> None:
+    """Have the broker answer with this record for a client, or say that it has none."""
+    directory = broker.server.context.keys
+    honest = directory.get
+
+    async def get(client: str) -> bytes:
+        if client != name:
+            return await honest(client)
+        if record is None:
+            raise NotFound("no such client")
+        return record
+
+    patch.setattr(directory, "get", get)
+
+
+@pytest.mark.parametrize("route", [EVENT, {}], ids=["exchange", "inboxes"])
+async def test_the_others_get_their_messages_and_the_reader_is_named(
+    broker: Broker,
+    carol: Client,
+    revoke: Revoke,
+    make_outbox: MakeOutbox,
+    caplog: pytest.LogCaptureFixture,
+    capsys: pytest.CaptureFixture[str],
+    route: dict[str, str],
+) -> None:
+    alice, stored = await revoke("carol"), make_outbox()
+    for count in (1, 2):
+        stored.add(b"event", BOTH, **route)
+        assert await alice.drain(stored.outbox, limit=TIMEOUT) == 1
+        assert broker.queue("bob") == (count, 0)
+    assert "reader=carol" in caplog.text
+    (entry,) = stored.outbox.failed()
+    assert (entry.receivers, entry.count, entry.code) == (("carol",), 2, "reader-revoked")
+    monitor = RelayMonitor(stored.outbox)
+    assert b'ciphermq_outbox_left_out_messages{reader="carol"} 2' in await monitor.metrics()
+    await monitor.close()
+    for command in ("status", "forget-failed", "status"):
+        assert await asyncio.to_thread(run, ["outbox", command, str(stored.where)]) == 0
+    assert capsys.readouterr().out.count("carol") == 1
+    stored.add(b"for her alone", "carol")
+    with pytest.raises(KeyRecordRevoked):
+        await alice.drain(stored.outbox, limit=TIMEOUT)
+
+
+async def test_a_reader_stays_left_out_until_its_new_key_is_trusted(
+    deployment: Deployment,
+    broker: Broker,
+    carol: Client,
+    join: Join,
+    revoke: Revoke,
+    make_outbox: MakeOutbox,
+) -> None:
+    alice, stored = await revoke("carol"), make_outbox()
+
+    async def missed() -> dict[str, int]:
+        stored.add(b"event", BOTH, **EVENT)
+        assert await alice.drain(stored.outbox, limit=TIMEOUT) == 1
+        return stored.outbox.status().left_out
+
+    assert await missed() == {"carol": 1}
+    with pytest.MonkeyPatch.context() as patch:
+        serve(broker, patch, "carol", None)
+        assert await missed() == {"carol": 2}
+    shutil.rmtree(deployment.identity("carol"))
+    deployment.add("carol")
+    carol = await join("carol")
+    await carol.register_key()
+    assert await missed() == {"carol": 3}
+    alice.identity.trust.trust(
+        "carol", key_sha256(carol.identity.certificate.public_key()), now_ms()
+    )
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyRecordError):
+        serve(broker, patch, "carol", None)
+        await missed()
+    await carol.purge("carol")
+    assert await alice.drain(stored.outbox, limit=TIMEOUT) == 1
+    assert stored.outbox.status().left_out == {"carol": 3}
+    assert [each.payload for each in await carol.fetch("carol")] == [b"event"]
+    assert "new key" in stored.outbox.failed()[0].detail
+
+
+@pytest.mark.parametrize("lie", ["unknown", "another's", "in her name", "damaged", "replaced"])
+async def test_the_brokers_word_leaves_nobody_out(
+    deployment: Deployment,
+    broker: Broker,
+    carol: Client,
+    revoke: Revoke,
+    make_outbox: MakeOutbox,
+    monkeypatch: pytest.MonkeyPatch,
+    lie: str,
+) -> None:
+    deployment.add("eve")
+    eve, own = deployment.load("eve").signer, await broker.server.context.keys.get("carol")
+    alice = await revoke("carol" if lie in ("damaged", "replaced") else "eve")
+    if lie == "replaced":
+        alice.identity.trust.trust("carol", bytes(range(32)), now_ms())
+    records = {
+        "unknown": None,
+        "another's": key_record("eve", eve),
+        "in her name": key_record("carol", eve),
+        "damaged": flipped(own, len(own) - 1),
+        "replaced": own,
+    }
+    serve(broker, monkeypatch, "carol", records[lie])
+    stored = make_outbox()
+    stored.add(b"event", BOTH, **EVENT)
+    with pytest.raises(KeyRecordError):
+        await alice.drain(stored.outbox, limit=TIMEOUT)
+    assert (broker.queue("bob"), stored.outbox.promised, stored.codes()) == ((0, 0), 1, [])
