@@ -20,7 +20,7 @@ from ciphermq.errors import UsageError
 from ciphermq.service.typed import pydantic_parts
 from ciphermq.service.typed.misfits import Misfit, misfit_of
 from ciphermq.service.typed.reading import BINARY, reader_for, uses_pydantic
-from ciphermq.service.typed.shapes import Kind, Shape, shape_of
+from ciphermq.service.typed.shapes import Kind, TypeShape, shape_of
 
 Decoder = Callable[[Message], Any]
 
@@ -57,7 +57,7 @@ def describe_invalid(error: Exception) -> dict[str, str]:
     return {name: text for name, text in found.items() if text}
 
 
-def _decoder(shape: Shape) -> Decoder:
+def _decoder(shape: TypeShape) -> Decoder:
     if [each.bare.cls for each in shape.members if each.bare.cls is not NoneType] == [Message]:
         return lambda message: message
     if shape.annotation is str or shape.annotation is bytes:
@@ -78,7 +78,7 @@ def _decoder(shape: Shape) -> Decoder:
     return decode
 
 
-def _raw_reader(shape: Shape) -> Callable[[bytes], Any] | None:
+def _raw_reader(shape: TypeShape) -> Callable[[bytes], Any] | None:
     """Reads a payload that is the text or the bytes themselves. None if the shape takes neither."""
     texts = [each for each in shape.members if _is_text(each.bare)]
     binaries = [each for each in shape.members if _is_subclass(each.bare, BINARY)]
@@ -94,7 +94,7 @@ def _raw_reader(shape: Shape) -> Callable[[bytes], Any] | None:
     return lambda payload: read(msgspec.json.encode(payload.decode() if texts else payload))
 
 
-def _is_text(shape: Shape) -> bool:
+def _is_text(shape: TypeShape) -> bool:
     if typing.get_origin(shape.annotation) is typing.Literal:
         return any(isinstance(each, str) for each in typing.get_args(shape.annotation))
     if shape.kind is Kind.VALUE and uses_pydantic(shape) and not _is_subclass(shape, (str,)):
@@ -102,7 +102,7 @@ def _is_text(shape: Shape) -> bool:
     return _is_subclass(shape, (str,))
 
 
-def _is_subclass(shape: Shape, classes: tuple[type, ...]) -> bool:
+def _is_subclass(shape: TypeShape, classes: tuple[type, ...]) -> bool:
     return shape.cls is not None and issubclass(shape.cls, classes)
 
 

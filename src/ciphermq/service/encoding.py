@@ -20,7 +20,7 @@ from ciphermq.service.typed import records
 from ciphermq.service.typed.comparing import difference
 from ciphermq.service.typed.misfits import Ambiguous, Misfit, misfit_of
 from ciphermq.service.typed.reading import reader_for
-from ciphermq.service.typed.shapes import SCALARS, Kind, Shape, class_shape
+from ciphermq.service.typed.shapes import SCALARS, Kind, TypeShape, class_shape
 from ciphermq.service.typed.unions import TAG_REMEDY
 from ciphermq.service.typed.writing import parts_of, write, write_part
 
@@ -104,7 +104,7 @@ def _check_read_back(value: Any, data: bytes | None = None) -> None:
 
 
 @lru_cache(maxsize=1024)
-def _reader(shape: Shape) -> Callable[[Any, bytes], Any] | None:
+def _reader(shape: TypeShape) -> Callable[[Any, bytes], Any] | None:
     """Makes a value again from its JSON. None if no handler can name the class."""
     try:
         if getattr(shape.cls, "__parameters__", ()) and not shape.is_pydantic_class:
@@ -115,7 +115,7 @@ def _reader(shape: Shape) -> Callable[[Any, bytes], Any] | None:
     return lambda _, data: read(data)
 
 
-def _generic_reader(shape: Shape) -> Callable[[Any, bytes], Any]:
+def _generic_reader(shape: TypeShape) -> Callable[[Any, bytes], Any]:
     """A `Box` doesn't say which `Box[T]` its handler names, so what `T` holds is checked alone."""
     readers = {
         field.name: None if _has_type_variable(part) else reader_for(part)
@@ -140,5 +140,5 @@ def _generic_reader(shape: Shape) -> Callable[[Any, bytes], Any]:
     return read
 
 
-def _has_type_variable(shape: Shape) -> bool:
+def _has_type_variable(shape: TypeShape) -> bool:
     return any(isinstance(each.annotation, typing.TypeVar) for each in shape.walk())

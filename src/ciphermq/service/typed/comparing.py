@@ -16,14 +16,14 @@ from typing import Any, Final
 
 from ciphermq.service.typed import records
 from ciphermq.service.typed.misfits import Misfit
-from ciphermq.service.typed.shapes import SCALARS, Kind, Shape, class_shape
+from ciphermq.service.typed.shapes import SCALARS, Kind, TypeShape, class_shape
 
-_UNKNOWN: Final = Shape(None)
+_UNKNOWN: Final = TypeShape(None)
 _ABSENT: Final = object()
 _ZERO: Final = timedelta(0)
 
 
-def difference(sent: Any, got: Any, shape: Shape) -> Misfit | None:
+def difference(sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
     """How `got` differs from `sent`, if it does. The answer has nothing of their content."""
     if type(sent) in SCALARS and type(got) in SCALARS and sent == got:
         return None
@@ -50,7 +50,7 @@ def difference(sent: Any, got: Any, shape: Shape) -> Misfit | None:
     return _changed() if type(sent) is type(got) else _other_class(sent, got)
 
 
-def _of_fields(sent: Any, got: Any, record: Shape) -> Misfit | None:
+def _of_fields(sent: Any, got: Any, record: TypeShape) -> Misfit | None:
     extra = getattr(sent, "__pydantic_extra__", None)
     if extra and len(extra) != len(got.__pydantic_extra__ or ()):
         return _changed()
@@ -69,7 +69,9 @@ def _of_fields(sent: Any, got: Any, record: Shape) -> Misfit | None:
     return None
 
 
-def _of_mappings(sent: Mapping[Any, Any], got: Mapping[Any, Any], shape: Shape) -> Misfit | None:
+def _of_mappings(
+    sent: Mapping[Any, Any], got: Mapping[Any, Any], shape: TypeShape
+) -> Misfit | None:
     keys, values = shape.parts if shape.kind is Kind.MAPPING else (_UNKNOWN, _UNKNOWN)
     if sent.keys() != got.keys():
         if len(sent) != len(got):
@@ -81,7 +83,7 @@ def _of_mappings(sent: Mapping[Any, Any], got: Mapping[Any, Any], shape: Shape) 
     return _first(sent.values(), (got[key] for key in sent), (typed.get(it, values) for it in sent))
 
 
-def _of_items(sent: Any, got: Any, shape: Shape) -> Misfit | None:
+def _of_items(sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
     if len(sent) != len(got):
         return _changed()
     if shape.kind in (Kind.TUPLE, Kind.RECORD) and len(shape.parts) == len(sent):
@@ -89,7 +91,7 @@ def _of_items(sent: Any, got: Any, shape: Shape) -> Misfit | None:
     return _first(sent, got, repeat(shape.parts[0] if shape.kind is Kind.ITEMS else _UNKNOWN))
 
 
-def _first(sent: Iterable[Any], got: Iterable[Any], shapes: Iterable[Shape]) -> Misfit | None:
+def _first(sent: Iterable[Any], got: Iterable[Any], shapes: Iterable[TypeShape]) -> Misfit | None:
     return next(filter(None, map(difference, sent, got, shapes)), None)
 
 
@@ -109,7 +111,7 @@ def _is_equal(sent: Any, got: Any) -> bool:
     return has_no_answer and repr(sent) == repr(got)
 
 
-def _may_hold(member: Shape, value: object) -> bool:
+def _may_hold(member: TypeShape, value: object) -> bool:
     """Whether this member of a union could be the value's type."""
     if member.kind is Kind.RECORD:
         return isinstance(value, dict if records.is_typed_dict(member.cls) else member.cls)
@@ -118,7 +120,7 @@ def _may_hold(member: Shape, value: object) -> bool:
     return member.kind is Kind.ANY
 
 
-def _holds_any(shape: Shape) -> bool:
+def _holds_any(shape: TypeShape) -> bool:
     return shape.kind is Kind.ITEMS and shape.parts[0].bare.kind is Kind.ANY
 
 

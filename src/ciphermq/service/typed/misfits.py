@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from ciphermq.service.typed import records
-from ciphermq.service.typed.shapes import Kind, Shape
+from ciphermq.service.typed.shapes import Kind, TypeShape
 
 MISSING: Final = "missing field"
 UNKNOWN_FIELD: Final = "unknown field"
@@ -62,7 +62,7 @@ class Misfit(ValueError):
         problem = f"{self.field}: {self.problem}" if self.field else self.problem
         return f"the payload is no {self.expected} ({problem})" if self.expected else problem
 
-    def inside(self, record: Shape, name: str) -> Misfit:
+    def inside(self, record: TypeShape, name: str) -> Misfit:
         """Record that the problem is within this field of this class."""
         _, dot, inner = self.field.partition(".")
         self.field = f"{record.name}.{name}{dot}{inner}"
@@ -73,7 +73,7 @@ class Ambiguous(Misfit):
     """A payload fits several classes of a union."""
 
 
-def misfit_of(error: Exception, shape: Shape) -> Misfit:
+def misfit_of(error: Exception, shape: TypeShape) -> Misfit:
     """Translate what a library or a validator has raised while it was reading `shape`."""
     if isinstance(error, Misfit):
         return error
@@ -95,7 +95,7 @@ def _raised(error: object) -> str:
     return f"a validator or `__post_init__` raised {type(error).__name__}"
 
 
-def _of_msgspec(error: Exception, shape: Shape) -> Misfit:
+def _of_msgspec(error: Exception, shape: TypeShape) -> Misfit:
     text = str(error)
     place = re.search(r" - at (?:`key` in )?`\$([^`]*)`$", text)
     steps = re.findall(r"\.([^.\[]+)|\[(\d*)\.*\]", place[1]) if place else []
@@ -106,7 +106,7 @@ def _of_msgspec(error: Exception, shape: Shape) -> Misfit:
     return _located(Misfit(problem), shape, path, names_members=False)
 
 
-def _of_pydantic(error: Any, shape: Shape) -> Misfit:
+def _of_pydantic(error: Any, shape: TypeShape) -> Misfit:
     from pydantic_core.core_schema import ErrorType
 
     details = error.errors(include_url=False, include_input=False)
@@ -129,7 +129,7 @@ def _phrase(phrases: dict[str, str], text: str) -> str | None:
 
 
 def _located(
-    misfit: Misfit, shape: Shape, path: Iterable[object], *, names_members: bool
+    misfit: Misfit, shape: TypeShape, path: Iterable[object], *, names_members: bool
 ) -> Misfit:
     """Follow a library's path through the shape, and take the names of the fields from the shape.
 
@@ -150,14 +150,16 @@ def _located(
     return misfit
 
 
-def _alternatives(shape: Shape) -> list[Shape]:
+def _alternatives(shape: TypeShape) -> list[TypeShape]:
     found = [each.bare for each in shape.members if each.bare.cls is not type(None)]
     if len(found) == 1 and records.is_root_model(found[0].cls):
         return _alternatives(found[0].parts[0]) if found[0].parts else []
     return found
 
 
-def _follow(shapes: list[Shape], step: object) -> tuple[Shape, str | None, Shape | None] | None:
+def _follow(
+    shapes: list[TypeShape], step: object
+) -> tuple[TypeShape, str | None, TypeShape | None] | None:
     """The shape that has this step, the name of its field if it is a class, and the part there."""
     for shape in shapes if step is not None else ():
         if shape.kind in (Kind.ITEMS, Kind.MAPPING):

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from ciphermq.service.typed import records
 from ciphermq.service.typed.misfits import Ambiguous, Misfit, misfit_of
-from ciphermq.service.typed.shapes import Kind, Shape, shape_of
-from ciphermq.service.typed.unions import Choices, Union
+from ciphermq.service.typed.shapes import Kind, TypeShape, shape_of
+from ciphermq.service.typed.unions import Choices, UnionMembers
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -28,7 +28,7 @@ _TRANSPARENT: Final = (
 """Schemas that pass their input on unchanged, and need it."""
 
 
-def reader(shape: Shape) -> Callable[[bytes], Any]:
+def reader(shape: TypeShape) -> Callable[[bytes], Any]:
     """The function that reads JSON as this shape. Raises `TypeError` if there can be none."""
     for each in shape.walk():
         if each.is_pydantic_class and records.pydantic_config(each.cls).get("table"):
@@ -87,7 +87,7 @@ def checker(metadata: tuple[Any, ...]) -> Callable[[Any], Any] | None:
     return adapter_for(Annotated[Any, *checks] if checks else Any).validate_python
 
 
-def is_text(shape: Shape) -> bool:
+def is_text(shape: TypeShape) -> bool:
     """Whether this type of pydantic is a kind of text, as `EmailStr` and `AnyUrl` are."""
     import pydantic
 
@@ -97,7 +97,7 @@ def is_text(shape: Shape) -> bool:
         return False
 
 
-def _without_field_options(shape: Shape) -> Any:
+def _without_field_options(shape: TypeShape) -> Any:
     """The annotation without aliases and defaults, of which pydantic warns outside of a class."""
     if not shape.metadata or _discriminators(shape.metadata):
         return shape.annotation
@@ -122,10 +122,10 @@ def _needs_object(schema: Any) -> bool:
 class _UnionGuard:
     """Applies the rule of `unions` to the unions inside what pydantic has read."""
 
-    def __init__(self, root: Shape) -> None:
+    def __init__(self, root: TypeShape) -> None:
         shapes = list(root.walk())
         self._unions = {
-            each: Union(each.members, is_read_by_pydantic=True)
+            each: UnionMembers(each.members, is_read_by_pydantic=True)
             for each in shapes
             if each.kind is Kind.UNION and sum(it.has_record for it in each.members) > 1
         }
@@ -133,7 +133,7 @@ class _UnionGuard:
         self._leading = {it for it in shapes if self._unions and self._unions.keys() & it.walk()}
         self._adapter = cache(_member_adapter)
 
-    def check(self, shape: Shape, data: bytes, choices: Choices) -> None:
+    def check(self, shape: TypeShape, data: bytes, choices: Choices) -> None:
         """Raise `Ambiguous` if a part of this JSON fits several classes."""
         if shape not in self._leading:
             return
@@ -149,8 +149,8 @@ class _UnionGuard:
             pass  # a validator has made something else of this JSON before pydantic read it
 
     def _parts(
-        self, shape: Shape, data: bytes, choices: Choices
-    ) -> Iterator[tuple[str | None, Shape, bytes]]:
+        self, shape: TypeShape, data: bytes, choices: Choices
+    ) -> Iterator[tuple[str | None, TypeShape, bytes]]:
         if shape.kind is Kind.WRAPPER and not _discriminators(shape.metadata):
             yield None, shape.parts[0], data
         elif (bare := shape.bare).kind is not Kind.UNION:
@@ -166,14 +166,14 @@ class _UnionGuard:
             else:
                 yield None, chosen, data
 
-    def _try(self, data: bytes, member: Shape) -> Any:
+    def _try(self, data: bytes, member: TypeShape) -> Any:
         try:
             return self._adapter(member).validate_json(b"[%b]" % data)[0]
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
             raise Misfit(misfit_of(error, member).problem) from None
 
 
-def _member_adapter(member: Shape) -> TypeAdapter[Any]:
+def _member_adapter(member: TypeShape) -> TypeAdapter[Any]:
     import pydantic
 
     # A class takes no settings from an adapter, but the tuple around it does.

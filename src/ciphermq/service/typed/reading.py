@@ -18,15 +18,15 @@ import msgspec
 
 from ciphermq.service.typed import documents, misfits, pydantic_parts, records
 from ciphermq.service.typed.misfits import Misfit, misfit_of
-from ciphermq.service.typed.shapes import Kind, Shape, shape_of
-from ciphermq.service.typed.unions import Choices, Union
+from ciphermq.service.typed.shapes import Kind, TypeShape, shape_of
+from ciphermq.service.typed.unions import Choices, UnionMembers
 
 BINARY: Final = (bytes, bytearray, memoryview)
 
 _Read: TypeAlias = Callable[[bytes, Choices], Any]
 
 
-def reader_for(shape: Shape) -> Callable[[bytes], Any]:
+def reader_for(shape: TypeShape) -> Callable[[bytes], Any]:
     """The function that reads JSON as this shape, or raises `Misfit`.
 
     Raises `TypeError`, with the reason, for a shape that can't be read or can't be validated.
@@ -35,7 +35,7 @@ def reader_for(shape: Shape) -> Callable[[bytes], Any]:
     return lambda data: read(data, {})
 
 
-def uses_pydantic(shape: Shape) -> bool:
+def uses_pydantic(shape: TypeShape) -> bool:
     """Whether the shape has a class, a type or a constraint of pydantic at any depth."""
     return any(_is_of_pydantic(it) for each in shape.walk() for it in (each.cls, *each.metadata))
 
@@ -44,9 +44,9 @@ class _Readers:
     """The readers of one annotation's shapes."""
 
     def __init__(self) -> None:
-        self._made: dict[tuple[Shape, bool], _Read] = {}
+        self._made: dict[tuple[TypeShape, bool], _Read] = {}
 
-    def of(self, shape: Shape, *, is_lax: bool = False) -> _Read:
+    def of(self, shape: TypeShape, *, is_lax: bool = False) -> _Read:
         """`is_lax`: it takes `"1"` for 1. That never applies to the fields of another class."""
         key = (shape, is_lax := is_lax and not shape.has_record)
         if key in self._made:
@@ -65,7 +65,7 @@ class _Readers:
         made = self._make(shape, is_lax)
         return read
 
-    def _make(self, shape: Shape, is_lax: bool) -> _Read:
+    def _make(self, shape: TypeShape, is_lax: bool) -> _Read:
         if (decode := _msgspec_decoder(shape, is_lax)) is not None:
             return lambda data, _: decode(data)
         match shape.kind:
@@ -86,7 +86,7 @@ class _Readers:
                 return _then(self.of(shape_of(base)), shape.cls)
         return _by_pydantic(shape)
 
-    def _wrapper(self, shape: Shape, is_lax: bool) -> _Read:
+    def _wrapper(self, shape: TypeShape, is_lax: bool) -> _Read:
         checks: list[Callable[[Any], Any]] = []
         if limits := [each for each in shape.metadata if isinstance(each, msgspec.Meta)]:
             checks.append(_limit_check(shape.bare, limits))
@@ -99,8 +99,8 @@ class _Readers:
             return _then(_by_pydantic(shape), *checks)
         return _then(self.of(shape.parts[0]), *checks, check)
 
-    def _union(self, shape: Shape) -> _Read:
-        (union := Union(members := _own_members(shape))).check_distinct()
+    def _union(self, shape: TypeShape) -> _Read:
+        (union := UnionMembers(members := _own_members(shape))).check_distinct()
         readers = {each: self.of(each) for each in members}
 
         def read(data: bytes, choices: Choices) -> Any:
@@ -109,7 +109,7 @@ class _Readers:
 
         return read
 
-    def _items(self, shape: Shape) -> _Read:
+    def _items(self, shape: TypeShape) -> _Read:
         readers = [self.of(each) for each in shape.parts]
 
         def read(data: bytes, choices: Choices) -> Any:
@@ -121,7 +121,7 @@ class _Readers:
 
         return read
 
-    def _mapping(self, shape: Shape) -> _Read:
+    def _mapping(self, shape: TypeShape) -> _Read:
         # JSON's keys are text, so a library converts them only as the keys of an object.
         numbered = shape_of(GenericAlias(dict, (shape.parts[0].annotation, int)))
         read_keys = _msgspec_decoder(numbered) or pydantic_parts.reader(numbered)
@@ -137,7 +137,7 @@ class _Readers:
 
         return read
 
-    def _record(self, shape: Shape) -> _Read:
+    def _record(self, shape: TypeShape) -> _Read:
         cls, fields = shape.cls, list(zip(shape.fields, shape.parts, strict=True))
         if (tag := records.struct_tag(cls)) is not None:
             fields.insert(0, (tag, shape_of(tag.annotation)))
@@ -167,7 +167,7 @@ class _Readers:
         return read
 
 
-def _msgspec_decoder(shape: Shape, is_lax: bool = False) -> Callable[[bytes], Any] | None:
+def _msgspec_decoder(shape: TypeShape, is_lax: bool = False) -> Callable[[bytes], Any] | None:
     """None if msgspec can't read the whole shape, or would skip pydantic's validators."""
     if uses_pydantic(shape):
         return None
@@ -179,12 +179,12 @@ def _msgspec_decoder(shape: Shape, is_lax: bool = False) -> Callable[[bytes], An
         return None
 
 
-def _by_pydantic(shape: Shape) -> _Read:
+def _by_pydantic(shape: TypeShape) -> _Read:
     read = pydantic_parts.reader(shape)
     return lambda data, _: read(data)
 
 
-def _check_no_base64(shape: Shape) -> None:
+def _check_no_base64(shape: TypeShape) -> None:
     """pydantic would take the base64 that msgspec writes for the bytes themselves."""
     below = set(shape.walk(into_pydantic=False)) - {each.bare for each in shape.members}
     if any(each.cls in BINARY for each in below):
@@ -201,7 +201,7 @@ def _is_of_pydantic(part: object) -> bool:
     return is_theirs or any(hasattr(cls, each) for each in hooks)
 
 
-def _is_for_pydantic(record: Shape) -> bool:
+def _is_for_pydantic(record: TypeShape) -> bool:
     """Whether the class is pydantic's, or has features that only pydantic applies."""
     cls = record.cls
     if record.is_pydantic_class or records.pydantic_config(cls):
@@ -216,7 +216,7 @@ def _is_for_pydantic(record: Shape) -> bool:
     return bool(only_for_init)
 
 
-def _own_members(union: Shape) -> list[Shape]:
+def _own_members(union: TypeShape) -> list[TypeShape]:
     """The members, with those of aliases. A union with constraints stays one, to keep them."""
     found = []
     for part in union.parts:
@@ -227,7 +227,7 @@ def _own_members(union: Shape) -> list[Shape]:
     return found
 
 
-def _limit_check(shape: Shape, limits: list[msgspec.Meta]) -> Callable[[Any], Any]:
+def _limit_check(shape: TypeShape, limits: list[msgspec.Meta]) -> Callable[[Any], Any]:
     """Applies `msgspec.Meta` to a value that msgspec has not read whole."""
     is_container = shape.kind in (Kind.ITEMS, Kind.TUPLE, Kind.MAPPING)
     if not is_container and _msgspec_decoder(shape) is None:

@@ -16,7 +16,7 @@ import msgspec
 from ciphermq.service.typed.documents import Path
 
 
-class Field(NamedTuple):
+class RecordField(NamedTuple):
     """A field of a class."""
 
     name: str
@@ -78,12 +78,12 @@ def is_written(cls: Any, name: str) -> bool:
     return cls.__dataclass_fields__[name].default is dataclasses.MISSING
 
 
-def struct_tag(cls: type) -> Field | None:
+def struct_tag(cls: type) -> RecordField | None:
     """The tag of a msgspec struct, as if it were a field."""
     if not issubclass(cls, msgspec.Struct) or (config := cls.__struct_config__).tag_field is None:
         return None
     path = (0,) if config.array_like else (config.tag_field,)
-    return Field(config.tag_field, typing.Literal[config.tag], (path,), config.array_like)
+    return RecordField(config.tag_field, typing.Literal[config.tag], (path,), config.array_like)
 
 
 def pydantic_config(cls: type) -> dict[str, Any]:
@@ -101,7 +101,7 @@ def field_names(cls: Any) -> tuple[str, ...]:
     return tuple(getattr(cls, "__struct_fields__", getattr(cls, "__pydantic_fields__", ())))
 
 
-def fields_of(annotation: Any) -> list[Field]:
+def fields_of(annotation: Any) -> list[RecordField]:
     """The fields of a class, or of a generic class with its arguments.
 
     Raises `NameError` or `TypeError` if their annotations can't be evaluated.
@@ -112,25 +112,28 @@ def fields_of(annotation: Any) -> list[Field]:
     if issubclass(cls, msgspec.Struct):
         first = int(struct_tag(cls) is not None)
         return [
-            Field(it.name, it.type, ((index if is_array(cls) else it.encode_name,),), it.required)
+            RecordField(
+                it.name, it.type, ((index if is_array(cls) else it.encode_name,),), it.required
+            )
             for index, it in enumerate(msgspec.structs.fields(annotation), first)
         ]
     types = _field_types(annotation)
     if is_named_tuple(cls):
         return [
-            Field(name, types.get(name, Any), ((index,),), name not in cls._field_defaults)
+            RecordField(name, types.get(name, Any), ((index,),), name not in cls._field_defaults)
             for index, name in enumerate(cls._fields)
         ]
     if is_typed_dict(cls):
         return [
-            Field(name, it, ((name,),), _is_required(cls, name, it)) for name, it in types.items()
+            RecordField(name, it, ((name,),), _is_required(cls, name, it))
+            for name, it in types.items()
         ]
     if dataclasses.is_dataclass(cls):
         return [_dataclass_field(each, types[each.name]) for each in dataclasses.fields(cls)]
     import attrs  # the application has it, since this is one of its classes
 
     return [
-        Field(it.name, types.get(it.name, Any), ((it.name,),), it.default is attrs.NOTHING)
+        RecordField(it.name, types.get(it.name, Any), ((it.name,),), it.default is attrs.NOTHING)
         for it in attrs.fields(cls)
     ]
 
@@ -193,7 +196,7 @@ def _is_required(typed_dict: Any, name: str, annotation: Any) -> bool:
     return name in typed_dict.__required_keys__
 
 
-def _dataclass_field(field: dataclasses.Field[Any], annotation: Any) -> Field:
+def _dataclass_field(field: dataclasses.Field[Any], annotation: Any) -> RecordField:
     """A dataclass may use pydantic's `Field`, as a default or in `Annotated`."""
     is_required = field.default is field.default_factory is dataclasses.MISSING
     if is_field_info(field.default):
@@ -201,7 +204,7 @@ def _dataclass_field(field: dataclasses.Field[Any], annotation: Any) -> Field:
         is_required = typing.cast("Any", field.default).is_required()
     infos = filter(is_field_info, getattr(annotation, "__metadata__", ()))
     aliases = (path for info in infos for path in _aliases(info))
-    return Field(field.name, annotation, ((field.name,), *aliases), is_required)
+    return RecordField(field.name, annotation, ((field.name,), *aliases), is_required)
 
 
 def _default(field: Any) -> Any:
@@ -210,7 +213,7 @@ def _default(field: Any) -> Any:
     return field.default_factory() if field.default is dataclasses.MISSING else field.default
 
 
-def _pydantic_fields(cls: Any, arguments: dict[Any, Any]) -> Iterator[Field]:
+def _pydantic_fields(cls: Any, arguments: dict[Any, Any]) -> Iterator[RecordField]:
     config = pydantic_config(cls)
     if not cls.__pydantic_complete__ and hasattr(cls, "model_rebuild"):
         cls.model_rebuild(raise_errors=False)
@@ -220,7 +223,7 @@ def _pydantic_fields(cls: Any, arguments: dict[Any, Any]) -> Iterator[Field]:
         if by_name or not paths:
             paths += ((name,),)
         annotation = Annotated[substitute(info.annotation, arguments), info]  # type: ignore[valid-type]
-        yield Field(name, annotation, paths, info.is_required())
+        yield RecordField(name, annotation, paths, info.is_required())
 
 
 def is_field_info(value: object) -> bool:

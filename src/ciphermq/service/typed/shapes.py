@@ -1,4 +1,4 @@
-"""Takes an annotation apart into a graph of `Shape`s, which the other modules walk."""
+"""Takes an annotation apart into a graph of `TypeShape`s, which the other modules walk."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from uuid import UUID
 import msgspec
 
 from ciphermq.service.typed import documents, records
-from ciphermq.service.typed.records import Field
+from ciphermq.service.typed.records import RecordField
 
 
 class Kind(enum.Enum):
-    """What an annotation is, and what its `Shape.parts` are."""
+    """What an annotation is, and what its `TypeShape.parts` are."""
 
     ANY = "`Any`, `object` or a type variable; no parts"
     VALUE = "a number, a time, an enum or anything else without parts"
@@ -54,26 +54,26 @@ _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 
 
 @dataclass(eq=False, repr=False)
-class Shape:
+class TypeShape:
     """An annotation and its parts. A recursive type is one of its own parts, at some depth."""
 
     annotation: Any
     kind: Kind = Kind.VALUE
     cls: Any = None
     """The class of its values, if there is just one."""
-    parts: list[Shape] = field(default_factory=list)
-    fields: list[Field] = field(default_factory=list)
+    parts: list[TypeShape] = field(default_factory=list)
+    fields: list[RecordField] = field(default_factory=list)
     """The fields of a record, in the order of `parts`."""
     metadata: tuple[Any, ...] = ()
     """What `Annotated` adds."""
 
     @cached_property
-    def bare(self) -> Shape:
+    def bare(self) -> TypeShape:
         """The shape without its wrappers."""
         return self.parts[0].bare if self.kind is Kind.WRAPPER else self
 
     @cached_property
-    def members(self) -> list[Shape]:
+    def members(self) -> list[TypeShape]:
         """The members of a union, with those of unions in it. Any other shape is its own member."""
         if self.bare.kind is not Kind.UNION:
             return [self]
@@ -113,7 +113,7 @@ class Shape:
             return f"{name}[{', '.join(each.name for each in self.parts)}]"
         return name or repr(self.annotation)
 
-    def walk(self, *, into_pydantic: bool = True) -> Iterator[Shape]:
+    def walk(self, *, into_pydantic: bool = True) -> Iterator[TypeShape]:
         """This shape and its parts at any depth, each once."""
         seen, waiting = {self}, [self]
         while waiting:
@@ -122,7 +122,7 @@ class Shape:
                 waiting += (new := [each for each in shape.parts if each not in seen])
                 seen.update(new)
 
-    def pair(self, data: bytes) -> Iterator[tuple[Field | None, Shape, bytes]]:
+    def pair(self, data: bytes) -> Iterator[tuple[RecordField | None, TypeShape, bytes]]:
         """Each part of this JSON for which the shape has a type, with its field if it has one."""
         if self.kind is Kind.RECORD and records.is_root_model(self.cls):
             yield None, self.parts[0], data
@@ -139,13 +139,13 @@ class Shape:
             yield from ((None, part, text) for part, text in zip(parts, found, strict=False))
 
 
-def shape_of(annotation: Any) -> Shape:
+def shape_of(annotation: Any) -> TypeShape:
     """The shape of an annotation. What can't be evaluated is a `VALUE`, for a library to judge."""
     return _shape(annotation, [])
 
 
 @lru_cache(maxsize=1024)
-def class_shape(cls: type) -> Shape:
+def class_shape(cls: type) -> TypeShape:
     """The shape of a value's class."""
     return shape_of(cls)
 
@@ -156,11 +156,11 @@ def evaluate(annotation: Any, names: dict[str, Any]) -> Any:
     return typing.get_type_hints(holder, names, include_extras=True)["it"]
 
 
-def _shape(annotation: Any, named: list[Shape]) -> Shape:
+def _shape(annotation: Any, named: list[TypeShape]) -> TypeShape:
     """`named`: the records and aliases so far, which can refer to themselves."""
     annotation = NoneType if annotation is None else annotation
     origin = typing.get_origin(annotation) or annotation
-    shape = Shape(annotation, cls=origin if isinstance(origin, type) else None)
+    shape = TypeShape(annotation, cls=origin if isinstance(origin, type) else None)
     if records.is_record(origin) or _is_alias(origin):
         for known in named:
             if known.annotation == annotation:
@@ -174,7 +174,9 @@ def _shape(annotation: Any, named: list[Shape]) -> Shape:
     return shape
 
 
-def _take_apart(shape: Shape, origin: Any, args: tuple[Any, ...]) -> tuple[Kind, abc.Sequence[Any]]:
+def _take_apart(
+    shape: TypeShape, origin: Any, args: tuple[Any, ...]
+) -> tuple[Kind, abc.Sequence[Any]]:
     if origin is Any or origin is object or isinstance(origin, typing.TypeVar):
         return Kind.ANY, ()
     if origin is typing.Annotated:

@@ -21,9 +21,9 @@ from ciphermq.service.typed import documents, misfits, records
 from ciphermq.service.typed.comparing import difference
 from ciphermq.service.typed.documents import Path
 from ciphermq.service.typed.misfits import Ambiguous, Misfit
-from ciphermq.service.typed.shapes import Kind, Shape
+from ciphermq.service.typed.shapes import Kind, TypeShape
 
-Choices: TypeAlias = dict[tuple[object, bytes], Shape | tuple[str, str]]
+Choices: TypeAlias = dict[tuple[object, bytes], TypeShape | tuple[str, str]]
 """The choices so far in one payload. Without them, nested trials would take exponential time."""
 
 TAG_REMEDY: Final = (
@@ -37,10 +37,10 @@ class _Tag(NamedTuple):
     values: list[object]
 
 
-class Union:
+class UnionMembers:
     """The members of a union, and the field that tells its classes apart."""
 
-    def __init__(self, members: list[Shape], *, is_read_by_pydantic: bool = False) -> None:
+    def __init__(self, members: list[TypeShape], *, is_read_by_pydantic: bool = False) -> None:
         self._members = members
         classes = [each for each in members if each.bare.kind is Kind.RECORD]
         self._tag_name, self._tags = _common_tag(classes) if len(classes) > 1 else ("", {})
@@ -66,7 +66,7 @@ class Union:
                 "a default is not sent",
             )
 
-    def choose(self, data: bytes, read: Callable[[Shape], Any], choices: Choices) -> Shape:
+    def choose(self, data: bytes, read: Callable[[TypeShape], Any], choices: Choices) -> TypeShape:
         """The member that this JSON is for. `read` tries a member. Raises `Misfit`."""
         members, has_tag = self._by_tag(data)
         if len(members) == 1:
@@ -79,11 +79,11 @@ class Union:
                 raise
             except Misfit as misfit:
                 choices[key] = (misfit.problem, misfit.field)
-        if isinstance(choice := choices[key], Shape):
+        if isinstance(choice := choices[key], TypeShape):
             return choice
         raise Misfit(*choice)
 
-    def _by_tag(self, data: bytes) -> tuple[list[Shape], bool]:
+    def _by_tag(self, data: bytes) -> tuple[list[TypeShape], bool]:
         """The members that the tag leaves, and whether the JSON has a tag."""
         is_null = data.strip() == b"null"
         members = [it for it in self._members if (it.bare.cls is type(None)) == is_null]
@@ -100,8 +100,8 @@ class Union:
         return members, has_tag
 
     def _by_trial(
-        self, members: list[Shape], data: bytes, read: Callable[[Shape], Any], has_tag: bool
-    ) -> Shape:
+        self, members: list[TypeShape], data: bytes, read: Callable[[TypeShape], Any], has_tag: bool
+    ) -> TypeShape:
         values, failures = {}, []
         for member in members:
             try:
@@ -126,7 +126,7 @@ class Union:
         return Misfit(problem, f"{'|'.join(each.name for each in self._tags)}.{self._tag_name}")
 
 
-def _best(values: dict[Shape, Any], data: bytes) -> list[Shape]:
+def _best(values: dict[TypeShape, Any], data: bytes) -> list[TypeShape]:
     """Of the members that have read the JSON, those that no other one fits better."""
     if len(values) == 1:
         return list(values)
@@ -139,7 +139,7 @@ def _best(values: dict[Shape, Any], data: bytes) -> list[Shape]:
     return (exact or list(values))[:1]
 
 
-def _dropped(shape: Shape, data: bytes, place: Path = ()) -> Iterator[Path]:
+def _dropped(shape: TypeShape, data: bytes, place: Path = ()) -> Iterator[Path]:
     """The fields of this JSON that the shape has no use for."""
     members = [each.bare for each in shape.members if each.has_record]
     if len(members) != 1:
@@ -152,7 +152,7 @@ def _dropped(shape: Shape, data: bytes, place: Path = ()) -> Iterator[Path]:
         yield from _dropped(part, text, (*place, index if field is None else field.name))
 
 
-def _needs_tag(shape: Shape) -> bool:
+def _needs_tag(shape: TypeShape) -> bool:
     return shape.kind is Kind.RECORD and (
         shape.is_pydantic_class
         or dataclasses.is_dataclass(shape.cls)
@@ -160,11 +160,13 @@ def _needs_tag(shape: Shape) -> bool:
     )
 
 
-def _indistinct(members: list[Shape], remedy: str) -> TypeError:
+def _indistinct(members: list[TypeShape], remedy: str) -> TypeError:
     return TypeError(f"nothing tells {' from '.join(it.name for it in members)} in JSON: {remedy}")
 
 
-def _always_fits(sent: Shape, other: Shape, assumed: set[tuple[Shape, Shape]]) -> bool:
+def _always_fits(
+    sent: TypeShape, other: TypeShape, assumed: set[tuple[TypeShape, TypeShape]]
+) -> bool:
     """Whether `other` has a like type for each part that is sent, and needs no more."""
     sent, other = sent.bare, other.bare
     if sent.annotation == other.annotation or (sent, other) in assumed:
@@ -192,7 +194,7 @@ def _always_fits(sent: Shape, other: Shape, assumed: set[tuple[Shape, Shape]]) -
     )
 
 
-def _common_tag(classes: list[Shape]) -> tuple[str, dict[Shape, _Tag]]:
+def _common_tag(classes: list[TypeShape]) -> tuple[str, dict[TypeShape, _Tag]]:
     """The first `Literal` field that all these classes have, each with values of its own."""
     literals = {each: dict(_literal_fields(each.bare)) for each in classes}
     for name in literals[classes[0]]:
@@ -203,7 +205,7 @@ def _common_tag(classes: list[Shape]) -> tuple[str, dict[Shape, _Tag]]:
     return "", {}
 
 
-def _literal_fields(record: Shape) -> Iterator[tuple[str, _Tag]]:
+def _literal_fields(record: TypeShape) -> Iterator[tuple[str, _Tag]]:
     if (tag := records.struct_tag(record.cls)) is not None:
         yield tag.name, _Tag(tag.paths, list(typing.get_args(tag.annotation)))
     for field, part in zip(record.fields, record.parts, strict=True):
