@@ -282,8 +282,14 @@ groups:
           summary: "A message has waited for {{ $value | humanizeDuration }} in the Outbox of {{ $labels.instance }}"
           action: "If receipts are owed, start the receiver. Otherwise the relay's log has the reason."
       - alert: CipherMQOutboxHasFailedMessages
-        expr: ciphermq_outbox_failed_messages{code!~"cancelled|batch-expired"} > 0
+        expr: ciphermq_outbox_failed_messages{code!~"cancelled|batch-expired|reader-revoked"} > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} messages have failed as {{ $labels.code }} in the Outbox of {{ $labels.instance }}"
           action: "`ciphermq outbox failed` lists them. Correct the cause, then retry them, or end this alert with `ciphermq outbox forget-failed`."
+      - alert: CipherMQOutboxLeavesReaderOut
+        expr: ciphermq_outbox_left_out_messages > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The revoked reader {{ $labels.reader }} has missed {{ $value }} messages of {{ $labels.instance }}"
+          action: "Give the reader a new key and confirm it, or take it out of `to`. Then run `ciphermq outbox forget-failed`."

@@ -85,8 +85,7 @@ class ServiceRunner:
             return "the service is stopping"
         if self._monitor is None:
             return "the database is not open"
-        waiting = (each.handler.queue for each in self._workers if not each.ready)
-        reasons = (f"the service doesn't consume from {queue}" for queue in waiting)
+        reasons = filter(None, (each.why_not_ready() for each in self._workers))
         unbound = None if self._client is None else topology.why_unbound(self._client)
         return self._monitor.why_not_ready() or next(reasons, None) or unbound
 

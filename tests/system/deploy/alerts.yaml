@@ -270,6 +270,10 @@ tests:
         values: 5x60
       - series: ciphermq_outbox_failed_messages{instance="a", code="no-receipt"}
         values: 0x30 1x30
+      - series: ciphermq_outbox_failed_messages{instance="c", code="reader-revoked"}
+        values: 1x60
+      - series: ciphermq_outbox_left_out_messages{instance="c", reader="billing"}
+        values: 1x60
       - series: ciphermq_outbox_failed_messages{instance="b", code="cancelled"}
         values: 1x60
     promql_expr_test:
@@ -279,6 +283,7 @@ tests:
           - {labels: '{alertname="CipherMQRelayDown"}', value: 2}
           - {labels: '{alertname="CipherMQOutboxStuck"}', value: 1}
           - {labels: '{alertname="CipherMQOutboxHasFailedMessages"}', value: 1}
+          - {labels: '{alertname="CipherMQOutboxLeavesReaderOut"}', value: 1}
 
   - name: services
     interval: 1m
