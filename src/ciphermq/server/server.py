@@ -176,7 +176,9 @@ class Server:
             key_services=_key_services(settings),
             crls=crls if takes_crls and settings.tls.crl_path is not None else None,
         )
-        self._access_rules = AccessReloader(self.context.access, settings, config, self.audit)
+        self._access_rules = AccessReloader(
+            access, settings, config, self.audit, lambda: [s.client for s in self.context.sessions]
+        )
         own = OwnCertificate(
             self.context.renewals, self._tls, settings.tls, renewed_path(settings), now_ms
         )
@@ -387,6 +389,7 @@ class Server:
         await self._renewal.close()
         await self._close_connections()
         self.context.transient.stop()
+        self.context.refusal_log.flush()
         if self.zmq_listener is not None:
             await self.zmq_listener.close()
         if self.move is not None:

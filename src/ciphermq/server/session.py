@@ -15,7 +15,7 @@ import msgspec
 
 from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
-from ciphermq.errors import AccessRefused, CipherMQError, Refused
+from ciphermq.errors import CipherMQError, Refused
 from ciphermq.protocol.cmq2.frames import (
     CLIENT_ALERTS,
     LARGEST_NUMBER,
@@ -266,8 +266,6 @@ class Session:
     def _send_error(self, request: int, error: BaseException) -> None:
         refused = to_refusal(error, self.client)
         self._context.refused(self.client, refused)
-        if isinstance(refused, AccessRefused):
-            _log.warning("access refused", client=self.client, reason=str(refused))
         message = str(refused)[:_MAX_MESSAGE]
         self.connection.send(Error(request=request, code=refused.code, message=message))
 
