@@ -1,4 +1,4 @@
-"""What an operator sees of a silent receiver, and how a service is retired."""
+"""What an operator sees of a silent receiver or a missing binding, and how a service is retired."""
 
 from __future__ import annotations
 
@@ -75,3 +75,11 @@ def test_retiring_waits_for_receipts_and_leaves_no_queue(file, broker, shop, mon
 def test_a_queue_or_an_owner_is_named(words, capsys):
     assert run(["queues", "delete", *words.split()]) == 2
     assert "--owner" in capsys.readouterr().err
+
+
+def test_a_member_names_the_binding_that_its_groups_owner_must_make(file, broker, caplog):
+    owner, billing = broker.connect_sync("shop"), billing_service()
+    owner.groups.create("shop/orders", ["billing"])
+    billing.handler(senders="shop", group="shop/orders", exchange="orders", routing_key="a")(bill)
+    broker.run(billing, database=file)
+    until(lambda: "command=ciphermq bind orders shop/orders --key a" in caplog.text)
