@@ -16,7 +16,7 @@ from ciphermq.testing import TemporaryBroker
 from support.databases import Database, django_settings
 from support.pages import DOCS, blocks, programs
 
-SETTINGS, OUTBOX = blocks(DOCS / "guides/django.md", "python", "Set it up")
+SETTINGS, OUTBOX = blocks(DOCS / "guides/django-outbox.md", "python", "Set it up")
 (TESTS,) = programs("django-tests")
 
 MORE_TESTS = """

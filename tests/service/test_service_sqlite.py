@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
 import subprocess
 import sys
-from contextlib import closing
+import threading
+from contextlib import closing, suppress
+from functools import partial
 
+import anyio
+import httpx
 import pytest
+from fastapi import Depends, FastAPI
 
-from ciphermq import Inbox, Message, Service
+from ciphermq import Inbox, Message, Outbox, Service
 from ciphermq.errors import UsageError
+from support.pages import DOCS, blocks
 from support.services import Order, bill, billing_service, invoices, place
 
 
@@ -74,3 +81,92 @@ def test_a_second_connection_keeps_the_locks_of_the_first(file):
     with Inbox(file), Inbox(file):
         subprocess.run([sys.executable, "-c", look, file], check=True)
         assert file.with_name(f"{file.name}-wal").exists()
+
+
+def test_the_hook_sets_up_each_connection_of_the_application(file, broker):
+    service, rows = billing_service(), []
+    (set_up,) = blocks(DOCS / "reference/transactions.md", "python", "SQLite")
+    exec(set_up, {"service": service})
+    service.on_connect(lambda db: setattr(db, "row_factory", sqlite3.Row))
+    service.on_connect(lambda db: db.execute("PRAGMA synchronous = OFF"))
+
+    def look(db):
+        db.execute("PRAGMA foreign_keys = ON")  # it is on, so this is no mistake
+        row = db.execute("SELECT * FROM pragma_foreign_keys, pragma_synchronous").fetchone()
+        rows.append((row["foreign_keys"], row["synchronous"]))
+
+    @service.handler(senders="billing")
+    def handle(order: Order, db):
+        look(db)
+
+    service.on_start(look)
+    broker.run(service, database=file)
+    place(service, 1, 2)
+    broker.wait_until_idle()
+    assert rows == [(1, 2)] * 3
+
+
+def test_foreign_keys_that_would_stay_off_are_refused(file, broker):
+    service = Service("billing", database=file)
+    with pytest.raises(UsageError, match="on_connect"), service.transaction() as db:
+        db.execute("PRAGMA foreign_keys = ON")
+    service.on_connect(print)
+    with pytest.raises(UsageError, match="on_connect"):
+        broker.run(service, database="postgresql://127.0.0.1:1/unused")
+
+
+def test_a_cached_statement_writes_nothing_after_sqlites_own_rollback(file):
+    service = Service("billing", database=file)
+    insert = "WITH it AS (SELECT 1) INSERT OR ROLLBACK INTO t SELECT ? FROM it"
+    with service.transaction() as db:
+        db.execute("CREATE TABLE t (x UNIQUE)")
+    with pytest.raises(UsageError, match="roll the whole"), service.transaction() as db:
+        db.execute(insert, [1])
+        with suppress(sqlite3.IntegrityError):
+            db.execute(insert, [1])
+        db.execute(insert, [2])
+    with service.transaction() as db:
+        assert db.execute("SELECT * FROM t").fetchall() == []
+
+
+@pytest.mark.parametrize("sender", ["new service", "service", "outbox"])
+def test_a_send_after_a_plain_begin_waits_for_the_lock(sender, file, broker):
+    service = Service("billing", database=file, identity=broker.identity("billing"))
+    options = {"timeout": 60, "isolation_level": None, "check_same_thread": False}
+    with (
+        closing(sqlite3.connect(file, **options)) as db,
+        closing(sqlite3.connect(file, **options)) as other,
+    ):
+        db.execute("PRAGMA journal_mode = WAL")
+        if sender != "new service":
+            outbox = Outbox(db, identity=broker.identity("billing"), receipts=True)
+        send = outbox.add if sender == "outbox" else partial(service.send, db)
+        other.execute("BEGIN IMMEDIATE")
+        other.execute("CREATE TABLE t (x)")
+        db.execute("BEGIN")
+        committing = threading.Timer(0.2, other.commit)
+        db.set_trace_callback(lambda _: committing.ident or committing.start())
+        assert send("order", to="billing")
+        db.execute("COMMIT")
+        committing.join()
+
+
+async def test_a_dependency_of_fastapi_serves_more_requests_than_it_has_threads(file):
+    service, app = Service("billing", database=file), FastAPI()
+    with service.transaction() as db:
+        db.execute("CREATE TABLE invoices (id integer)")
+
+    def get_db():
+        with service.transaction() as db:
+            yield db
+
+    def order(number: int, db=Depends(get_db, scope="function")):  # noqa: B008
+        bill(Order(number), db)
+
+    app.post("/{number}")(order)
+    anyio.to_thread.current_default_thread_limiter().total_tokens = 3
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://app") as web:
+        answers = await asyncio.gather(*(web.post(f"/{number}") for number in range(20)))
+    assert {each.status_code for each in answers} == {200}
+    assert invoices(service) == list(range(20))
+    assert anyio.to_thread.current_default_thread_limiter().total_tokens == 3

@@ -72,6 +72,7 @@ class PostgresDatabase(ServiceDatabase):
         """Whether our own connections are known to have the schema of the application's."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._read_only_since: float | None = None
+        self._has_stale_pool = False
         self._opened_outbox: PostgresOutbox | None = None
         """The Outbox, once its tables are there."""
 
@@ -126,6 +127,7 @@ class PostgresDatabase(ServiceDatabase):
 
     @contextmanager
     def handling(self, inbox: PostgresInbox, message: Message) -> Iterator[Any]:
+        self._check_pool()
         with _staying_done(message), ExitStack() as borrowed:
             with _borrowing():
                 lease = borrowed.enter_context(self._pool.lease())
@@ -134,7 +136,7 @@ class PostgresDatabase(ServiceDatabase):
                     with _beginning():
                         transaction.enter_context(inbox.transaction(lease.connection, message))
                 except InboxError as error:
-                    self._check_pool_follows(error)
+                    self._note_read_only(error)
                     raise
                 self._read_only_since = None
                 with self.enclosing(lease), lease.working() as db:
@@ -143,6 +145,7 @@ class PostgresDatabase(ServiceDatabase):
 
     @asynccontextmanager
     async def handling_async(self, inbox: PostgresInbox, message: Message) -> AsyncIterator[Any]:
+        self._check_pool()
         async with AsyncExitStack() as borrowed:
             borrowed.enter_context(_staying_done(message))
             with _borrowing():
@@ -153,7 +156,7 @@ class PostgresDatabase(ServiceDatabase):
                         block = inbox.transaction(lease.connection, message)
                         await transaction.enter_async_context(block)
                 except InboxError as error:
-                    await in_thread(self._check_pool_follows, error)
+                    await in_thread(self._note_read_only, error)
                     raise
                 self._read_only_since = None
                 with self.enclosing(lease):
@@ -161,18 +164,22 @@ class PostgresDatabase(ServiceDatabase):
                         yield db
             await lease.committed_async()
 
-    def _check_pool_follows(self, error: InboxError) -> None:
-        """End the service if the application's pool stays with a former primary."""
+    def _note_read_only(self, error: InboxError) -> None:
+        """Find out whether the application's pool stays with a former primary."""
         if not (self._pool.is_applications and failures.is_read_only(error)):
             return
         now, since, self._read_only_since = clock.source.monotonic(), self._read_only_since, None
         self._history.probe(anew=False)  # raises while there is no primary
         self._read_only_since = now if since is None else since
-        if now - self._read_only_since > SERVICE_STALE_POOL:
+        self._has_stale_pool = now - self._read_only_since > SERVICE_STALE_POOL
+
+    def _check_pool(self) -> None:
+        """Not raised together with the pool's error, which would count as an outage."""
+        if self._has_stale_pool:
             raise InboxError(
                 f"the application's pool gives read-only connections, although {self._pool.login} "
                 "takes writes: add target_session_attrs=read-write to the pool's address"
-            ) from None
+            )
 
     @contextmanager
     def transaction(self, *, alone: bool = False) -> Iterator[Any]:

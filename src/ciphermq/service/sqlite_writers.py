@@ -7,6 +7,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib import import_module
 
 from ciphermq._common import limits
 from ciphermq.errors import StoreError
@@ -54,14 +55,14 @@ def _with_spare_thread() -> Iterator[None]:
 
 
 def _resize_pool(change: int) -> bool:
-    if "anyio.from_thread" not in sys.modules:
+    if "anyio" not in sys.modules:
         return False
 
     def resize() -> None:
-        sys.modules["anyio.to_thread"].current_default_thread_limiter().total_tokens += change
+        import_module("anyio.to_thread").current_default_thread_limiter().total_tokens += change
 
     try:
-        sys.modules["anyio.from_thread"].run_sync(resize)
+        import_module("anyio.from_thread").run_sync(resize)
     except RuntimeError:  # this thread is not of that pool
         return False
     return True

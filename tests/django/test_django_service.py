@@ -1,0 +1,184 @@
+"""The guide's project: a service on Django's connection, and Django's connections in handlers."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from ciphermq.testing import TemporaryBroker
+from support.databases import django_settings
+from support.pages import programs
+
+SETTINGS, MESSAGES, TESTS = programs("django")
+
+MODELS = """
+from django.db import models
+
+class Invoice(models.Model):
+    item = models.TextField()
+"""
+
+MORE_TESTS = """
+import asyncio
+import ciphermq
+from asgiref.sync import sync_to_async
+from ciphermq.errors import UsageError
+from django.db import connections, transaction
+from billing.messages import remind
+
+committing = pytest.mark.django_db(transaction=True)
+test_each_test_begins_empty = test_an_order_is_billed
+
+
+def send(broker, *texts):
+    broker.connect_sync("shop").sender("billing").send_many(texts)
+
+
+@committing
+def test_a_view_sends_in_its_own_block(ciphermq_broker):
+    shop = ciphermq_broker.connect_sync("shop")
+    ciphermq_broker.run(service, database=connection)
+    with transaction.atomic():
+        with pytest.raises(KeyError), service.transaction():
+            remind(1)
+            raise KeyError
+        remind(2)
+    assert [each.text for each in shop.receiver(limit=1, timeout=60)] == ['{"reminder":2}']
+
+
+@pytest.mark.django_db
+def test_a_send_in_a_test_that_commits_nothing(ciphermq_broker, monkeypatch):
+    for name, value in ciphermq_broker.environment("billing").items():
+        monkeypatch.setenv(name, value)
+    remind(1)
+
+
+@committing
+def test_on_commit_follows_the_commit_and_cannot_fail_the_message(ciphermq_broker, caplog):
+    own, calls, seen = ciphermq.Service("billing", database=connection), [], []
+
+    def hook():
+        with own.transaction():
+            seen.append(Invoice.objects.count())
+        raise RuntimeError("no mail server")
+
+    @own.handler(senders="shop")
+    def bill(item: str, db):
+        calls.append(Invoice.objects.create(item=item))
+        transaction.on_commit(hook)
+        assert len(calls) > 1
+
+    ciphermq_broker.run(own, database=connection)
+    send(ciphermq_broker, "tea")
+    ciphermq_broker.wait_until_idle(allow_errors=True)
+    assert (len(calls), seen) == (2, [1])
+    assert "no mail server" in caplog.text and "outside its transaction" not in caplog.text
+
+
+@committing
+@pytest.mark.parametrize("is_async", [False, True])
+def test_the_orm_beside_another_database_is_warned_of_and_returns_its_connections(
+    is_async, ciphermq_broker, caplog
+):
+    place = "postgresql://?host={HOST}&port={PORT}&dbname={NAME}&user={USER}&password="
+    from urllib.parse import quote
+    url = place.format(**connection.settings_dict) + quote(connection.settings_dict["PASSWORD"], "")
+    own, used = ciphermq.Service("billing", database=url), []
+
+    def plain(item: str, db):
+        Invoice.objects.create(item=item)
+        used.append(connections["default"])
+
+    async def asynchronous(item: str, db):
+        await sync_to_async(plain)(item, db)
+
+    own.handler(senders="shop", concurrency=8)(asynchronous if is_async else plain)
+    ciphermq_broker.run(own, database=url)
+    send(ciphermq_broker, *map(str, range(24)))
+    ciphermq_broker.wait_until_idle()
+    assert Invoice.objects.count() == 24
+    assert caplog.text.count("database=django.db.connection") == 1
+    assert all(each.connection is None for each in used)
+
+
+@committing
+def test_a_receivers_threads_return_their_connections_to_the_pool(ciphermq_broker):
+    receiver = ciphermq_broker.connect_sync("billing").receiver(limit=24)
+    send(ciphermq_broker, *map(str, range(24)))
+    receiver.run(lambda message: Invoice.objects.create(item=message.text), concurrency=8)
+    assert Invoice.objects.count() == 24
+
+
+def test_other_combinations_are_refused(ciphermq_broker):
+    own = ciphermq.Service("billing", database=connection)
+    with pytest.raises(UsageError, match="sqlite"):
+        own.on_start(lambda db: None)
+        ciphermq_broker.run(own, database=connections["other"])
+
+    @own.handler(senders="shop")
+    async def bill(item: str, db): ...
+
+    with pytest.raises(UsageError, match="remove `async`"):
+        ciphermq_broker.run(own, database=connection)
+"""
+
+
+@pytest.fixture
+def project(database, tmp_path, monkeypatch):
+    pool = {"OPTIONS": {"pool": {"min_size": 1, "max_size": 3, "timeout": 60}}}
+    databases = {
+        "default": django_settings(database.url) | pool,
+        "other": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"},
+    }
+    files = {
+        "__init__": "",
+        "settings": f"DATABASES = {databases!r}\nINSTALLED_APPS = ['billing']\n{SETTINGS}"
+        "DEFAULT_AUTO_FIELD = 'django.db.models.BigAutoField'",
+        "models": MODELS,
+        "messages": MESSAGES,
+        "test_billing": TESTS + MORE_TESTS,
+    }
+    (tmp_path / "billing").mkdir()
+    for name, text in files.items():
+        (tmp_path / f"billing/{name}.py").write_text(text)
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "billing.settings")
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.chdir(tmp_path)
+
+
+def python(words):
+    command = [sys.executable, "-m", *words.split()]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=230)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_pytest_django_tests_a_service(project, database):
+    assert "9 passed" in python("pytest -p pytest_django.plugin -p ciphermq.testing.pytest")
+    left = "SELECT datname FROM pg_database WHERE starts_with(datname, %s)"
+    assert database.rows(left, f"test_{database.name}") == []
+
+
+def test_both_commands_run_the_service_on_migrated_tables(project, database):
+    python("django migrate --run-syncdb")
+    assert database.rows("SELECT FROM ciphermq_service_attempts") == []
+    commands = (
+        [sys.executable, "-m", "django", "ciphermq_run"],
+        [Path(sys.executable).with_name("ciphermq"), "run"],
+    )
+    with TemporaryBroker() as broker:
+        shop, environment = broker.connect_sync("shop"), os.environ | broker.environment("billing")
+        broker.connect_sync("billing").close()
+        for number, command in enumerate(commands, 1):
+            shop.sender("billing").send('{"item": "tea"}')
+            with subprocess.Popen([*command, "billing.messages"], env=environment) as service:
+                try:
+                    texts = [each.text for each in shop.receiver(limit=1, timeout=120)]
+                finally:
+                    service.terminate()
+            assert (len(texts), service.returncode) == (1, 0)
+            assert len(database.rows("SELECT FROM billing_invoice")) == number

@@ -1,0 +1,177 @@
+"""A service on SQLAlchemy's `sessionmaker`: the guide, listeners, and transactions of routes."""
+
+from __future__ import annotations
+
+import runpy
+
+import pytest
+import sqlalchemy
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+from sqlalchemy import event, text
+from sqlalchemy.orm import Session, sessionmaker
+
+from ciphermq import Service
+from ciphermq.errors import UsageError
+from support.pages import programs
+from support.services import Order, place
+
+INSERT = text("INSERT INTO invoices VALUES (:id)")
+
+
+@pytest.fixture
+def engine(database):
+    made = sqlalchemy.create_engine(database.url.replace(":", "+psycopg:", 1))
+    yield made
+    made.dispose()
+
+
+@pytest.fixture
+def sessions(database, engine):
+    database.execute("CREATE TABLE invoices (id integer)")
+    return sessionmaker(engine)
+
+
+@pytest.fixture
+def service(sessions, broker):
+    return Service("billing", database=sessions, identity=broker.identity("billing"))
+
+
+def stored(database):
+    return sorted(row[0] for row in database.rows("SELECT id FROM invoices"))
+
+
+def test_the_guide(database, engine, broker, tmp_path, monkeypatch):
+    monkeypatch.setenv("DATABASE_URL", engine.url.render_as_string(hide_password=False))
+    (tmp_path / "billing.py").write_text(*programs("sqlalchemy"))
+    guide = runpy.run_path(str(tmp_path / "billing.py"))
+    shop, answers = Service("shop", database="unused.db"), []
+
+    @shop.handler(senders="billing")
+    def note(answer: dict, db):
+        answers.append(answer["invoice"])
+
+    broker.run(shop, database=tmp_path / "shop.db")
+    broker.run(guide["service"], database=guide["SessionLocal"])
+    guide["bill_by_hand"]("tea")
+    broker.connect_sync("shop").sender("billing").send('{"item": "milk"}')
+    broker.wait_until_idle()
+    assert sorted(answers) == stored(database) == [1, 2]
+
+    class Context:
+        def configure(self, *, connection, target_metadata, **options):
+            context = MigrationContext.configure(connection, opts=options)
+            assert compare_metadata(context, target_metadata) == []
+            assert compare_metadata(MigrationContext.configure(connection), target_metadata)
+
+    with engine.connect() as connection:
+        names = {"connection": connection, "target_metadata": guide["Base"].metadata}
+        exec(*programs("postgresql-migrations"), names | {"context": Context()})
+
+
+def test_after_commit_waits_for_the_real_commit(database, sessions, service, broker, shop, caplog):
+    heard, calls = [], []
+
+    @event.listens_for(sessions, "after_commit")
+    def listener(session):
+        if name := session.info.get("name"):
+            heard.append((name, stored(database)))
+        if name == "handler":
+            raise RuntimeError("no mail server")
+
+    @service.handler(senders="shop")
+    def bill(order: Order, db):
+        calls.append(order)
+        db.info["name"] = "handler"
+        for name, number, end in (("kept", 1, db.commit), ("undone", 2, db.rollback)):
+            with service.transaction() as inner:
+                inner.info["name"] = name
+                inner.execute(INSERT, {"id": number})
+            end()
+        db.execute(INSERT, {"id": 3})
+        assert len(calls) > 1
+
+    broker.run(service, database=sessions)
+    (sent,) = place(shop, 1)
+    broker.wait_until_idle(allow_errors=True)
+    assert heard == [("kept", [1, 3]), ("handler", [1, 3])]
+    assert (shop.state(sent).status, len(calls)) == ("done", 2)
+    assert "no mail server" in caplog.text
+
+
+def test_outside_a_handler_a_commit_is_a_savepoint_too(database, service):
+    def write(fails):
+        with service.transaction() as db:
+            for number, end in ((1, db.rollback), (2, db.commit), (3, db.rollback), (4, db.close)):
+                db.execute(INSERT, {"id": number})
+                end()
+            assert stored(database) == []
+            assert not fails
+
+    with pytest.raises(AssertionError):
+        write(fails=True)
+    write(fails=False)
+    assert stored(database) == [2, 4]
+
+
+def test_a_swallowed_error_outside_a_handler_does_not_pass_for_a_commit(service):
+    with (
+        pytest.raises(UsageError, match="savepoint"),
+        service.transaction() as db,
+        pytest.raises(sqlalchemy.exc.DataError),
+    ):
+        db.execute(text("SELECT 1 / 0"))
+
+
+def test_a_transaction_outside_a_handler_can_choose_its_isolation_level(database, service):
+    show = "SHOW transaction_isolation"
+    with service.transaction() as db:
+        db.connection(execution_options={"isolation_level": "SERIALIZABLE"})
+        assert db.scalar(text(show)) == "serializable"
+    with Service("billing", database=database.url).transaction() as db:
+        db.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+        assert db.execute(show).fetchone() == ("serializable",)
+
+
+def test_a_session_that_chooses_its_engine_itself_joins(database, engine, sessions, broker, shop):
+    class Routing(Session):
+        def get_bind(self, *_, **__):
+            return engine
+
+    service, calls = Service("billing", database="unused.db"), []
+
+    @service.handler(senders="shop")
+    def bill(order: Order, db):
+        calls.append(db.execute(INSERT, {"id": order.id}))
+        db.commit()
+        assert len(calls) > 1
+
+    broker.run(service, database=sessionmaker(engine, class_=Routing))
+    place(shop, 1)
+    broker.wait_until_idle(allow_errors=True)
+    assert stored(database) == [1]
+
+
+def test_a_handlers_own_session_is_warned_of_once(sessions, service, broker, shop, caplog):
+    @service.handler(senders="shop")
+    def bill(order: Order, db):
+        db.execute(INSERT, {"id": order.id})
+        db.commit()
+        if order.id > 1:
+            with sessions.begin() as own:
+                own.execute(INSERT, {"id": order.id})
+
+    broker.run(service, database=sessions)
+    for numbers, warnings in (([1], 0), ([2, 3], 1)):
+        place(shop, *numbers)
+        broker.wait_until_idle()
+        assert caplog.text.count("outside its transaction") == warnings
+
+
+def test_a_listener_that_hides_the_services_schema_is_refused(sessions, service, broker):
+    @event.listens_for(sessions, "after_begin")
+    def choose(session, transaction, connection):
+        connection.exec_driver_sql("SET LOCAL search_path = information_schema")
+
+    with pytest.raises(UsageError, match="search_path"):
+        broker.run(service, database=sessions)
