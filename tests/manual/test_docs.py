@@ -69,6 +69,18 @@ def test_pages_named_outside_of_the_documentation_exist() -> None:
     assert {name for name in named if not (ROOT / name).is_file()} == set()
 
 
+def test_the_readme_begins_with_two_commands() -> None:
+    typed = re.findall(r"^\$ (.*?)(?: +#.*)?$", (ROOT / "README.md").read_text(), re.MULTILINE)
+    assert typed[:2] == ["make demo", "make test"]
+
+
+def test_the_figures_of_the_readme_are_on_the_speed_page() -> None:
+    figure = re.compile(r"\d+(?:[,.]\d+)*")
+    stated = set(figure.findall(section(ROOT / "README.md", "Speed")))
+    assert stated
+    assert stated - set(figure.findall((ROOT / "docs/reference/speed.md").read_text())) == set()
+
+
 def test_the_map_has_every_package() -> None:
     text = (ROOT / "docs/internals/design.md").read_text()
     packages = {path.parent.name for path in (ROOT / "src/ciphermq").glob("*/__init__.py")}
