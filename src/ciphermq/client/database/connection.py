@@ -17,10 +17,12 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import sys
 import threading
 import weakref
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
@@ -163,7 +165,8 @@ class _DatabaseSession:
         self.end.atexit = False
 
     def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
-        return asyncio.run_coroutine_threadsafe(work, self._loop)
+        with _untraced():  # the task copies this context
+            return asyncio.run_coroutine_threadsafe(work, self._loop)
 
     def _serve(self) -> None:
         try:
@@ -304,6 +307,22 @@ class _DatabaseSession:
         self._described = {}
         if connection is not None:
             connection.terminate()
+
+
+@contextmanager
+def _untraced() -> Iterator[None]:
+    """Keep OpenTelemetry's instrumentation for asyncpg from making a trace of each poll."""
+    # An application that has not imported it has no spans.
+    if "opentelemetry.context" not in sys.modules:
+        yield
+        return
+    from opentelemetry import context
+
+    token = context.attach(context.set_value("suppress_instrumentation", True))
+    try:
+        yield
+    finally:
+        context.detach(token)
 
 
 _connections: weakref.WeakSet[OwnConnection] = weakref.WeakSet()

@@ -142,6 +142,11 @@ def explained(error: BaseException, tables: TableSet, place: str) -> CipherMQErr
             f": grant the role SELECT, INSERT, UPDATE and DELETE on the tables ciphermq_{name}*; "
             "`create_tables()` needs CREATE on the schema"
         )
+    elif state == "23505" and name == "outbox" and "_pkey" in reason(error):
+        message += (
+            ": the table's sequence is behind its rows, as after a move by logical replication. "
+            "Advance it with `setval`, or start a relay as the table's owner"
+        )
     elif state == "25006":
         message += ": the transaction is read-only, or the server is a standby"
     elif place == APPLICATION and is_lost(error):
