@@ -76,11 +76,6 @@ class RevocationList:
         return (self._alone or self, *self.set_aside)
 
     @property
-    def postdated(self) -> RevocationList | None:
-        """The newest of the CRLs that are set aside."""
-        return self.set_aside[0] if self.set_aside else None
-
-    @property
     def ders(self) -> list[bytes]:
         """The DER of each of `parts`."""
         return [part.der for part in self.parts]
