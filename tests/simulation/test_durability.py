@@ -6,8 +6,11 @@ import pytest
 
 from simulation.command import started
 
-EDIT = ["client/sqlite.py", "PRAGMA synchronous = FULL", "PRAGMA synchronous = NORMAL"]
-UNSYNCED = f"from simulation.history import edits; edits.PastFault('', '', '', [{EDIT}]).put_back()"
+EDITS = [
+    ["client/sqlite.py", "PRAGMA synchronous = FULL", "PRAGMA synchronous = NORMAL"],
+    ["client/inbox/sqlite_store.py", "level < needed", "False"],
+]
+UNSYNCED = f"from simulation.history import edits; edits.PastFault('', '', '', {EDITS}).put_back()"
 
 
 @pytest.mark.slow

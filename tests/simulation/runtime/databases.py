@@ -12,6 +12,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from simulation.runtime.connections import with_base
 from simulation.runtime.process import Process
 from simulation.runtime.scheduler import Scheduler
 
@@ -78,7 +79,9 @@ def install(scheduler: Scheduler, databases: Mapping[str, LosingDatabase]) -> Ca
         database = databases.get(process.machine.name) if isinstance(process, Process) else None
         if not isinstance(process, Process) or database is None or str(where) != str(database.path):
             return _real_connect(where, *others, **options)
-        connection = _real_connect(where, *others, factory=_WatchedConnection, **options)
+        connection: _WatchedConnection = _real_connect(
+            where, *others, **with_base(options, _WatchedConnection)
+        )
         connection.database = database
         database.connections[connection] = process
         return connection

@@ -20,6 +20,7 @@ from typing import Any, Final, Literal, NamedTuple, Protocol
 from greenlet import GreenletExit
 
 from ciphermq._common import system
+from simulation.runtime.connections import with_base
 from simulation.runtime.process import Process
 from simulation.runtime.scheduler import Scheduler
 from simulation.runtime.threads import in_simulated_thread
@@ -208,7 +209,7 @@ class FaultyFiles:
     def _connect(self, real: Any, database: Any, *others: Any, **options: Any) -> Any:
         if (path := self.watched(database)) is None:
             return real(database, *others, **options)
-        connection = real(database, *others, factory=_FaultyConnection, **options)
+        connection = real(database, *others, **with_base(options, _FaultyConnection))
         connection.files, connection.path = self, path
         self._unsynced.synced(path.parent)  # as SQLite does when it makes its log
         return connection
