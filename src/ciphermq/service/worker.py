@@ -59,11 +59,6 @@ class QueueWorker:
         self._stopping = False
         self._hung_checks = 0
 
-    @property
-    def ready(self) -> bool:
-        """Whether `why_not_ready` has no reason."""
-        return self.why_not_ready() is None
-
     def why_not_ready(self) -> str | None:
         """None if it consumes, or stands by for an exclusive queue, and can use its database."""
         receiver, queue = self._receiver, self.handler.queue

@@ -151,7 +151,8 @@ class GapWatch:
         self._wake = wake
         self.reviewed = False
         """Whether a check has read, and if needed begun, the stored state of the streams."""
-        self._began_ms = clock.now_ms()
+        self._began_ms = clock.now_ms() if self._strict and inbox is not None else 0
+        """The start to store, unless an earlier receiver has stored its own; 0: none."""
         self._stored_switches: int | None = None
         self._reader = 0
         self._streams = SeenStreams()
@@ -326,10 +327,9 @@ class GapWatch:
         return True
 
     def _missing(self, streams: SeenStreams) -> Missing:
-        if self._strict and self._inbox is not None:
-            # Not only with the first message: after a restore of a backup from before that, the
-            # lost messages would pass for an earlier consumer's.
-            streams.since_ms = streams.since_ms or self._began_ms
+        # Not only with the first message: after a restore of a backup from before that, the lost
+        # messages would pass for an earlier consumer's.
+        streams.since_ms = streams.since_ms or self._began_ms
         if streams.contested and not self.reviewed:
             # Those whom an earlier receiver has noticed will have gone on while it was away.
             self._restarts(streams)
