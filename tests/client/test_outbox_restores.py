@@ -17,7 +17,7 @@ from ciphermq import Client, Inbox, Outbox, PostgresOutbox
 from ciphermq.client.outbox import relay as relays
 from ciphermq.client.outbox.relay_operations import OutboxTables
 from ciphermq.client.outbox.resending import Receipts
-from ciphermq.errors import StoreError
+from ciphermq.errors import StoreError, Unroutable
 from ciphermq.protocol import ids
 from support.broker import TIMEOUT, Broker
 from support.clients import Join
@@ -243,15 +243,20 @@ async def test_a_relay_advances_the_sequences_of_its_own_tables(
     assert stored.codes() == ["no-receipt"] * 2
 
 
-def test_a_role_that_cant_advance_a_sequence_is_told_how(
-    deployment: Deployment, database: Database, stack: ExitStack
-) -> None:
+def without_rights_on_sequences(database: Database) -> str:
+    """Create the tables, and return the address of a role with the documented rights."""
     role = f"role_{secrets.token_hex(6)}"
     database.execute(
         f"{PostgresOutbox.schema_sql()} CREATE ROLE {role} LOGIN PASSWORD $${PASSWORD}$$;"
         f" GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {role}"
     )
-    url = url_of(database.name, database.server.port, user=role)
+    return url_of(database.name, database.server.port, user=role)
+
+
+def test_a_role_that_cant_advance_a_sequence_is_told_how(
+    deployment: Deployment, database: Database, stack: ExitStack
+) -> None:
+    url = without_rights_on_sequences(database)
     stored = AnyOutbox(stack, url, deployment.load("alice"))
     sent = [stored.add(b"x") for _ in range(20)][2:]
     stored.sql("DELETE FROM @waiting WHERE seq < 3")
@@ -264,3 +269,21 @@ def test_a_role_that_cant_advance_a_sequence_is_told_how(
     sent.append(stored.add(b"last"))
     rows = stored.sql("SELECT id FROM @waiting ORDER BY seq")
     assert [ids.message_id(base, 0) for (base,) in rows] == sent
+
+
+async def test_a_relay_that_cant_advance_a_sequence_names_it(
+    broker: Broker, alice: Client, bob: Client, database: Database, stack: ExitStack
+) -> None:
+    stored = AnyOutbox(stack, without_rights_on_sequences(database), alice.identity)
+    database.execute("SELECT setval('ciphermq_outbox_sealed_seq_seq', 100)")
+    stored.add(b"stays sealed", queue="absent")
+    with pytest.raises(Unroutable):
+        await alice.drain(stored.outbox, limit=TIMEOUT)
+    await bob.declare_queue("absent")
+    database.execute("SELECT setval('ciphermq_outbox_sealed_seq_seq', 1, false)")
+    stored.add(b"next")
+    with pytest.raises(StoreError, match="sequence of ciphermq_outbox_sealed") as refusal:
+        await alice.drain(stored.outbox, limit=TIMEOUT)
+    database.execute(str(refusal.value).partition(" run ")[2])
+    await alice.drain(stored.outbox, limit=TIMEOUT)
+    assert broker.queue("absent") == broker.queue("bob") == (1, 0)

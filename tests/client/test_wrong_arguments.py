@@ -13,6 +13,7 @@ import io
 import math
 import re
 import uuid
+from datetime import UTC, datetime
 from decimal import Decimal
 
 import pytest
@@ -39,6 +40,7 @@ REQUIRED = {
     "broker_id": "01900000-0000-7000-8000-000000000000",
     "source": "source",
     "until_ms": 0,
+    "since": datetime(2000, 1, 1, tzinfo=UTC),
 }
 SETTLING = ("nack", "release", "reject")
 
