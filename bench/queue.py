@@ -25,7 +25,7 @@ import uvloop
 import ciphermq
 from bench import machine
 from ciphermq._common import limits
-from ciphermq.client.connecting import URL_VARIABLE
+from ciphermq.client.environment import URL_VARIABLE
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 
 PAYLOAD = 1024

@@ -14,11 +14,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from ciphermq._common import disk, limits
 from ciphermq.cli.main import run
-from ciphermq.client import Client, connect
+from ciphermq.client import Client, connect, maintenance, maintenance_jobs
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.mounted_trust import MountedTrust
 from ciphermq.client.identity.trust import TrustFile
-from ciphermq.client.maintenance import jobs, scheduler
 from ciphermq.crypto.pki import names
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
@@ -96,7 +95,7 @@ async def passes(sender: Client, receiver: Client, to: str | None = None) -> Non
 async def test_running_clients_follow_new_keys(
     issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scheduler, "MAINTENANCE_INTERVAL", 0.1)
+    monkeypatch.setattr(maintenance, "MAINTENANCE_INTERVAL", 0.1)
     made, shop = issuer.deployment(), issuer.identity("shop")
     svid = {"name": odd.subject(organisation="SPIRE"), "uris": [SPIFFE], "usages": [SERVER, CLIENT]}
     secret, path = issuer.issue("billing", **svid), issuer.directory / "billing"
@@ -283,7 +282,7 @@ async def test_a_connection_ends_with_its_certificate_and_a_renewed_receiver_has
         pay.receiver(),
     ):
         assert issuer.imports(issuer.issue("pay")) == 0
-        await pay._context.maintenance.run(scheduler.Trigger.HOURLY)
+        await pay._context.maintenance.run(maintenance.Trigger.HOURLY)
         await broker.until(lambda _: pay.connections == 2)
         renewed, expired = await pay._context.connected(), await thief._context.connected()
         object.__setattr__(broker.server.context, "now_ms", lambda: end_ms)
@@ -300,12 +299,12 @@ async def test_a_client_leaves_a_broker_whose_certificate_has_expired(
         connect(f"cmq://localhost:{broker.port}", identity=pay, close_timeout=0.1) as client,
     ):
         connection = await client._context.connected()
-        await client._context.maintenance.run(scheduler.Trigger.HOURLY)
+        await client._context.maintenance.run(maintenance.Trigger.HOURLY)
         assert not connection.replacing
         broker.server.listener.stop()
         set_timeouts(client, request=0.1)  # the jump of the clock makes it wait for a connection
-        monkeypatch.setattr(jobs, "now_ms", lambda: now_ms() + 91 * odd.DAY_MS)
-        await client._context.maintenance.run(scheduler.Trigger.HOURLY)
+        monkeypatch.setattr(maintenance_jobs, "now_ms", lambda: now_ms() + 91 * odd.DAY_MS)
+        await client._context.maintenance.run(maintenance.Trigger.HOURLY)
         await broker.until(lambda _: not connection.alive)
 
 

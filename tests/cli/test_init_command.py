@@ -14,7 +14,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from ciphermq.cli.common.passphrases import read_passphrase_file
 from ciphermq.cli.main import run
-from ciphermq.client.connecting import load_identity
+from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.authority import Authority
 from ciphermq.deployment import Deployment, server_hosts

@@ -8,8 +8,8 @@ import pytest
 
 from ciphermq.cli.messages.outputs import KeptFile
 from ciphermq.client import Batch, Inbox
-from ciphermq.client.inbox.sqlite_inbox import UnsealedBatch
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo
+from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.errors import InboxError
 from ciphermq.protocol import bitmap, body, ids
 from ciphermq.protocol.bitmap import Bitmap

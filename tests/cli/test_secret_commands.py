@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq.cli.main import run
-from ciphermq.client.connecting import load_identity
+from ciphermq.client.environment import load_identity
 from ciphermq.client.identity import bundle, files
 from ciphermq.errors import CatalogError, ConfigError, KeyServiceFailed, PassphraseError
 from ciphermq.server.catalog.configured import configured_catalog

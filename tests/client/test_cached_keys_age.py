@@ -7,7 +7,7 @@ import pytest
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client import Client
-from ciphermq.client.connection import key_cache
+from ciphermq.client.peer_keys import key_cache
 
 
 async def test_a_sender_that_was_suspended_asks_for_the_key_again(

@@ -515,7 +515,7 @@ async def test_an_expired_group_record_stops_senders_only(
 ) -> None:
     await alice.groups.create(GROUP, ["bob"], days=1)
     await shop.sender(GROUP).send("in time")
-    from ciphermq.client.connection import records
+    from ciphermq.client.peer_keys import records
 
     later = records.now_ms() + 2 * limits.DAY * 1000
     monkeypatch.setattr(records, "now_ms", lambda: later)

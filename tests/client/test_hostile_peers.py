@@ -12,8 +12,8 @@ import pytest
 from ciphermq._common.clock import now_ms
 from ciphermq._common.limits import MIB
 from ciphermq.client import Client, Inbox
-from ciphermq.client.connection import key_cache
 from ciphermq.client.payloads.record import FileRecord
+from ciphermq.client.peer_keys import key_cache
 from ciphermq.client.receiving.deliveries import BrokerDelivery, ConsumerDeliveries
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.sealing.seal import ReceiverKey, seal

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq._common import limits
-from ciphermq.client.connecting import load_identity
+from ciphermq.client.environment import load_identity
 from ciphermq.client.identity import enrol, lookup
 from ciphermq.client.identity.directory import IdentityDirectory
 from ciphermq.client.identity.files import IdentitySettings

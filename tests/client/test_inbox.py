@@ -17,9 +17,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from ciphermq._common import disk, limits
 from ciphermq.client import Batch, Inbox
-from ciphermq.client.inbox.sqlite_inbox import UnsealedBatch
 from ciphermq.client.receiving.acks import AckFlusher, DeliveryInfo
 from ciphermq.client.receiving.buffer import ReceiveBuffer
+from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.errors import AlreadyDone, BatchTooOld, InboxError, PartlyDone, UsageError
 from ciphermq.protocol import bitmap, body, ids
 from ciphermq.protocol.bitmap import Bitmap

@@ -13,8 +13,7 @@ from ciphermq._common import key_service, key_service_watch
 from ciphermq._common.key_service_watch import KeyServiceWatch
 from ciphermq.cli.common.connecting import load_identity
 from ciphermq.cli.common.connection_options import ConnectionOptions
-from ciphermq.client import connect
-from ciphermq.client.maintenance import scheduler
+from ciphermq.client import connect, maintenance
 from ciphermq.server.assembly import assemble
 from ciphermq.server.metrics import client_alerts
 from ciphermq.server.settings import load_server_settings
@@ -28,7 +27,7 @@ COMMAND = "CIPHERMQ_PASSPHRASE_COMMAND"
 
 @pytest.fixture(autouse=True)
 def short_hours(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scheduler, "MAINTENANCE_INTERVAL", 0.1)
+    monkeypatch.setattr(maintenance, "MAINTENANCE_INTERVAL", 0.1)
     monkeypatch.setattr(key_service_watch, "KEY_SERVICE_CHECK", 0.1)
     monkeypatch.setattr(key_service_watch, "KEY_SERVICE_RETRY", 0.01)
 
@@ -79,7 +78,7 @@ async def test_a_client_with_short_certificates_runs_its_command_only_every_hour
     carol = deployment.add("carol", passphrase="open sesame")
     async with connect(broker.url, identity=carol) as client, asyncio.timeout(TIMEOUT):
         client._context.maintenance.schedule.jobs.append(
-            scheduler.Job("count", scheduler.Trigger.HOURLY, count)
+            maintenance.Job("count", maintenance.Trigger.HOURLY, count)
         )
         for _ in range(2):
             await rounds.acquire()

@@ -11,7 +11,7 @@ from cryptography import x509
 import ciphermq
 from ciphermq.client import connect
 from ciphermq.client.connection.broker_connection import BrokerConnection
-from ciphermq.client.maintenance.scheduler import Job, Trigger
+from ciphermq.client.maintenance import Job, Trigger
 from ciphermq.client.renewal_agent import run_once
 from ciphermq.crypto.pki import names, renewal_request, renewing
 from ciphermq.errors import CertificateError, IdentityError, Unavailable, WaitTimeout

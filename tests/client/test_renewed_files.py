@@ -199,7 +199,7 @@ async def test_a_revoked_client_retries_and_reports_why(deployment: Deployment) 
 async def test_a_disk_that_fails_once_does_not_end_the_hourly_check(
     deployment: Deployment, broker: Broker, join, monkeypatch, caplog
 ) -> None:
-    monkeypatch.setattr("ciphermq.client.maintenance.scheduler.MAINTENANCE_INTERVAL", 0.05)
+    monkeypatch.setattr("ciphermq.client.maintenance.MAINTENANCE_INTERVAL", 0.05)
     alice = await join("alice")
     lock = deployment.identity("alice") / files.LOCK
     lock.unlink(missing_ok=True)

@@ -6,9 +6,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from ciphermq.client import Inbox
-from ciphermq.client.inbox.sqlite_inbox import UnsealedBatch
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.buffer import ReceiveBuffer
+from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.protocol import body, ids
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.body import Body

@@ -13,12 +13,11 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec import structs
 
-from ciphermq.client import Client, connect
+from ciphermq.client import Client, connect, maintenance
 from ciphermq.client.connection.short_connection import short_connection
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.tokens import TokenPlan
-from ciphermq.client.maintenance import scheduler
 from ciphermq.client.renewal_agent import run_once
 from ciphermq.crypto.keystore.signatures import FileSigner
 from ciphermq.crypto.pki import dates, keyfile, pem, renewal_request, renewing
@@ -52,7 +51,7 @@ SERVER = "server localhost, 127.0.0.1, ::1"
 
 @pytest.fixture(autouse=True)
 def short_hours(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scheduler, "MAINTENANCE_INTERVAL", 0.1)
+    monkeypatch.setattr(maintenance, "MAINTENANCE_INTERVAL", 0.1)
 
 
 def is_fresh(certificate: Any) -> bool:

@@ -17,7 +17,7 @@ from ciphermq.client import connect
 from ciphermq.client.identity import enrol, files, renewed_mounts
 from ciphermq.client.identity.directory import import_crl
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.maintenance.scheduler import Trigger
+from ciphermq.client.maintenance import Trigger
 from ciphermq.client.receiving.inbox_base import too_old
 from ciphermq.client.renewal_agent import run_once
 from ciphermq.crypto.pki import crl_file, renewing

@@ -10,7 +10,7 @@ from ciphermq._common import limits
 from ciphermq._common.clock import SteadyClock, now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.amqp.records import RecordSource, source_of
-from ciphermq.client.connecting import load_identity
+from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto import fips
 from ciphermq.crypto.keystore.keyring import Keyring

@@ -25,20 +25,19 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.quantities import Seconds
 from ciphermq._common.threads import in_thread
 from ciphermq.client.administration import Administration
-from ciphermq.client.connection.key_cache import KeyCache
 from ciphermq.client.context import ClientContext
 from ciphermq.client.finaliser import Finaliser
 from ciphermq.client.groups import Groups
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.inbox.sqlite_inbox import Inbox, UnsealedBatch
-from ciphermq.client.maintenance.jobs import schedule_of
-from ciphermq.client.payloads.receiving import ArrivalQueue
-from ciphermq.client.payloads.sending import PayloadSender
+from ciphermq.client.maintenance_jobs import schedule_of
+from ciphermq.client.peer_keys.key_cache import KeyCache
 from ciphermq.client.receiving.acceptance import Acceptance, Routes, Senders
 from ciphermq.client.receiving.fetching import fetch, messages_of
 from ciphermq.client.receiving.gaps import GAP_TIMEOUT, GapOptions, MessageGap
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.options import receiver_options
+from ciphermq.client.receiving.payload_receiver import ArrivalQueue
 from ciphermq.client.receiving.receipts import ReceiptSender
 from ciphermq.client.receiving.receiver import Receiver
 from ciphermq.client.receiving.siblings import Siblings, SubscribedRoute
@@ -46,6 +45,7 @@ from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.receiving.unseal import Unsealer
 from ciphermq.client.replies import Requests
 from ciphermq.client.sending.bulk import Progress
+from ciphermq.client.sending.payload_sender import PayloadSender
 from ciphermq.client.sending.publisher import OrderedPublisher
 from ciphermq.client.sending.sealing import Route, Sealer
 from ciphermq.client.sending.sender import Sender, close_all

@@ -10,22 +10,18 @@ import os
 from collections.abc import Awaitable, Callable, Generator
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from ciphermq._common import arguments, limits
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.threads import in_thread
+from ciphermq.client.environment import URL_VARIABLE, load_identity
 from ciphermq.errors import UsageError
 from ciphermq.transport.options import LinkOptions
 
 if TYPE_CHECKING:
     from ciphermq.client.client import Client
     from ciphermq.client.identity.identity import Identity
-
-HOME_VARIABLE: Final = "CIPHERMQ_HOME"
-IDENTITY_VARIABLE: Final = "CIPHERMQ_IDENTITY"
-PASSPHRASE_VARIABLE: Final = "CIPHERMQ_PASSPHRASE"  # noqa: S105 - its name, not its value
-URL_VARIABLE: Final = "CIPHERMQ_URL"
 
 
 class ConnectContext:
@@ -156,28 +152,3 @@ def _identity_of(who: Identity | str | Path | None, passphrase: str | None) -> I
     from ciphermq.client.identity.identity import Identity
 
     return who if isinstance(who, Identity) else load_identity(who, passphrase)
-
-
-def load_identity(selector: str | Path | None, passphrase: str | None) -> Identity:
-    """Open the identity that `connect` selects by these two arguments.
-
-    Raises as `Identity.load` does.
-
-    It reads files and stretches a passphrase, which takes half a second.
-    """
-    from ciphermq._common import textfile
-    from ciphermq.client.identity import files, lookup
-    from ciphermq.client.identity.identity import Identity
-
-    chosen = selector or os.environ.get(IDENTITY_VARIABLE)
-    home = os.environ.get(HOME_VARIABLE)
-    default = Path() if Path("ca").is_dir() else Path("ciphermq")
-    deployment = textfile.with_home(Path(home)) if home else default
-    path = lookup.find_for_client(None if chosen is None else str(chosen), deployment)
-    if passphrase is not None or not (path / files.WRAPPED).exists():
-        return Identity.load(path, passphrase)
-    from ciphermq._common import key_service
-
-    identity = Identity.load(path, key_service.from_environment(PASSPHRASE_VARIABLE))
-    identity.key_commands = key_service.command_for(PASSPHRASE_VARIABLE)
-    return identity

@@ -26,7 +26,7 @@ from ciphermq.client.connection.store_changes import StoreChanges
 from ciphermq.client.identity.files import AUDIT_HEADS
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.key_registration import KeyRegistration
-from ciphermq.client.maintenance.scheduler import Maintenance
+from ciphermq.client.maintenance import Maintenance
 from ciphermq.crypto.pki import dates, names
 from ciphermq.errors import (
     ClockWrong,

@@ -30,10 +30,10 @@ from ciphermq._common import arguments, limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
-from ciphermq.client.connection.records import client_record, group_record
 from ciphermq.client.context import ClientContext
 from ciphermq.client.group_log import MAX_REMOVED, GroupLog, SigningState
 from ciphermq.client.identity.trust import KnownClient
+from ciphermq.client.peer_keys.records import client_record, group_record
 from ciphermq.crypto import group_records, key_records
 from ciphermq.crypto.group_records import VerifiedGroup
 from ciphermq.crypto.pki.verify import key_sha256

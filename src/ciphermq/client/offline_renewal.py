@@ -12,7 +12,7 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from ciphermq._common import clock, greenlets, threads
-from ciphermq.client.connecting import URL_VARIABLE
+from ciphermq.client.environment import URL_VARIABLE
 from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import CertificateError, CipherMQError, ClockWrong
 from ciphermq.transport.options import LinkOptions

@@ -33,10 +33,10 @@ from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.context import ClientContext
-from ciphermq.client.inbox.sqlite_inbox import UnsealedBatch
 from ciphermq.client.payloads.headers import PAYLOAD_HEADER, manifest_in
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.receiver import Receiver
+from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.sending.outgoing import as_bytes, as_headers
 from ciphermq.client.sending.sender import Sender
 from ciphermq.client.transient_requests import TransientRequest, TransientRequests

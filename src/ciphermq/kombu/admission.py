@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.inbox.sqlite_inbox import UnsealedBatch
 from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.errors import MalformedBatch
 from ciphermq.kombu import celery_hooks
 from ciphermq.kombu.connection import ConnectionSettings

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from ciphermq._common import limits
-from ciphermq.client import connecting
+from ciphermq.client import connecting, environment
 from ciphermq.client.client import Client
 from ciphermq.client.sync.loop import called, running_loop
 from ciphermq.errors import UsageError
@@ -171,7 +171,7 @@ def _forget(key: Hashable, entry: Future[SharedClient]) -> None:
 
 def _key_of(settings: ConnectionSettings) -> Hashable:
     """All that decides as whom a client connects, and where."""
-    variables = (connecting.URL_VARIABLE, connecting.IDENTITY_VARIABLE, connecting.HOME_VARIABLE)
+    variables = (environment.URL_VARIABLE, environment.IDENTITY_VARIABLE, environment.HOME_VARIABLE)
     directory = None
     with suppress(OSError):  # it was deleted
         directory = Path.cwd()

@@ -23,7 +23,8 @@ from typing import Any, Final, TypeVar, cast
 from ciphermq._common import arguments, textfile
 from ciphermq._common.quantities import Seconds
 from ciphermq._common.signals import stopping_on_signals
-from ciphermq.client.connecting import connect, load_identity
+from ciphermq.client.connecting import connect
+from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import outcomes
 from ciphermq.client.outbox.outcomes import MessageState

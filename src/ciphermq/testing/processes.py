@@ -23,7 +23,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 import ciphermq
 from ciphermq import deployment
 from ciphermq._common.clock import now_ms
-from ciphermq.client.connecting import HOME_VARIABLE, ConnectContext
+from ciphermq.client.connecting import ConnectContext
+from ciphermq.client.environment import HOME_VARIABLE
 from ciphermq.client.identity import enrol
 from ciphermq.deployment import ADMINISTRATOR
 from ciphermq.errors import Unfinished, WaitTimeout

@@ -145,7 +145,7 @@ def _of_identity(
     identity: Identity | PathLike, passphrase: str | None, *, tls_1_2: bool
 ) -> ssl.SSLContext:
     # Imported late: programs with their own files don't need the queue's client.
-    from ciphermq.client.connecting import load_identity
+    from ciphermq.client.environment import load_identity
     from ciphermq.client.identity.directory import POSTDATED_CRL
     from ciphermq.client.identity.identity import Identity
 

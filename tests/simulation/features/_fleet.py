@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 import ciphermq
-from ciphermq.client.maintenance.scheduler import Trigger
+from ciphermq.client.maintenance import Trigger
 from ciphermq.errors import CipherMQError
 from simulation.applications import Application
 from simulation.features import Feature

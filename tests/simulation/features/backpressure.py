@@ -11,8 +11,7 @@ from typing import Any
 from unittest.mock import patch
 
 from ciphermq._common.limits import KIB
-from ciphermq.client.payloads import posting
-from ciphermq.client.sending import sender
+from ciphermq.client.sending import payload_poster, sender
 from ciphermq.client.sending.batching import Batcher
 from ciphermq.server.backpressure import Backpressure
 from ciphermq.server.engine.embedded import EmbeddedEngine
@@ -46,7 +45,7 @@ class TinyBuffers(Feature):
         changes: list[tuple[object, str, object]] = [
             (sender, "SEND_BUFFER_MESSAGES", most),
             (Batcher, "add", watched_add),
-            (posting, "PAYLOADS_AT_ONCE", 0),
+            (payload_poster, "PAYLOADS_AT_ONCE", 0),
             (Backpressure.__init__, "__defaults__", (self.choices.choice((0, 4 * KIB)),)),
         ]
         for change in (patch.object(*each) for each in changes):

@@ -19,9 +19,9 @@ from typing import Any, Final
 from unittest.mock import patch
 
 import ciphermq
-from ciphermq.client.connection.key_cache import KeyCache
-from ciphermq.client.maintenance import scheduler
+from ciphermq.client import maintenance
 from ciphermq.client.outbox import relay
+from ciphermq.client.peer_keys.key_cache import KeyCache
 from ciphermq.crypto.keystore.interface import Opener
 from ciphermq.errors import CipherMQError
 from ciphermq.protocol import grouprecord, keyrecord
@@ -113,7 +113,7 @@ class Office(Feature):
             (relay, "OUTBOX_HOLD", _SHORT),
         ]
         if self.hours_pass:
-            changes.append((scheduler, "MAINTENANCE_INTERVAL", _SHORT))
+            changes.append((maintenance, "MAINTENANCE_INTERVAL", _SHORT))
         for change in (patch.object(*each) for each in changes):
             change.start()
             self.world.operator.on_dispose.append(change.stop)

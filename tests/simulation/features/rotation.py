@@ -21,8 +21,8 @@ from unittest.mock import patch
 import ciphermq
 from ciphermq._common.clock import now_ms
 from ciphermq._common.limits import DAY
+from ciphermq.client import maintenance
 from ciphermq.client.identity.files import RotationSettings
-from ciphermq.client.maintenance import scheduler
 from ciphermq.crypto.keystore.interface import Opener
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import KeyRecordError
@@ -113,7 +113,7 @@ class Rotation(Feature):
 
     def prepare(self) -> None:
         world = self.world
-        change = patch.object(scheduler, "MAINTENANCE_INTERVAL", _HOUR)
+        change = patch.object(maintenance, "MAINTENANCE_INTERVAL", _HOUR)
         change.start()
         world.operator.on_dispose.append(change.stop)
         if self.scale.renews:

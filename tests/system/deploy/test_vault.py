@@ -16,7 +16,7 @@ import pytest
 
 import ciphermq
 from ciphermq.cli.main import run
-from ciphermq.client.connecting import load_identity
+from ciphermq.client.environment import load_identity
 from ciphermq.errors import KeyServiceFailed
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.tools import tool

@@ -98,8 +98,8 @@ def relay(
     """
     from ciphermq.cli.common.connecting import load_identity
     from ciphermq.cli.common.logs import logging_to_stderr
-    from ciphermq.client.outbox.program import run_relay
     from ciphermq.client.outbox.resending import RECEIPTS_KEPT, Receipts
+    from ciphermq.client.relay_program import run_relay
 
     policy = Receipts(
         resend_after=resend_after,

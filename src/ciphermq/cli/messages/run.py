@@ -138,7 +138,7 @@ def _run(
     from ciphermq.cli.common import loop
     from ciphermq.cli.common.connecting import load_identity
     from ciphermq.cli.common.logs import logging_to_stderr
-    from ciphermq.client.connecting import IDENTITY_VARIABLE, URL_VARIABLE
+    from ciphermq.client.environment import IDENTITY_VARIABLE, URL_VARIABLE
     from ciphermq.client.identity.identity import Identity
 
     # As in Python, what the program names comes before the environment.

@@ -53,7 +53,7 @@ from ciphermq.client.receiving.inbox_base import (
     refuse,
 )
 from ciphermq.client.receiving.messages import Batch, Message
-from ciphermq.client.receiving.runs import UnsealedBatch as UnsealedBatch  # noqa: PLC0414
+from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.seen_numbers import SeenStreams, Sighting
 from ciphermq.errors import AlreadyDone, BatchError, BatchTooOld, DuplicateConflict, InboxError
 from ciphermq.protocol.bitmap import Bitmap

@@ -38,8 +38,8 @@ from typing import Self, TypeVar
 from ciphermq._common import arguments, limits
 from ciphermq._common.clock import from_source, now_ms
 from ciphermq._common.quantities import Seconds
-from ciphermq.client.connecting import load_identity
 from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.offline_renewal import check_or_renew
 from ciphermq.client.outbox.base import OutboxBase, RelayDatabase, note_position

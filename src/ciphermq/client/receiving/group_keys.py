@@ -20,8 +20,8 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.fetch_cache import FetchCache
-from ciphermq.client.connection.records import group_record
 from ciphermq.client.context import ClientContext
+from ciphermq.client.peer_keys.records import group_record
 from ciphermq.crypto import fips
 from ciphermq.crypto.keystore.interface import Opener
 from ciphermq.crypto.keystore.keyring import Keyring

@@ -15,9 +15,9 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from ciphermq._common import clock
-from ciphermq.client.payloads.receiving import ArrivalQueue, is_chunked
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.buffer import ReceiveBuffer
+from ciphermq.client.receiving.payload_receiver import ArrivalQueue, is_chunked
 from ciphermq.client.receiving.remote_inbox import BackgroundCommits
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.subscription import Subscription

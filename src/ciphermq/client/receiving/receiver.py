@@ -16,7 +16,6 @@ from ciphermq._common import clock
 from ciphermq._common.quantities import Seconds
 from ciphermq.client.affinity import Affinity
 from ciphermq.client.context import ClientContext
-from ciphermq.client.payloads.receiving import ArrivalQueue
 from ciphermq.client.receiving import watchdog
 from ciphermq.client.receiving.acceptance import Acceptance
 from ciphermq.client.receiving.acks import Answer
@@ -27,6 +26,7 @@ from ciphermq.client.receiving.handling import KeyFunction, check_run
 from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.keyed import scheduler_for
 from ciphermq.client.receiving.messages import Batch, Message
+from ciphermq.client.receiving.payload_receiver import ArrivalQueue
 from ciphermq.client.receiving.receive_loop import ReceiveLoop
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.settler import Settler

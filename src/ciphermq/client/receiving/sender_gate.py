@@ -6,8 +6,8 @@ from typing import Final
 
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.fetch_cache import FetchCache
-from ciphermq.client.connection.records import group_record
 from ciphermq.client.context import ClientContext
+from ciphermq.client.peer_keys.records import group_record
 from ciphermq.client.receiving.acceptance import Acceptance, describe_route, named_queues
 from ciphermq.errors import CipherMQError, ReceiverFault, SenderNotAllowed
 from ciphermq.protocol import ids

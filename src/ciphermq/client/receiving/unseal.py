@@ -21,8 +21,8 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
-from ciphermq.client.connection.key_cache import KeyCache
 from ciphermq.client.context import ClientContext
+from ciphermq.client.peer_keys.key_cache import KeyCache
 from ciphermq.client.receiving.acceptance import EVERYTHING, Acceptance
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.deliveries import BrokerDelivery

@@ -15,9 +15,9 @@ from ciphermq._common import arguments, limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
-from ciphermq.client.connection.key_cache import KeyCache
 from ciphermq.client.context import ClientContext
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.peer_keys.key_cache import KeyCache
 from ciphermq.client.sending.crl_forwarding import CrlForwarding, crl_numbers_to_send, is_forwarded
 from ciphermq.client.sending.streams import SenderStreams, StreamNumbers, numbers_messages
 from ciphermq.crypto.sealing.seal import BatchSealer, ReceiverKey

@@ -17,12 +17,12 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.affinity import Affinity
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.payloads.content import FileContent, StreamContent
-from ciphermq.client.payloads.posting import PayloadPoster
 from ciphermq.client.payloads.reader import Readable, SourceReader
-from ciphermq.client.payloads.sending import ByteProgress, PayloadSender
 from ciphermq.client.sending.batching import Batcher, BatchGroup, BatchItem
 from ciphermq.client.sending.bulk import BulkSend, Chunk, Messages, Progress, chunks_of
 from ciphermq.client.sending.outgoing import due_ms, expiry_ms, outgoing_message
+from ciphermq.client.sending.payload_poster import PayloadPoster
+from ciphermq.client.sending.payload_sender import ByteProgress, PayloadSender
 from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
 from ciphermq.client.sending.sealing import Route, SealedBatch, Sealer
 from ciphermq.client.sending.window import InFlightBatch

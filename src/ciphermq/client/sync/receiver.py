@@ -9,7 +9,6 @@ from typing import Self, TypeVar
 
 from ciphermq._common import clock
 from ciphermq._common.quantities import Seconds, to_seconds
-from ciphermq.client.payloads.receiving import ArrivalQueue
 from ciphermq.client.receiving.acks import Answer, DeliveryHolder
 from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.gaps import GapOptions, GapWatch
@@ -17,6 +16,7 @@ from ciphermq.client.receiving.handling import KeyFunction, check_run
 from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.keyed import scheduler_for
 from ciphermq.client.receiving.messages import Batch, Message
+from ciphermq.client.receiving.payload_receiver import ArrivalQueue
 from ciphermq.client.receiving.receive_loop import ReceiveLoop
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.scheduler import HandlerCall

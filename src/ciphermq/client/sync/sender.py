@@ -15,9 +15,9 @@ from ciphermq._common.quantities import Seconds
 from ciphermq._common.signals import stopping_on_signals
 from ciphermq.client.outbox import relay as relaying
 from ciphermq.client.payloads.reader import Readable
-from ciphermq.client.payloads.sending import ByteProgress
 from ciphermq.client.sending import sender as sending
 from ciphermq.client.sending.bulk import Chunk, Progress
+from ciphermq.client.sending.payload_sender import ByteProgress
 from ciphermq.client.sending.splitting import CHUNK
 from ciphermq.client.sync.loop import Loop, result_of, wait_for_result
 from ciphermq.errors import Refused

@@ -13,7 +13,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.utils.module_loading import autodiscover_modules
 
 from ciphermq.client.outbox.postgres_outbox import OUTBOXES, PostgresOutbox
-from ciphermq.client.outbox.program import run_relay
+from ciphermq.client.relay_program import run_relay
 from ciphermq.errors import CipherMQError
 
 _EXAMPLE: Final = "shop.tasks.ShopTask.outbox"

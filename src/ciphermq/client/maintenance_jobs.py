@@ -16,7 +16,7 @@ from ciphermq.client.connection.reconnect import RETIRE_POLL
 from ciphermq.client.context import ClientContext
 from ciphermq.client.groups import Groups
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.maintenance.scheduler import Job, Schedule, Trigger
+from ciphermq.client.maintenance import Job, Schedule, Trigger
 from ciphermq.crypto.pki import dates, names
 from ciphermq.errors import ClockWrong
 

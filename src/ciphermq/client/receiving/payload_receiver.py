@@ -20,7 +20,6 @@ from typing import Final
 from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_background, in_thread
-from ciphermq.client.inbox.sqlite_inbox import UnsealedBatch
 from ciphermq.client.payloads import assembly
 from ciphermq.client.payloads.assembly import Assembly, FileAssembly, MemoryAssembly
 from ciphermq.client.payloads.fetched import FetchedPayload
@@ -33,6 +32,7 @@ from ciphermq.client.payloads.headers import (
 )
 from ciphermq.client.receiving.acks import DeliveryHolder
 from ciphermq.client.receiving.deliveries import BrokerDelivery
+from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.receiving.unseal import Unsealer
 from ciphermq.errors import (

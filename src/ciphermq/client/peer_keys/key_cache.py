@@ -14,9 +14,9 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.fetch_cache import FetchCache
-from ciphermq.client.connection.records import client_record, group_record
 from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.client.context import ClientContext
+from ciphermq.client.peer_keys.records import client_record, group_record
 from ciphermq.crypto import group_records, key_records
 from ciphermq.crypto.group_records import VerifiedGroup
 from ciphermq.crypto.key_records import VerifiedRecord

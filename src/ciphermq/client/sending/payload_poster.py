@@ -13,7 +13,7 @@ from typing import Final
 from ciphermq._common import limits
 from ciphermq._common.quantities import Seconds
 from ciphermq.client.payloads.content import BytesContent
-from ciphermq.client.payloads.sending import PayloadSender
+from ciphermq.client.sending.payload_sender import PayloadSender
 from ciphermq.client.sending.publisher import PublishStream
 from ciphermq.protocol.message import OutgoingMessage
 

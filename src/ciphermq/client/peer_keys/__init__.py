@@ -1,0 +1,1 @@
+"""The keys of other clients and of groups: fetched from the broker, verified and cached."""
