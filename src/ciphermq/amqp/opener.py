@@ -218,18 +218,9 @@ class AmqpOpener:
     # --- the steps, for callers that must not wait ------------------------------------------------
 
     def take_plain(self, outer: bytes) -> bytes:
-        """Accept a message that is not sealed.
+        """Internal: accept a message that is not sealed.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            outer: Its encoded properties.
-
-        Returns:
-            The encoded properties to deliver.
-
-        Raises:
-            NotSealed: Sealed messages are `required`.
+        Returns the encoded properties to deliver. Raises `NotSealed`.
         """
         if self._required:
             raise NotSealed("the message is not sealed, and the rule of this queue requires it")
@@ -243,18 +234,9 @@ class AmqpOpener:
         return property_list.plain(outer)
 
     def find(self, body: bytes) -> KnownKey | None:
-        """Look up a message's data key in the cache, without waiting.
+        """Internal: look up a message's data key in the cache, without waiting.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            body: The sealed body.
-
-        Returns:
-            The key, or None if `learn` has to check it first.
-
-        Raises:
-            MalformedBatch: The body has no valid head.
+        Returns the key, or None if `learn` has to check it first. Raises `MalformedBatch`.
         """
         cache = self._cache
         if self._is_stale(cache):
@@ -268,30 +250,17 @@ class AmqpOpener:
         return known
 
     def knows(self, head: bytes, known: KnownKey) -> bool:
-        """Check that a data key is still in the cache.
+        """Internal: check that a data key is still in the cache.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            head: The head of the sealed bodies.
-            known: The key that `find` returned for it.
-
-        Returns:
-            Whether `find` would return it again.
+        `known`: the key that `find` returned for it. Returns whether `find` would return it again.
         """
         cache = self._cache
         return not self._is_stale(cache) and cache.keys.get(head) is known
 
     def times(self, known: KnownKey) -> tuple[int, int]:
-        """Compute the times that a message under a data key may have now.
+        """Internal: compute the times that a message under a data key may have now.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            known: The key.
-
-        Returns:
-            The earliest and the latest time, in milliseconds since 1970.
+        Returns the earliest and the latest time, in milliseconds since 1970.
         """
         now, created = now_ms(), known.created_ms
         earliest = created - _SKEW_MS
@@ -300,25 +269,11 @@ class AmqpOpener:
         return earliest, min(created + _SPAN_MS, now + _SKEW_MS)
 
     def learn(self, body: bytes) -> KnownKey:
-        """Verify and open a message's data key, and cache it for five minutes.
+        """Internal: verify and open a message's data key, and cache it for five minutes.
 
         After that, certificates, CRLs, records and groups may have changed. This may wait for key
-        records or a token.
-
-        Internal: for CipherMQ's own use.
-
-        Args:
-            body: The sealed body.
-
-        Returns:
-            The key.
-
-        Raises:
-            BatchError: The message is at fault. Dead-letter it, and don't requeue it.
-            ReceiverFault: This machine can't judge the message now. Stop, and leave the queue as it
-                is.
-            CipherMQError: The source of key records is unavailable. Stop, and leave the queue as it
-                is.
+        records or a token. Returns the key. Raises `BatchError` or `ReceiverFault` or
+        `CipherMQError`.
         """
         cache = self._cache
         if self._is_stale(cache):
@@ -369,22 +324,9 @@ class AmqpOpener:
     def open_encoded(
         self, known: KnownKey, body: bytes, outer: bytes, reported: bytes
     ) -> OpenedEncoded:
-        """Open a sealed body whose data key is known.
+        """Internal: open a sealed body whose data key is known.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            known: The key.
-            body: The sealed body.
-            outer: The encoded properties that RabbitMQ reports.
-            reported: The encoded route that RabbitMQ reports.
-
-        Returns:
-            The message in AMQP's encoding.
-
-        Raises:
-            BatchError: `BodyRefused`, `BadSignature`, `MessageMoved`, `BatchTooOld` or
-                `BatchFromTheFuture`.
+        Returns the message in AMQP's encoding. Raises `BatchError`.
         """
         if known.signer is not None:
             body, signature = amqp_format.split_signature(body)
@@ -400,18 +342,10 @@ class AmqpOpener:
         return OpenedEncoded(plain.content, properties, plain.route)
 
     def check_queue(self, route: bytes, properties: bytes) -> None:
-        """Warn once, or refuse, if a message was sent directly to other queues only.
+        """Internal: warn once, or refuse, if a message was sent directly to other queues only.
 
         The route that RabbitMQ reports proves nothing, since RabbitMQ can report the sealed one.
-
-        Internal: for CipherMQ's own use.
-
-        Args:
-            route: The sealed route.
-            properties: The sealed properties, which must be valid.
-
-        Raises:
-            MessageMoved: The message was for other queues, and the opener is `unchanged`.
+        `properties`: the sealed properties, which must be valid. Raises `MessageMoved`.
         """
         queue = self._queue
         if queue is None or route[0] or route == self._direct_route or route in self._warned:

@@ -193,21 +193,10 @@ class AmqpSealer:
             return self.key or self._make_key()
 
     def seal_encoded(self, key: DataKey, route: bytes, properties: bytes, content: bytes) -> bytes:
-        """Seal a message whose parts are in AMQP's encoding.
+        """Internal: seal a message whose parts are in AMQP's encoding.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            key: The data key.
-            route: The exchange and the routing key, as two short strings.
-            properties: The encoded properties.
-            content: The body.
-
-        Returns:
-            The sealed body.
-
-        Raises:
-            ValueError: The result is larger than what consumers open.
+        `route`: the exchange and the routing key, as two short strings. Returns the sealed body.
+        Raises `ValueError`.
         """
         sealed = key.seal(now_ms(), route, properties, content)
         if self._signed:
@@ -218,15 +207,9 @@ class AmqpSealer:
         return sealed
 
     def open_own(self, body: bytes) -> amqp_format.Plain | None:
-        """Open a message of this sealer that RabbitMQ has returned as unroutable.
+        """Internal: open a message of this sealer that RabbitMQ has returned as unroutable.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            body: The sealed body.
-
-        Returns:
-            The opened message, or None if no recent key of this sealer has sealed it.
+        Returns the opened message, or None if no recent key of this sealer has sealed it.
         """
         keys = list(self._former)
         if self._current is not None:

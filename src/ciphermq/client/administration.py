@@ -526,24 +526,9 @@ class Administration:
         return row
 
     async def ask(self, kind: type[frames.Request], **members: Any) -> Any:
-        """Send any request of the protocol, once.
+        """Internal: send any request of the protocol, once.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            kind: The request's class in `ciphermq.protocol.cmq2.frames`.
-            **members: Its fields.
-
-        Returns:
-            The result in the broker's answer.
-
-        Raises:
-            Refused: The broker refused the request.
-            ConnectionLost: The connection ended before the answer. The request may have been
-                carried out.
-            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
-
-        Cancellation:
-            The broker may still carry out the request.
+        Returns the result in the broker's answer. Raises `Refused` or `ConnectionLost` or
+        `WaitTimeout`. Cancellation: the broker may still carry out the request.
         """
         return await self._context.request(kind, **members)

@@ -319,17 +319,10 @@ class Client(Administration):
     def arrivals(
         self, source: Subscription, max_payload: int, directory: str | Path | None
     ) -> ArrivalQueue:
-        """Make the queue in which a subscription's batches wait for their large payloads.
+        """Internal: make the queue in which a subscription's batches wait for their large payloads.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            source: The subscription.
-            max_payload: The largest payload to keep in memory, in bytes.
-            directory: Where larger payloads go. None: `payloads` in the identity's directory.
-
-        Returns:
-            An empty queue.
+        `max_payload`: the largest payload to keep in memory, in bytes. `directory`: where larger
+        payloads go. None: `payloads` in the identity's directory. Returns an empty queue.
         """
         return ArrivalQueue(
             self._unsealer, source, max_payload=max_payload, directory=self._directory(directory)
@@ -347,28 +340,17 @@ class Client(Administration):
         routes: Routes | None = None,
         max_size: int | None = None,
     ) -> Subscription:
-        """Make the subscription that a receiver is built on.
+        """Internal: make the subscription that a receiver is built on.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            queue: The queue. The default is this client's inbox queue.
-            prefetch: How many unacked messages it may hold.
-            name: The consumer's name.
-            exclusive: Whether to be the queue's only consumer.
-            on_ending: Called when a connection is about to end, while acks can still be sent.
-            senders: The senders to accept: clients, groups whose members count, and patterns of
-                clients such as `"web-*"`. None accepts every client of the CA.
-            routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
-                `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
-                route.
-            max_size: The largest payload to accept, in bytes. None accepts any size.
-
-        Returns:
-            A subscription that has not started. The caller settles its batches.
-
-        Raises:
-            UsageError: `senders`, `routes` or `max_size` is invalid.
+        `queue`: the queue. The default is this client's inbox queue. `prefetch`: how many unacked
+        messages it may hold. `exclusive`: whether to be the queue's only consumer. `on_ending`:
+        called when a connection is about to end, while acks can still be sent. `senders`: the
+        senders to accept: clients, groups whose members count, and patterns of clients such as
+        `"web-*"`. None accepts every client of the CA. `routes`: the routes to accept, as the
+        sender has signed them: `"QUEUE"`, `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic
+        pattern. None accepts every route. `max_size`: the largest payload to accept, in bytes. None
+        accepts any size. Returns A subscription that has not started. The caller settles its
+        batches. Raises `UsageError`.
         """
         source = Subscription(
             self._context,
@@ -435,30 +417,16 @@ class Client(Administration):
         routes: Routes | None = None,
         max_size: int | None = None,
     ) -> list[UnsealedBatch]:
-        """Take the oldest batches of a queue, as `fetch` does, and open them.
+        """Internal: take the oldest batches of a queue, as `fetch` does, and open them.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            queue: The queue. None: this client's inbox queue.
-            messages: How many messages to ask for.
-            senders: The senders to accept: clients, groups whose members count, and patterns of
-                clients such as `"web-*"`. None accepts every client of the CA.
-            routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
-                `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
-                route.
-            max_size: The largest payload to accept, in bytes. None accepts any size.
-
-        Returns:
-            The opened batches, for the caller to settle.
-
-        Raises:
-            Refused: The broker refused the request.
-            ReceiverFault: This machine can't open the messages now. They are requeued.
-            TransportError: The connection ended, or there was no answer in time.
-
-        Cancellation:
-            The messages are requeued, at the latest when the connection ends.
+        `queue`: the queue. None: this client's inbox queue. `senders`: the senders to accept:
+        clients, groups whose members count, and patterns of clients such as `"web-*"`. None accepts
+        every client of the CA. `routes`: the routes to accept, as the sender has signed them:
+        `"QUEUE"`, `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts
+        every route. `max_size`: the largest payload to accept, in bytes. None accepts any size.
+        Returns the opened batches, for the caller to settle. Raises `Refused` or `ReceiverFault` or
+        `TransportError`. Cancellation: the messages are requeued, at the latest when the connection
+        ends.
         """
         return await fetch(
             self._context,
@@ -709,21 +677,9 @@ class Client(Administration):
         return receiver
 
     async def bind_source(self, source: Subscription, exchange: str, routing_key: str) -> None:
-        """Do the work of `subscribe` for a subscription that has not started.
+        """Internal: do the work of `subscribe` for a subscription that has not started.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            source: The subscription.
-            exchange: The exchange.
-            routing_key: The binding's key or pattern.
-
-        Raises:
-            Refused: The broker refused the binding.
-            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
-
-        Cancellation:
-            The broker may still carry out the request.
+        Raises `Refused` or `WaitTimeout`. Cancellation: the broker may still carry out the request.
         """
         siblings = self._siblings.setdefault(source.queue, Siblings())
         source.bound_to(SubscribedRoute(exchange, routing_key), siblings)

@@ -348,16 +348,11 @@ class Groups:
         return lost
 
     async def keep(self, *, starting: bool = False) -> None:
-        """Renew the records that are due, and log errors so that one group doesn't stop the others.
+        """Internal: renew the records that are due, and log errors so that one group doesn't stop
+        the others.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            starting: Ask the broker only about the groups that are due by this identity's
-                directory.
-
-        Cancellation:
-            A change that was already signed still counts.
+        `starting`: ask the broker only about the groups that are due by this identity's directory.
+        Cancellation: A change that was already signed still counts.
         """
         for name in await self.names():
             try:

@@ -213,22 +213,11 @@ class PostgresInbox(RemoteInbox):
             raise
 
     def claim(self, connection: object, origin: DeliveryInfo, index: int) -> bool:
-        """Note in the open transaction that one message is done, where there is no receiver.
+        """Internal: note in the open transaction that one message is done, where there is no
+        receiver.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            connection: The application's blocking connection.
-            origin: The message's batch.
-            index: Its position there.
-
-        Returns:
-            Whether it is new. If not, commit all the same: that makes the earlier entry durable.
-
-        Raises:
-            BatchTooOld: The Inbox may have forgotten the message. Roll the transaction back.
-            DuplicateConflict: Its sender has used its id before.
-            InboxError: The Inbox can't be written.
+        Returns whether it is new. If not, commit all the same: that makes the earlier entry
+        durable. Raises `BatchTooOld` or `DuplicateConflict` or `InboxError`.
         """
         work = [(origin, 1 << index)]
         if not (is_new := self._application.run(connection, self._claim(work)) == [0]):

@@ -145,16 +145,10 @@ class OutboxBase(ABC):
     def _relay_database(self, *, standby: bool) -> RelayDatabase: ...
 
     def for_relay(self, *, standby: bool) -> tuple[RelayDatabase, Receipts | None, bool]:
-        """Give a relay what it needs.
+        """Internal: give a relay what it needs.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            standby: Whether the relay waits while another is active.
-
-        Returns:
-            Its connection, not yet open; the settings of receipts; and whether all rows must be
-            encrypted.
+        `standby`: whether the relay waits while another is active. Returns its connection, not yet
+        open; the settings of receipts; and whether all rows must be encrypted.
         """
         database = self._relay_database(standby=standby)
         return database, self._receipts, self._keys is not None

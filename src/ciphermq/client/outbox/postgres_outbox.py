@@ -86,18 +86,12 @@ class PostgresOutbox(OutboxBase):
 
     @property
     def sender(self) -> str:
-        """The name of its identity, which this opens.
-
-        Internal: for CipherMQ's own use.
-        """
+        """Internal: the name of its identity, which this opens."""
         return self._adding.identity.name
 
     @property
     def has_receipts(self) -> bool:
-        """Whether its messages ask for receipts.
-
-        Internal: for CipherMQ's own use.
-        """
+        """Internal: whether its messages ask for receipts."""
         return self._receipts is not None
 
     @staticmethod

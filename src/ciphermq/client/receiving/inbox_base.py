@@ -58,126 +58,66 @@ class InboxBase(ABC):
 
     @abstractmethod
     def admit(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
-        """Filter opened batches: ack and count the duplicates, and return the rest.
+        """Internal: filter opened batches: ack and count the duplicates, and return the rest.
 
         A batch that reuses another's id, or that may have been forgotten, becomes a dead letter.
-
-        Internal: for CipherMQ's own use.
-
-        Args:
-            arrivals: The opened batches.
-            teller: Collects the receiver's acks.
-
-        Returns:
-            The batches to deliver to the application.
-
-        Raises:
-            InboxError: The Inbox can't be used.
+        Returns the batches to deliver to the application. Raises `InboxError`.
         """
 
     @abstractmethod
     def knows(self, arrival: UnsealedBatch) -> bool:
-        """Check a batch before its large payload is fetched.
+        """Internal: check a batch before its large payload is fetched.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            arrival: The opened batch.
-
-        Returns:
-            Whether `admit` would deliver nothing of it.
+        Returns whether `admit` would deliver nothing of it.
         """
 
     @abstractmethod
     def has_done(self, message: Message) -> bool:
-        """Look up whether a message's effect is durable, after a commit without a clear answer.
+        """Internal: look up whether a message's effect is durable, after a commit without a clear
+        answer.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            message: A delivered message.
-
-        Returns:
-            Whether it may be acked.
-
-        Raises:
-            InboxError: The Inbox can't be used.
+        Returns whether it may be acked. Raises `InboxError`.
         """
 
     @abstractmethod
     def finish(
         self, done: Sequence[tuple[BatchAcks, Bitmap]], sightings: Sequence[Sighting] = ()
     ) -> None:
-        """Commit in one transaction that messages are done.
+        """Internal: commit in one transaction that messages are done.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            done: The ack state of each batch, with its done messages.
-            sightings: Numbers of messages that were settled otherwise.
-
-        Raises:
-            InboxError: The Inbox can't be written.
+        `done`: the ack state of each batch, with its done messages. `sightings`: numbers of
+        messages that were settled otherwise. Raises `InboxError`.
         """
 
     @abstractmethod
     def review(
         self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
     ) -> T:
-        """Bring a queue's streams up to date, and read or change them.
+        """Internal: bring a queue's streams up to date, and read or change them.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            queue: The queue.
-            sightings: Numbers of settled messages that are not stored yet.
-            change: Called with the streams, perhaps more than once.
-
-        Returns:
-            What `change` has returned.
-
-        Raises:
-            InboxError: The Inbox can't be used.
+        `sightings`: numbers of settled messages that are not stored yet. `change`: called with the
+        streams, perhaps more than once. Returns what `change` has returned. Raises `InboxError`.
         """
 
     def next_due(self, queue: str) -> float | None:
-        """Look up when a stored batch is to be delivered again.
+        """Internal: look up when a stored batch is to be delivered again.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            queue: The queue that it came from.
-
-        Returns:
-            The seconds until then, or None if no batch waits.
+        Returns the seconds until then, or None if no batch waits.
         """
         return None
 
     def waiting(self, queue: str, wake: Callable[[], None]) -> AbstractContextManager[None]:
-        """Watch for changes of `next_due`.
+        """Internal: watch for changes of `next_due`.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            queue: The queue.
-            wake: Called when the result may have changed.
-
-        Returns:
-            A context manager. The watch lasts for its block.
+        `wake`: called when the result may have changed. Returns A context manager. The watch lasts
+        for its block.
         """
         return nullcontext()
 
     def take(self, queue: str, teller: AckFlusher) -> Batch | None:
-        """Take the next stored batch that is due.
+        """Internal: take the next stored batch that is due.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            queue: The queue that it came from.
-            teller: Collects the receiver's acks.
-
-        Returns:
-            The batch, or None if none is due.
+        Returns the batch, or None if none is due.
         """
         return None
 

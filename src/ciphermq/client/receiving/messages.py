@@ -209,18 +209,12 @@ class Message:
 
     @property
     def settling(self) -> BatchAcks:
-        """The ack state that it shares with the rest of its batch.
-
-        Internal: for CipherMQ's own use.
-        """
+        """Internal: the ack state that it shares with the rest of its batch."""
         return self._settling
 
     @property
     def bits(self) -> Bitmap:
-        """Its bit in its batch's bitmaps.
-
-        Internal: for CipherMQ's own use.
-        """
+        """Internal: its bit in its batch's bitmaps."""
         return 1 << self.index
 
     @property
@@ -323,13 +317,7 @@ class Batch(Sequence[Message]):
         self.narrow(settling.open)
 
     def narrow(self, bits: Bitmap) -> None:
-        """Leave out messages that an Inbox has found to be done.
-
-        Internal: for CipherMQ's own use.
-
-        Args:
-            bits: The messages to keep.
-        """
+        """Internal: leave out messages that an Inbox has found to be done."""
         self.bits: Bitmap = bits
         whole = bits == bitmap.full(self.origin.count)
         self._indices: Sequence[int] = (
@@ -384,10 +372,7 @@ class Batch(Sequence[Message]):
 
     @property
     def settling(self) -> BatchAcks:
-        """The ack state that its messages share.
-
-        Internal: for CipherMQ's own use.
-        """
+        """Internal: the ack state that its messages share."""
         return self._settling
 
     def ack(self) -> None:

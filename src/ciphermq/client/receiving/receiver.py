@@ -315,12 +315,10 @@ class Receiver:
     # --- state ------------------------------------------------------------------------------------
 
     def skip_payloads(self, unwanted: Callable[[UnsealedBatch], bool]) -> None:
-        """Deliver only the manifest of some large payloads. The receiver must have no Inbox.
+        """Internal: deliver only the manifest of some large payloads. The receiver must have no
+        Inbox.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            unwanted: Returns whether a batch's payload is not to be fetched.
+        `unwanted`: returns whether a batch's payload is not to be fetched.
         """
         self._steps.skips_payload = unwanted
 
@@ -335,10 +333,7 @@ class Receiver:
 
     @property
     def source(self) -> Subscription:
-        """The subscription that the batches come from.
-
-        Internal: for CipherMQ's own use.
-        """
+        """Internal: the subscription that the batches come from."""
         return self._source
 
     @property

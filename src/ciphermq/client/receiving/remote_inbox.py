@@ -23,99 +23,50 @@ class RemoteInbox(InboxBase):
 
     @abstractmethod
     def is_outage(self, error: BaseException, message_id: str = "") -> bool:
-        """Ask the database whether its outage explains a handler's error. This call blocks.
+        """Internal: ask the database whether its outage explains a handler's error. This call
+        blocks.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            error: What the handler has raised.
-            message_id: The id of the handler's message.
-
-        Returns:
-            True if the message is not at fault.
+        Returns true if the message is not at fault.
         """
 
     @abstractmethod
     async def admit_async(
         self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher
     ) -> list[Batch]:
-        """Do what `admit` does.
+        """Internal: do what `admit` does.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            arrivals: The opened batches.
-            teller: Collects the receiver's acks.
-
-        Returns:
-            The batches to deliver to the application.
-
-        Raises:
-            InboxError: The Inbox can't be used.
-
-        Cancellation:
-            Nothing is admitted.
+        Returns the batches to deliver to the application. Raises `InboxError`. Cancellation:
+        nothing is admitted.
         """
 
     @abstractmethod
     async def knows_async(self, arrival: UnsealedBatch) -> bool:
-        """Do what `knows` does.
+        """Internal: do what `knows` does.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            arrival: The opened batch.
-
-        Returns:
-            Whether `admit` would deliver nothing of it.
-
-        Raises:
-            InboxError: The Inbox can't be used.
-
-        Cancellation:
-            Changes nothing.
+        Returns whether `admit` would deliver nothing of it. Raises `InboxError`. Cancellation:
+        changes nothing.
         """
 
     @abstractmethod
     async def finish_async(
         self, done: Sequence[tuple[BatchAcks, Bitmap]], sightings: Sequence[Sighting] = ()
     ) -> None:
-        """Do what `finish` does.
+        """Internal: do what `finish` does.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            done: The ack state of each batch, with its done messages.
-            sightings: Numbers of messages that were settled otherwise.
-
-        Raises:
-            InboxError: The Inbox can't be used.
-
-        Cancellation:
-            The transaction may still be committed.
+        `done`: the ack state of each batch, with its done messages. `sightings`: numbers of
+        messages that were settled otherwise. Raises `InboxError`. Cancellation: the transaction may
+        still be committed.
         """
 
     @abstractmethod
     async def review_async(
         self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
     ) -> T:
-        """Do what `review` does.
+        """Internal: do what `review` does.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            queue: The queue.
-            sightings: Numbers of settled messages that are not stored yet.
-            change: Called with the streams, in another thread.
-
-        Returns:
-            What `change` has returned.
-
-        Raises:
-            InboxError: The Inbox can't be used.
-
-        Cancellation:
-            The transaction may still be committed.
+        `sightings`: numbers of settled messages that are not stored yet. `change`: called with the
+        streams, in another thread. Returns what `change` has returned. Raises `InboxError`.
+        Cancellation: the transaction may still be committed.
         """
 
 

@@ -504,35 +504,16 @@ class Sender:
         delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> int:
-        """Send messages that come in lists, as `send_many` sends single ones.
+        """Internal: send messages that come in lists, as `send_many` sends single ones.
 
-        Internal: for CipherMQ's own use.
-
-        Args:
-            chunks: The lists of payloads or `OutgoingMessage` objects.
-            ttl: The time to live of each. The default is the sender's.
-            progress: Called with the number of messages confirmed so far.
-            prompt: Don't wait for a full batch. A message then waits for others only while more are
-                unconfirmed.
-            delay: How long the broker waits before it delivers, at most 365 days.
-            at: When the broker delivers, instead of `delay`. A time without a time zone is local
-                time.
-
-        Returns:
-            The number of messages.
-
-        Raises:
-            UsageError: An argument or a payload is invalid, or the sender is closed.
-            BatchTooLarge: A payload has more than 1 MiB, or its headers are too large.
-            KeyRecordError: A receiver's key can't be trusted.
-            Refused: The broker did not store a batch.
-            WaitTimeout: A batch was not confirmed within the sender's timeout. It may have been
-                stored.
-            ConnectionLost: The client was closed before a confirmation, or the broker refused a
-                batch after an attempt that had no answer. That batch may have been stored.
-
-        Cancellation:
-            Takes no more messages. Batches in flight may still be stored.
+        `chunks`: the lists of payloads or `OutgoingMessage` objects. `ttl`: the time to live of
+        each. The default is the sender's. `progress`: called with the number of messages confirmed
+        so far. `prompt`: don't wait for a full batch. A message then waits for others only while
+        more are unconfirmed. `delay`: how long the broker waits before it delivers, at most 365
+        days. `at`: when the broker delivers, instead of `delay`. A time without a time zone is
+        local time. Returns the number of messages. Raises `UsageError` or `BatchTooLarge` or
+        `KeyRecordError` or `Refused` or `WaitTimeout` or `ConnectionLost`. Cancellation: takes no
+        more messages. Batches in flight may still be stored.
         """
         arguments.callback("progress", progress)
         self._check_open()

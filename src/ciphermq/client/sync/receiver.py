@@ -355,10 +355,7 @@ class Receiver:
 
     @property
     def source(self) -> Subscription:
-        """The subscription that the batches come from.
-
-        Internal: for CipherMQ's own use.
-        """
+        """Internal: the subscription that the batches come from."""
         return self._source
 
     @property

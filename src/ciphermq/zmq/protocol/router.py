@@ -110,10 +110,7 @@ class Peer:
 
     @property
     def speaker(self) -> TlsEndpoint | None:
-        """Its session, with the messages that wait for it.
-
-        Internal: for CipherMQ's own use.
-        """
+        """Internal: its session, with the messages that wait for it."""
         return None if self.entry is None else self.entry.speaker
 
     @property

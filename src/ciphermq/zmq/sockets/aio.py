@@ -103,10 +103,7 @@ class _LoopSocket:
             self.close()
 
     def abandon(self) -> None:
-        """Give the socket up in a forked child, since it belongs to the parent.
-
-        Internal: for CipherMQ's own use.
-        """
+        """Internal: give the socket up in a forked child, since it belongs to the parent."""
         self._closed = True
         self._end.machine.inbox.clear()
 

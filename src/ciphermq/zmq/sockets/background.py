@@ -75,10 +75,7 @@ class BackgroundSocket(ABC):
         close_at_exit(self)
 
     def abandon(self) -> None:
-        """Give the socket up in a forked child, since it belongs to the parent.
-
-        Internal: for CipherMQ's own use.
-        """
+        """Internal: give the socket up in a forked child, since it belongs to the parent."""
         self._socket_lock.forget()
         self.socket.guard = threading.RLock()
         self._lock = self._socket_lock.lock
