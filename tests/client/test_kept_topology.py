@@ -67,8 +67,10 @@ async def back_up(broker, folder):
 
 
 @pytest.fixture
-def serving(broker, deployment, tmp_path):
+def serving(broker, deployment, tmp_path, monkeypatch):
     """Run bob as a service with one handler. Yields the service, and the list of its payloads."""
+    # A service that fails would send SIGTERM to pytest.
+    monkeypatch.setattr("ciphermq.service.web_server.end_after_failure", lambda _: None)
 
     @asynccontextmanager
     async def serving(**options):

@@ -29,7 +29,7 @@ from ciphermq.client.context import ClientContext
 from ciphermq.client.finaliser import Finaliser
 from ciphermq.client.groups import Groups
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.inbox.sqlite_inbox import Inbox, UnsealedBatch
+from ciphermq.client.inbox.sqlite_inbox import Inbox
 from ciphermq.client.maintenance_jobs import schedule_of
 from ciphermq.client.peer_keys.key_cache import KeyCache
 from ciphermq.client.receiving.acceptance import Acceptance, Routes, Senders
@@ -40,6 +40,7 @@ from ciphermq.client.receiving.options import receiver_options
 from ciphermq.client.receiving.payload_receiver import ArrivalQueue
 from ciphermq.client.receiving.receipts import ReceiptSender
 from ciphermq.client.receiving.receiver import Receiver
+from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.siblings import Siblings, SubscribedRoute
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.receiving.unseal import Unsealer

@@ -23,8 +23,9 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from ciphermq._common import limits
-from ciphermq.client import connecting, environment
+from ciphermq.client import connecting
 from ciphermq.client.client import Client
+from ciphermq.client.environment import HOME_VARIABLE, IDENTITY_VARIABLE, URL_VARIABLE
 from ciphermq.client.sync.loop import called, running_loop
 from ciphermq.errors import UsageError
 from ciphermq.kombu import celery_hooks
@@ -171,7 +172,7 @@ def _forget(key: Hashable, entry: Future[SharedClient]) -> None:
 
 def _key_of(settings: ConnectionSettings) -> Hashable:
     """All that decides as whom a client connects, and where."""
-    variables = (environment.URL_VARIABLE, environment.IDENTITY_VARIABLE, environment.HOME_VARIABLE)
+    variables = (URL_VARIABLE, IDENTITY_VARIABLE, HOME_VARIABLE)
     directory = None
     with suppress(OSError):  # it was deleted
         directory = Path.cwd()

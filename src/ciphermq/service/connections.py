@@ -16,7 +16,7 @@ from urllib.parse import quote, urlencode
 from ciphermq._common import arguments
 from ciphermq.client.database import failures
 from ciphermq.client.database.engines import engine_of
-from ciphermq.client.database.login import Login
+from ciphermq.client.database.login import DatabaseLogin
 from ciphermq.errors import UsageError
 from ciphermq.service import outside_writes
 from ciphermq.service.leases import DjangoLease, Lease
@@ -118,7 +118,7 @@ class ApplicationPool:
         psycopg_pool: Any = None,
         sessions: Callable[[], Any] | None = None,
     ) -> None:
-        self.login = Login(address)
+        self.login = DatabaseLogin(address)
         self.is_async = is_async
         self._connect = connect
         self._psycopg_pool = psycopg_pool

@@ -22,7 +22,7 @@ from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database import failures
 from ciphermq.client.database.guard import PooledSession
-from ciphermq.client.database.login import Login, SessionInfo
+from ciphermq.client.database.login import DatabaseLogin, SessionInfo
 from ciphermq.client.outbox.postgres_tables import TABLES
 from ciphermq.errors import CipherMQError, NotInstalled
 from ciphermq.service.leases import Lease
@@ -87,7 +87,7 @@ class OwnPool:
     is_applications = False
 
     def __init__(self, address: str) -> None:
-        self.login = Login(address)
+        self.login = DatabaseLogin(address)
         self._idle: list[Any] = []
         self._most_idle = 0
         self._process = 0

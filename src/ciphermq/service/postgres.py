@@ -223,7 +223,8 @@ class PostgresDatabase(ServiceDatabase):
     ) -> str:
         if not self._is_adopted and (found := await session_on_async(db)).has_outbox:
             await in_thread(self._adopt, found)
-        outbox = self._opened_outbox or await in_thread(self._outbox)
+        if (outbox := self._opened_outbox) is None:
+            outbox = await in_thread(self._outbox)
         return await outbox._add_message_async(db, payload, receipts=receipts, **options)  # noqa: SLF001
 
     # --- the application's schema and role ------------------------------------------------------

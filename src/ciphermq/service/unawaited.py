@@ -20,7 +20,7 @@ _Send = Coroutine[Any, Any, str]
 F = TypeVar("F", bound=Callable[..., _Send])
 
 
-class _Work:
+class _AsyncWork:
     """The asynchronous work of one block."""
 
     def __init__(self) -> None:
@@ -29,7 +29,7 @@ class _Work:
         """The name of a coroutine that had the block's `db`, and was deleted before it ran."""
 
 
-_blocks: dict[int, _Work] = {}
+_blocks: dict[int, _AsyncWork] = {}
 """By the connection. A context variable wouldn't do: a framework may enter and leave a block in
 different contexts."""
 
@@ -54,7 +54,7 @@ def requiring_await(db: object) -> Iterator[None]:
     """Raise `UsageError` at the block's end unless each coroutine that was given `db` has run."""
     _watch_dropped_coroutines()
     key = _key(db)
-    outer, work = _blocks.get(key), _Work()
+    outer, work = _blocks.get(key), _AsyncWork()
     _blocks[key] = work
     try:
         yield
@@ -91,7 +91,7 @@ def _watch_dropped_coroutines() -> None:
     warnings._warn_unawaited_coroutine = note_and_warn  # type: ignore[attr-defined]  # noqa: SLF001
 
 
-def _block_of(value: Any) -> _Work | None:
+def _block_of(value: Any) -> _AsyncWork | None:
     """The block of a connection, or of a cursor's connection."""
     return _blocks.get(_key(value)) or _blocks.get(_key(getattr(value, "connection", None)))
 

@@ -30,7 +30,12 @@ from ciphermq._common import clock, greenlets, limits, threads
 from ciphermq.client.database import failures
 from ciphermq.client.database.guard import DURABLE
 from ciphermq.client.database.guard_hooks import STANDBY_WAIT
-from ciphermq.client.database.login import ASYNCPG_FAILURES, DATABASE_CONNECT, Login, is_read_only
+from ciphermq.client.database.login import (
+    ASYNCPG_FAILURES,
+    DATABASE_CONNECT,
+    DatabaseLogin,
+    is_read_only,
+)
 from ciphermq.client.database.operations import Operation, Rows, Sql, perform_async, query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import InboxError, StoreError, UsageError
@@ -57,7 +62,7 @@ class OwnConnection:
         """`timeout` limits each statement. Raises `UsageError` for a malformed `where`."""
         if not isinstance(cast("object", timeout), int | float) or not 0 < timeout < math.inf:
             raise UsageError(f"timeout is a number of seconds above 0, not {timeout!r}")
-        self._login = where if isinstance(where, Login) else Login(where)
+        self._login = where if isinstance(where, DatabaseLogin) else DatabaseLogin(where)
         self._tables = tables
         self._timeout = timeout
         self._starting = threading.Lock()
@@ -140,7 +145,7 @@ class OwnConnection:
 class _DatabaseSession:
     """The thread, its loop and the present connection."""
 
-    def __init__(self, owner: OwnConnection, login: Login, tables: TableSet) -> None:
+    def __init__(self, owner: OwnConnection, login: DatabaseLogin, tables: TableSet) -> None:
         self.interrupted_at = -math.inf
         self.has_connected = False
         self._login = login

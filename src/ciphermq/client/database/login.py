@@ -67,7 +67,7 @@ def is_read_only(connection: Any) -> bool:
     return getattr(connection.get_settings(), "default_transaction_read_only", "") == "on"
 
 
-class Login:
+class DatabaseLogin:
     """How to reach one database. Connections may share it, in any threads and event loops."""
 
     def __init__(self, where: object) -> None:

@@ -5,8 +5,12 @@ from django.db.migrations import Migration as BaseMigration
 from ciphermq.django.tables import UpdateTables
 
 
-class Migration(BaseMigration):
+class ServiceTables(BaseMigration):
     """Adds what the first migration has not created."""
 
     dependencies = (("ciphermq", "0001_initial"),)
     operations = (UpdateTables(),)
+
+
+Migration = ServiceTables
+"""The name that Django looks for."""
