@@ -585,25 +585,26 @@ async def test_a_batch_that_is_sealed_again_hides_no_loss_but_its_own(
     def hold(_stream: Any, _sealed: bytes, on_done: Any, **_: Any) -> object:
         return asyncio.get_running_loop().call_soon(on_done, Unroutable("made up"))
 
-    async def relay(text: bytes) -> None:
+    async def relay(text: bytes) -> int:
         stored.add(text)
         await alice.drain(stored.outbox, limit=TIMEOUT)
+        return stored.sql("SELECT next_number - 1 FROM @stream")[0][0]
 
     stored = make_outbox()
     with Inbox(tmp_path / "inbox") as inbox:
         await relay(b"1")
         await receive(bob, 1, inbox=inbox, whole_stream=True)
-        await relay(b"2")
+        second = await relay(b"2")
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(alice._publisher, "send", hold)
             with pytest.raises(Unroutable):
                 await relay(b"3")
         stored.sql("UPDATE @sealed SET sealed_ms = sealed_ms - 86400001")
-        await relay(b"4")
+        fourth = await relay(b"4")
         assert await bob.purge("bob") == 3
         await relay(b"5")
         assert await receive(bob, 1, inbox=inbox, on_gap=gaps, whole_stream=True) == ["5"]
-    assert gaps == [[2, 4]]
+    assert gaps == [[second, fourth]]
 
 
 async def test_a_message_that_was_left_for_another_consumer_is_no_gap(
