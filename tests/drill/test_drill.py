@@ -34,7 +34,7 @@ async def test_the_shop_outlasts_two_kills_and_the_checks_notice_damage(site: Si
         lost, doubled, forgotten = sorted(shop.confirmed)[:3]
         for service, statement in (
             ("billing", f"DELETE FROM invoices WHERE order_id = {lost}"),
-            ("billing", f"INSERT INTO invoices (order_id) VALUES ({doubled})"),
+            ("billing", f"INSERT INTO invoices SELECT * FROM invoices WHERE order_id = {doubled}"),
             ("shipping", f"DELETE FROM forecasts WHERE order_id = {lost}"),
             ("shop", f"DELETE FROM orders WHERE id = {forgotten}"),
         ):
