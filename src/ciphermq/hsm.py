@@ -45,7 +45,7 @@ def encrypt(
         module: The path of the token's PKCS#11 module. The default is the installed module that
             finds the token.
         pin: The token's PIN, which most tokens don't need for this. The default is `$CIPHERMQ_PIN`,
-            which is sent only if the token hides the public key.
+            which is sent only to a token that may be hiding the public key.
         pkcs1: Use PKCS#1 v1.5, for an RSA key whose token lacks OAEP.
 
     Returns:
@@ -60,15 +60,18 @@ def encrypt(
     """
     chosen = discovery.key_id(key_id)
     address = lookup.find_address(module, token)
-    # The environment's PIN may be another token's, so it is sent only if the key is hidden.
     found = Token(address, Pin(pin) if pin is not None else None)
-    if pin is None and not found.shows(chosen):
-        if (known := _pin(None)) is None:
+    if pin is None and chosen not in (shown := found.public_ids()):
+        # The environment's PIN may be another token's, and a certificate may be another key's.
+        certified = found.has_certificate(chosen)
+        known = _pin(None) if token is not None or certified or not shown else None
+        if known is not None:
+            found = Token(address, known)
+        elif not certified:
             raise TokenKeyUnclear(
                 f"{found} shows no public key of id {key_id} without its PIN: give that with pin=, "
-                f"or in ${VARIABLE}"
+                f"or in ${VARIABLE} and name the token with token="
             )
-        found = Token(address, known)
     public = found.public_key(chosen)
     made = wrapping.seal(
         data, public, found.full_address(), chosen, purpose=wrapping.FILE, pkcs1=pkcs1

@@ -206,8 +206,8 @@ def test_a_rule_that_restricts_a_running_service_is_logged(pair, caplog):
     both.start()
     both.apply(PRINTED["publish-subscribe.md"].replace("keep_ownership = true", ""))
     until(lambda: "may not consume queue 'work' any more" in caplog.text, "the ended consumer")
-    (line,) = (each for each in caplog.messages if "take rights" in each)
-    assert "client=billing" in line
+    (line,) = (each for each in caplog.messages if re.search("take rights.*client=billing", each))
     assert "keep_ownership" in line
-    with contextlib.suppress(AccessRefused):
-        both.stop()
+    while both.threads:
+        with contextlib.suppress(AccessRefused):
+            both.stop()

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import socket
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from test_zmq_blocking import until
 from zmq_kit import SOON, client, nobody, server
 
+import zmq
 from ciphermq.errors import TlsFailed
 from ciphermq.testing.processes import free_port
 from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter
@@ -111,7 +114,9 @@ def test_a_refusal_before_the_first_call_is_raised_by_that_call(certificates):
 
 COUNT, SIZE = 100, 40_000
 BEGINNING = f"""
-import asyncio, contextlib, sys, threading, zmq
+import asyncio, atexit, sys, threading, zmq
+last_words = []
+atexit.register(lambda: [each() for each in last_words])
 from ciphermq.zmq import TlsDealer, client_context, asyncio as aio
 address, certificate, key, authority = sys.argv[1:]
 tls = client_context(certificate=certificate, key=key, authority=authority)
@@ -125,11 +130,7 @@ dealer.connect(address)
 for message in messages:
     dealer.send(message)
 """
-PROGRAMS = {
-    "blocking": BLOCKING,
-    "a daemon thread receives": BLOCKING
-    + "threading.Thread(target=dealer.recv, daemon=True).start()",
-    "asyncio": """
+ASYNCIO = """
 async def main():
     dealer = aio.TlsDealer(tls, server_name="localhost")
     dealer.socket.linger = LINGER
@@ -138,7 +139,16 @@ async def main():
         await dealer.send(message)
     return dealer
 dealer = asyncio.run(main())
-""",
+"""
+PROGRAMS = {
+    "blocking": BLOCKING,
+    "a daemon thread receives": BLOCKING
+    + "threading.Thread(target=dealer.recv, daemon=True).start()",
+    "a function's own": "def main():" + BLOCKING.replace("\n", "\n    ") + "\nmain()\ndealer = 0",
+    "an earlier exit handler sends": BLOCKING.replace("in messages", "in messages[1:]")
+    + "last_words.append(lambda: dealer.send(messages[0]))",
+    "asyncio, collected": ASYNCIO + "dealer = 0; import gc; gc.collect()",
+    "asyncio": ASYNCIO,
 }
 
 
@@ -168,7 +178,38 @@ def test_a_program_that_ends_without_close_sends_its_messages(certificates, prog
 
 
 @pytest.mark.parametrize("program", PROGRAMS.values(), ids=list(PROGRAMS))
-@pytest.mark.parametrize("ending", ["", "\ndel dealer; import gc; gc.collect()"])
-def test_a_program_logs_how_many_messages_it_drops(certificates, program, ending):
-    (line,) = run_to_its_end(program + ending, certificates, nobody(), 50).splitlines()
+def test_a_program_logs_how_many_messages_it_drops(certificates, program):
+    (line,) = run_to_its_end(program, certificates, nobody(), 50).splitlines()
     assert f"messages={COUNT}" in line
+
+
+def test_messages_that_stay_in_zeromqs_queue_are_logged_too(certificates):
+    program = """
+dealer = TlsDealer(tls, server_name="localhost")
+dealer.connect(address)
+dealer.send(b"hello")
+dealer.recv()
+dealer.socket.disconnect(address)
+dealer.socket.connect(address.replace("127.0.0.1", "127.0.0.2"))  # where nobody listens
+dealer.socket.linger = LINGER
+for _ in range(50):
+    dealer.send(b"job")
+"""
+    with TlsRouter(server(certificates)) as router, ThreadPoolExecutor() as pool:
+        router.bind(address := nobody())
+        said = pool.submit(run_to_its_end, program, certificates, address, 200)
+        peer, _ = router.recv(timeout=SOON)
+        router.send(peer, b"welcome")
+        assert re.search(r"messages=5[01]\b", said.result())
+
+
+def test_an_unused_dealer_does_not_hold_up_its_context(certificates):
+    context = zmq.Context()
+    with TlsDealer(client(certificates), server_name="localhost", context=context) as dealer:
+        dealer.socket.linger = 600_000
+        dealer.connect(nobody())
+        until(lambda: dealer.sessions, "no handshake has begun")
+    ending = threading.Thread(target=context.term, daemon=True)
+    ending.start()
+    ending.join(SOON)
+    assert not ending.is_alive()

@@ -27,6 +27,7 @@ from ciphermq.crypto.keystore.pkcs11.pin import Pin
 from ciphermq.crypto.keystore.pkcs11.token import Token
 from ciphermq.errors import PinError, TokenAway, TokenError, TokenKeyUnclear, UsageError
 from crypto.keystore.test_token import opens
+from crypto.keystore.test_token_of_others import certify
 from support.faulty import put_between
 from support.released import RELEASE_B3, environment, source_of
 from support.softhsm import PIN, SoftHsm, make_softhsm
@@ -71,7 +72,7 @@ def make_hidden_key(hsm, key_id):
         "--keypairgen", "--key-type", "EC:prime256v1", "--id", key_id, "--usage-derive",
         "--usage-sign", "--private",
     )  # fmt: skip
-    assert not Token(hsm.address, None).shows(bytes.fromhex(key_id))
+    assert bytes.fromhex(key_id) not in Token(hsm.address, None).public_ids()
 
 
 def command(*words):
@@ -220,6 +221,22 @@ def test_encrypting_sends_the_environments_pin_only_for_a_hidden_key(hsm, monkey
         functions.encrypt(SECRET, "10", pin=OTHER_PIN)
 
 
+def test_encrypting_sends_no_pin_to_an_unnamed_token_with_other_keys(hsm):
+    unplug(hsm)
+    plug_in_another(hsm, "colleague", "22")
+    with pytest.raises(TokenKeyUnclear, match="token="):
+        functions.encrypt(SECRET, "10")
+    assert not has_counted_a_wrong_pin(hsm)
+
+
+def test_another_keys_certificate_under_a_hidden_keys_id_is_ignored(hsm):
+    make_hidden_key(hsm, "31")
+    before = functions.encrypt(SECRET, "31")
+    certify(hsm, ec.generate_private_key(ec.SECP256R1()))
+    for encrypted in (before, functions.encrypt(SECRET, "31")):
+        assert functions.decrypt(encrypted) == SECRET
+
+
 @pytest.mark.parametrize("label", ["test token", "spare"])
 def test_a_spare_with_a_copy_of_the_key_decrypts(hsm, label):
     key = ec.generate_private_key(ec.SECP256R1())
@@ -253,13 +270,19 @@ def test_files_without_fingerprint_and_serial_number_open(hsm, make_key):
     encrypted = msgspec.structs.replace(plain, sealed=sealed).encode()
     assert functions.decrypt(encrypted) == SECRET
     Identity.load(CAROL).check_token()
+    assert IdentitySettings.read(CAROL) == settings, "the serial number is recorded"
+    msgspec.structs.replace(settings, token=by_label).write(CAROL)
     unplug(hsm)
     plug_in_another(hsm, "personal", "10")
     with pytest.raises(TokenAway):
         functions.decrypt(encrypted)
-    plug_in_another(hsm, hsm.label, "10")
-    with pytest.raises(TokenAway):
-        Identity.load(CAROL).check_token()
+    assert not has_counted_a_wrong_pin(hsm)
+    for key_id in ("22", "10"):
+        for other in hsm.tokens.iterdir():
+            shutil.rmtree(other)
+        plug_in_another(hsm, hsm.label, key_id)
+        with pytest.raises(TokenAway, match="no PIN"):
+            Identity.load(CAROL).check_token()
     assert not has_counted_a_wrong_pin(hsm)
 
 
@@ -303,7 +326,7 @@ def test_a_token_is_away_until_it_is_connected(hsm, modules, token):
         put_back()
         encrypted = functions.encrypt(SECRET, "10", token=token)
     put_back = unplug(hsm)
-    with pytest.raises(TokenAway, match="'test token'"):
+    with pytest.raises(TokenAway, match=r"'test token'.*broken\.so"):
         functions.decrypt(encrypted, token=token)
     put_back()
     assert functions.decrypt(encrypted, token=token) == SECRET
@@ -362,7 +385,7 @@ def test_other_programs_objects_break_nothing(hsm, capsys):
     assert "\x1b" not in said
     for key_id, error in [("20", "2 public keys"), ("77", "no public key")]:
         with pytest.raises(TokenKeyUnclear, match=error):
-            functions.encrypt(SECRET, key_id)
+            functions.encrypt(SECRET, key_id, token=hsm.label)
 
 
 @pytest.mark.parametrize(

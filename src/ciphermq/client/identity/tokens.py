@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from ciphermq._common import disk, limits
 from ciphermq._common.installed import needing
 from ciphermq.client.identity import files, sealing_keys, seed_file
+from ciphermq.client.identity.directory import IdentityDirectory
 from ciphermq.client.identity.files import IdentitySettings, TokenSettings
 from ciphermq.client.identity.sealing_keys import KEY_SUFFIX
 from ciphermq.crypto.keystore import passphrase
@@ -22,7 +24,7 @@ from ciphermq.crypto.keystore.passphrase import STRONG, Cost
 from ciphermq.crypto.keystore.pkcs11 import pin as pins
 from ciphermq.crypto.keystore.pkcs11.pin import PROMPT, Pin
 from ciphermq.crypto.pki import keyfile
-from ciphermq.errors import IdentityError, TokenAway, TokenError, UsageError
+from ciphermq.errors import CipherMQError, IdentityError, TokenAway, TokenError, UsageError
 from ciphermq.protocol.suites import Suite
 
 with needing("an identity with a hardware token"):
@@ -48,7 +50,22 @@ def open_token(path: Path, settings: TokenSettings, pin: Pin | None = None) -> T
             data = disk.read_private(file, limit=limits.MAX_KEY_FILE)
             if is_elsewhere(data):
                 decode_reference(data, str(file), token)
+    if not settings.serial:
+        token.on_serial = partial(_record_serial, path, settings)
     return token
+
+
+def _record_serial(path: Path, section: TokenSettings, serial: str) -> None:
+    """Add the token's serial number to ``identity.toml``, if that can be changed now. It tells the
+    token from another of the same label."""
+    with suppress(CipherMQError, OSError):
+        if IdentityDirectory(path).mounted:
+            return
+        with disk.locked(path / files.LOCK):
+            settings = IdentitySettings.read(path)
+            if serial and settings.token == section:
+                token = msgspec.structs.replace(section, serial=serial)
+                msgspec.structs.replace(settings, token=token).write(path)
 
 
 def open_secret(path: Path, token: Token | None) -> bytes:

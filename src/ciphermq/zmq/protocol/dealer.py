@@ -1,9 +1,10 @@
 """The client's side: one server, and a TLS session that is replaced when needed.
 
-The first session begins with the first message. When a session fails, the application gets one
-error with the reason, and the next session begins. Before a session's keys have encrypted too much,
-the client opens a new session beside it, which names the one it replaces and takes over between two
-messages. The server moves its answers over too, and closes the old session.
+A DEALER's first session begins at `greet`, a REQ's with its first request. When a session fails,
+the application gets one error with the reason, and the next session begins. Before a session's keys
+have encrypted too much, the client opens a new session beside it, which names the one it replaces
+and takes over between two messages. The server moves its answers over too, and closes the old
+session.
 """
 
 from __future__ import annotations
@@ -147,6 +148,8 @@ class DealerMachine:
         self._timed_out = False
         self.error: CipherMQError | None = None
         """Why a session ended, until `raise_error`."""
+        self.lost = 0
+        """Number of messages that this session's server had not acknowledged."""
         self._harmless = False
         """Whether the session ended without losing any message."""
         self._alerts: list[list[Buffer]] = []
@@ -170,6 +173,18 @@ class DealerMachine:
         """Whether a message waits to be sent."""
         current = self._current
         return bool(self.waiting.messages) or (current is not None and current.mid_message)
+
+    @property
+    def used(self) -> bool:
+        """Whether the application has queued, awaited or got a message."""
+        return self._used or bool(self.waiting.messages)
+
+    @property
+    def unacknowledged(self) -> int:
+        """Number of sent messages that the server has not acknowledged, or for a REQ answered."""
+        if self._strict:
+            return int(self._expecting and not self.waiting.messages)
+        return sum(endpoint.unacknowledged for endpoint in self._live.values())
 
     @property
     def idle(self) -> bool:
@@ -257,7 +272,7 @@ class DealerMachine:
         """Raise the error that ended a session since the last call, once."""
         if self.error is not None:
             error, self.error = self.error, None
-            self._harmless = False
+            self._harmless, self.lost = False, 0
             if self._strict:
                 # The request has failed. If it were still sent, its answer would be taken for the
                 # next one's.
@@ -474,11 +489,11 @@ class DealerMachine:
             self._back_off(now, was_good and self._used)
             self._current, self._next = self._next, None
             self._failed = self._current is None
-        if not (self._used or self.waiting.messages):
+        if not self.used:
             # Nothing is lost. A refusal would only recur, so the first call repeats and raises it.
             self._greets = self._greets and isinstance(error, ConnectionLost)
         elif report:
-            self.error = error
+            self.error, self.lost = error, endpoint.unacknowledged
             unsent = self.waiting.messages or endpoint.mid_message or endpoint.session.untaken
             self._harmless = endpoint.session.error is None and not unsent
 

@@ -173,6 +173,8 @@ class TlsEndpoint:
         self._scratch = scratch
         self._chunks: deque[Buffer] = deque()
         self._begun: list[Message] = []
+        self._sent: deque[tuple[int, int]] = deque()
+        """For encrypted messages: the number of the packet that completes them, and their count."""
         self._bare = session.kind is PacketKind.BARE
         client = session.role is Role.CLIENT
         self._large_packet = ZMQ_PACKET_OF_CLIENT if client else limits.ZMQ_PACKET
@@ -181,6 +183,12 @@ class TlsEndpoint:
     def mid_message(self) -> bool:
         """Whether a message is partly encrypted."""
         return bool(self._chunks)
+
+    @property
+    def unacknowledged(self) -> int:
+        """Number of messages that have left `waiting`, and that the peer has not acknowledged."""
+        done = self.session.acknowledged
+        return len(self._begun) + sum(count for packet, count in self._sent if packet > done)
 
     @property
     def announced(self) -> int:
@@ -305,4 +313,8 @@ class TlsEndpoint:
             session.write(chunk)
             size -= len(chunk)
             if not chunks:
+                sent = self._sent
+                while sent and sent[0][0] <= session.acknowledged:
+                    sent.popleft()
+                sent.append((session.sent + 1, len(self._begun)))
                 self._begun = []

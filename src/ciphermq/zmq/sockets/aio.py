@@ -23,7 +23,7 @@ from ciphermq.zmq.protocol.blocks import Parts
 from ciphermq.zmq.protocol.dealer import Timeouts
 from ciphermq.zmq.protocol.packet import Buffer, PacketKind
 from ciphermq.zmq.protocol.router import OnEnd, Peer, SessionLimits
-from ciphermq.zmq.sockets.at_exit import close_at_exit, warn_of_unsent
+from ciphermq.zmq.sockets.at_exit import close_abandoned, close_at_exit, warn_of_unsent
 from ciphermq.zmq.sockets.sessions import (
     DealerSessions,
     RouterSessions,
@@ -72,13 +72,13 @@ class _LoopSocket:
         self._look_soon()
         self.socket.on_endpoint = weakref.WeakMethod(self._begin)
         leave_to_parent(self)
-        close_at_exit(self)
+        close_at_exit(self, self.socket)
 
     def __del__(self) -> None:
         # The loop refers to an open socket, so this one has outlived its loop.
         if not getattr(self, "_closed", True):
             with contextlib.suppress(Exception):  # modules may be gone at interpreter exit
-                self._close_at_exit()
+                close_abandoned(self)
 
     def _begin(self) -> None:
         self._end.begin()

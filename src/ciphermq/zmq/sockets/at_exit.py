@@ -1,18 +1,22 @@
-"""Sends the waiting messages of sockets that are still open when the program ends."""
+"""Sends the waiting messages of sockets that are still open when the program ends, or when they
+are garbage-collected."""
 
 from __future__ import annotations
 
+# ruff: noqa: SLF001 - `OpenSocket` is private to the sockets
 import atexit
 import contextlib
 import os
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable
 from typing import Any, Final, Protocol
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 import zmq
 from ciphermq._common import limits
 from ciphermq._common.telemetry.logger import get_logger
+from ciphermq.zmq.sockets.socket_io import End
 
 _log = get_logger("net.zmq")
 
@@ -24,6 +28,7 @@ class OpenSocket(Protocol):
     """What the end of the program needs of a socket."""
 
     socket: Any
+    _end: End
 
     def _is_open(self) -> bool: ...
 
@@ -34,12 +39,27 @@ class OpenSocket(Protocol):
         """Close the socket, and log what it drops."""
 
 
-_sockets: WeakSet[OpenSocket] = WeakSet()
+_sockets: WeakKeyDictionary[OpenSocket, tuple[object, ...]] = WeakKeyDictionary()
 
 
-def close_at_exit(sock: OpenSocket) -> None:
-    """Have `sock` send its messages and close when the program ends, if it is still open."""
-    _sockets.add(sock)
+def close_at_exit(sock: OpenSocket, *parts: object) -> None:
+    """Have `sock` send its messages and close when the program ends, if it is still open.
+
+    `parts` close themselves when they are garbage, so they are kept until `sock` is collected.
+    """
+    _sockets[sock] = parts
+
+
+def close_abandoned(sock: OpenSocket) -> None:
+    """Send the messages of a socket that is being garbage-collected, and close it."""
+    if not (sock._end.pending() or sock._end.unacknowledged()):
+        warn_of_unsent(*sock._end.lost())
+        sock._close_at_exit()
+    elif threading.main_thread().is_alive():
+        # Not a daemon: the program waits for it, also as a child of multiprocessing.
+        threading.Thread(target=_close, args=([sock],), name="ciphermq zmq", daemon=False).start()
+    else:
+        _close([sock])
 
 
 def warn_of_unsent(messages: int, reason: str) -> None:
@@ -48,19 +68,31 @@ def warn_of_unsent(messages: int, reason: str) -> None:
         _log.warning("a socket was closed before all was sent", messages=messages, reason=reason)
 
 
-@atexit.register
-def _close_all() -> None:
-    # ruff: noqa: SLF001 - `OpenSocket` is private to the sockets
+class _AfterExitHandlers:
+    """Closes the sockets after every `atexit` handler, any of which may still send: logging's does.
+    CPython releases the handlers' arguments once all have run, before it finalises anything."""
+
+    def __del__(self) -> None:
+        _close(list(_sockets))
+
+
+atexit.register(id, _AfterExitHandlers())
+
+
+def _close(sockets: Iterable[OpenSocket]) -> None:
     began = time.monotonic()
-    deadlines = {sock: began + _linger(sock) for sock in list(_sockets) if sock._is_open()}
+    deadlines = {sock: began + _linger(sock) for sock in sockets if sock._is_open()}
     # All sockets work until the last is done: one may be another's peer.
     while any([_sends(sock) and time.monotonic() < end for sock, end in deadlines.items()]):  # noqa: C419
         time.sleep(_STEP)
-    with contextlib.ExitStack() as waits:
-        for sock, deadline in deadlines.items():
-            with contextlib.suppress(zmq.ZMQError):
-                waits.enter_context(_until_written(sock.socket, deadline))
-            sock._close_at_exit()
+    closed = []
+    for sock, deadline in deadlines.items():
+        warn_of_unsent(*sock._end.lost())
+        closed.append((_monitor(sock.socket), deadline, sock._end.unacknowledged()))
+        sock._close_at_exit()
+    for monitor, deadline, messages in closed:
+        if not _is_written(monitor, deadline):
+            warn_of_unsent(messages, "the peer has neither acknowledged nor taken them in time")
 
 
 def _linger(sock: OpenSocket) -> float:
@@ -79,16 +111,26 @@ def _sends(sock: OpenSocket) -> bool:
         return False
 
 
-@contextlib.contextmanager
-def _until_written(sock: zmq.Socket[bytes], deadline: float) -> Iterator[None]:
-    """After the block, which closes `sock`, wait until ZeroMQ's thread has written its queue.
+def _monitor(sock: zmq.Socket[bytes]) -> zmq.Socket[bytes] | None:
+    """A socket that becomes readable when `sock` is closed and ZeroMQ has written its queue.
 
-    `Context.term` would wait for that too, but also for the application's own sockets. A socket's
-    monitor stops when ZeroMQ has finished with the socket.
+    `Context.term` would wait for that too, but also for the application's own sockets.
     """
     address = f"inproc://ciphermq-exit-{os.urandom(8).hex()}"
-    with zmq.Socket(sock.context, zmq.PAIR) as monitor:
+    try:
         sock.monitor(address, zmq.EVENT_MONITOR_STOPPED)
+        monitor: zmq.Socket[bytes] = zmq.Socket(sock.context, zmq.PAIR)
         monitor.connect(address)
-        yield
-        monitor.poll(max(0, round(1000 * (deadline - time.monotonic()))))
+    except zmq.ZMQError:  # its context is terminated
+        return None
+    return monitor
+
+
+def _is_written(monitor: zmq.Socket[bytes] | None, deadline: float) -> bool:
+    if monitor is None:
+        return False
+    # Once the linger time is over, the monitor also stops because ZeroMQ has dropped the queue.
+    with monitor, contextlib.suppress(zmq.ZMQError):
+        left = int(1000 * (deadline - time.monotonic()))
+        return left > 0 and bool(monitor.poll(left)) and time.monotonic() < deadline
+    return False

@@ -7,7 +7,8 @@ timeouts. So a server stays available to other clients while it works on a reque
 that only sends learns that its session has ended. The thread starts with `bind` or `connect`.
 
 The thread holds the socket's lock and a reference to the socket only while it works. An unused
-socket can therefore be garbage-collected, with a `ResourceWarning`, and its thread ends.
+socket can therefore be garbage-collected, with a `ResourceWarning`, and its thread ends. `at_exit`
+sends what is left.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from ciphermq._common.telemetry.logger import get_logger
 from ciphermq.errors import UsageError
 from ciphermq.transport.forking import leave_to_parent, why_closed
 from ciphermq.zmq.protocol import limits
-from ciphermq.zmq.sockets.at_exit import close_at_exit
+from ciphermq.zmq.sockets.at_exit import close_abandoned, close_at_exit
 from ciphermq.zmq.sockets.lock import SocketLock
 from ciphermq.zmq.sockets.socket_io import End, configure, new_socket
 
@@ -72,7 +73,7 @@ class BackgroundSocket(ABC):
         self._program_ends = False
         self.socket.on_endpoint = weakref.WeakMethod(self._begin)
         leave_to_parent(self)
-        close_at_exit(self)
+        close_at_exit(self, self.socket, self._socket_lock)
 
     def abandon(self) -> None:
         """Internal: give the socket up in a forked child, since it belongs to the parent."""
@@ -91,7 +92,7 @@ class BackgroundSocket(ABC):
             warnings.warn(f"unclosed {self!r}", ResourceWarning, stacklevel=2, source=self)
         finally:
             with contextlib.suppress(Exception):  # modules may be gone at interpreter exit
-                self._shut(0.0)
+                close_abandoned(self)
 
     def _begin(self) -> None:
         self._end.begin()

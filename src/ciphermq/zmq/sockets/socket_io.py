@@ -45,6 +45,9 @@ _CATCH_UP: Final = 64
 """Maximum batches of `ZMQ_TAKE` messages in one catch-up, so that a flood can't starve the timeout
 checks."""
 
+_UNUSED_LINGER: Final = 100
+"""Milliseconds for the close_notify of a session that has carried no message."""
+
 _REQ_OPTIONS: Final = frozenset({zmq.REQ_RELAXED, zmq.REQ_CORRELATE})
 
 
@@ -276,6 +279,15 @@ class DealerIO(_SocketIO):
         messages = len(machine.waiting.messages) or int(self.pending())
         return messages, str(machine.error or "the server did not read it in time")
 
+    def unacknowledged(self) -> int:
+        """How many sent messages may still be in ZeroMQ's queue."""
+        return self.machine.unacknowledged
+
+    def lost(self) -> tuple[int, str]:
+        """How many messages a failed session may have lost without an error being raised, and
+        why."""
+        return self.machine.lost, str(self.machine.error)
+
     def stuck(self) -> bool:
         """Whether a message did not fit into ZeroMQ's queue."""
         return bool(self._stuck)
@@ -316,6 +328,9 @@ class DealerIO(_SocketIO):
 
     def end_sessions(self) -> None:
         """Send the messages that end the sessions."""
+        if not self.machine.used and self.sock.linger:
+            # Only a handshake or a close_notify waits, which must not hold up `Context.term`.
+            self.sock.linger = _UNUSED_LINGER if self.machine.established else 0
         for frames in self.machine.close():
             self._sent(frames)
 
@@ -353,6 +368,15 @@ class RouterIO(_SocketIO):
         found = (peer.speaker for peer in self.machine.peers)
         messages = sum(len(speaker.waiting.messages) for speaker in found if speaker is not None)
         return messages or int(self.pending()), "clients did not read it in time"
+
+    def unacknowledged(self) -> int:
+        """How many sent messages may still be in ZeroMQ's queue."""
+        found = (peer.speaker for peer in self.machine.peers)
+        return sum(speaker.unacknowledged for speaker in found if speaker is not None)
+
+    def lost(self) -> tuple[int, str]:
+        """Nothing: a router reports failed sessions to `on_end`."""
+        return 0, ""
 
     def push(self) -> None:
         machine, sock = self.machine, self.sock

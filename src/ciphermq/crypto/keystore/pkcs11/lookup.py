@@ -8,7 +8,9 @@ login:
     one of those keys               it is the token, or a spare with a copy of the key
     another key under such an id    it is another token
     nothing under those ids         its serial number decides, since some tokens hide public keys.
-                                    If no serial number is known, its name is all there is
+                                    If none is known, it must show no public keys at all
+
+A certificate can prove the first case, but not the second: it may be left over from another key.
 """
 
 from __future__ import annotations
@@ -48,6 +50,7 @@ def fingerprint(public: PublicKey) -> bytes:
 class _Shows(enum.Enum):
     THE_KEY = enum.auto()
     ANOTHER_KEY = enum.auto()
+    OTHER_IDS = enum.auto()
     NOTHING = enum.auto()
 
 
@@ -91,14 +94,19 @@ def _shown(
     if not expected:
         return _Shows.NOTHING
     with closing(session.open_session(owner, address, token, None)) as opened:
-        shown = {
-            ExpectedKey(key_id, fingerprint(public))
-            for key_id in {key.id for key in expected}
-            for public in opened.public_keys(key_id)
-        }
-    if not shown.isdisjoint(expected):
-        return _Shows.THE_KEY
-    return _Shows.ANOTHER_KEY if shown else _Shows.NOTHING
+
+        def shown(read: Callable[[bytes], list[PublicKey]]) -> set[ExpectedKey]:
+            ids = {key.id for key in expected}
+            return {ExpectedKey(each, fingerprint(key)) for each in ids for key in read(each)}
+
+        keys = shown(opened.public_keys)
+        if not keys.isdisjoint(expected):
+            return _Shows.THE_KEY
+        if keys:
+            return _Shows.ANOTHER_KEY
+        if not shown(opened.certified_keys).isdisjoint(expected):
+            return _Shows.THE_KEY
+        return _Shows.OTHER_IDS if opened.public_ids() else _Shows.NOTHING
 
 
 def _own(named: Sequence[Found], serial: str) -> list[Found]:
@@ -106,11 +114,10 @@ def _own(named: Sequence[Found], serial: str) -> list[Found]:
     proved = [each for each in named if each.shows is _Shows.THE_KEY]
     if proved:
         return [each for each in proved if each.address.serial == serial] or proved
-    return [
-        each
-        for each in named
-        if each.shows is _Shows.NOTHING and serial in {"", each.address.serial}
-    ]
+    hiding = [each for each in named if each.shows is not _Shows.ANOTHER_KEY]
+    if serial:
+        return [each for each in hiding if each.address.serial == serial]
+    return [each for each in hiding if each.shows is _Shows.NOTHING]
 
 
 def find_token(
@@ -158,8 +165,8 @@ def _not_among(
         why = f"holds another key under the id {ids}, so it gets no PIN"
     else:
         why = (
-            f"gets no PIN, since it is not {serial} and shows none of the keys that are needed. If "
-            "it is a spare that hides its public keys, name it by its serial number"
+            "gets no PIN, since it shows none of the keys that are needed. If it has them and "
+            "hides their public halves, name it by its serial number (token.serial, or --token)"
         )
     return library.away(
         what, f"The token of that name with the serial number {other.address.serial} {why}"
@@ -207,11 +214,13 @@ def find_for(
             return each.address.label == recorded.label
         return each.address.serial == recorded.serial
 
-    found, _ = _search_modules(module, is_named, [key])
+    found, faults = _search_modules(module, is_named, [key])
     possible = [each for each in found if each.shows is _Shows.THE_KEY or is_recorded(each)]
     if own := _own(possible, recorded.serial):
         return own[0].address
-    raise _not_among(list(filter(is_recorded, found)), str(recorded), [key], recorded.serial)
+    if namesakes := list(filter(is_recorded, found)):
+        raise _not_among(namesakes, str(recorded), [key], recorded.serial)
+    raise _missing(f"{recorded} is missing", found, faults)
 
 
 def _named(module: str | None, name: str | None, expected: Collection[ExpectedKey]) -> list[Found]:
@@ -224,9 +233,13 @@ def _named(module: str | None, name: str | None, expected: Collection[ExpectedKe
     if named := [each for each in found if is_named(each.address)]:
         return named
     wanted = f"the token {name!r} is missing" if name else "no token is connected"
+    raise _missing(wanted, found, faults)
+
+
+def _missing(sentence: str, found: Sequence[Found], faults: Sequence[str]) -> TokenAway:
     others = ", ".join(repr(each.address.label) for each in found)
     notes = [f"connected tokens: {others}"] if others else []
-    raise TokenAway("; ".join([f"{wanted}: connect it", *notes, *faults]))
+    return TokenAway("; ".join([f"{sentence}: connect it", *notes, *faults]))
 
 
 def _only(found: Sequence[Found]) -> TokenAddress:

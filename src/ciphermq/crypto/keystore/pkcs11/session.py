@@ -223,20 +223,26 @@ class TokenSession:
             return objects.of_public_object(found, self._name(key_id))
 
     def public_keys(self, key_id: bytes) -> list[PublicKey]:
-        """All usable public keys that the token shows under that id."""
+        """The usable public halves of the key objects of that id."""
         found = []
         with self.calling("read"):
             for each in self._find(ObjectClass.PUBLIC_KEY, key_id):
                 with suppress(TokenError):  # another program's key, of another kind
                     found.append(objects.of_public_object(each, self._name(key_id)))
-            if not found and (elsewhere := self._told_elsewhere(key_id)) is not None:
-                found.append(elsewhere)
-        return found
+            private = self._find(ObjectClass.PRIVATE_KEY, key_id)
+            return found or [key for key in map(objects.of_private_object, private) if key]
 
-    def shows(self, key_id: bytes) -> bool:
-        """Whether `public` can decide in this session. If not, a login may show more."""
+    def certified_keys(self, key_id: bytes) -> list[PublicKey]:
+        """The keys in the certificates of that id, which may be left over from another key."""
+        with self.calling("read"):
+            certificates = self._find(ObjectClass.CERTIFICATE, key_id)
+            return [key for each in certificates if (key := objects.of_certificates([each]))]
+
+    def public_ids(self) -> set[bytes]:
+        """The ids of the public key objects. Some tokens show them only after a login."""
         with self.calling("find"):
-            return bool(self._find(ObjectClass.PUBLIC_KEY, key_id) or self._told_elsewhere(key_id))
+            found = list(self._session.get_objects({Attribute.CLASS: ObjectClass.PUBLIC_KEY}))
+            return {get(each, Attribute.ID, b"") for each in found}
 
     def _public_elsewhere(self, key_id: bytes) -> PublicKey:
         """The public half of a key without a public object."""
@@ -250,10 +256,10 @@ class TokenSession:
         return found
 
     def _told_elsewhere(self, key_id: bytes) -> PublicKey | None:
-        found = objects.of_certificates(self._find(ObjectClass.CERTIFICATE, key_id))
         for key in self._find(ObjectClass.PRIVATE_KEY, key_id):
-            found = found or objects.of_private_object(key)
-        return found
+            if (found := objects.of_private_object(key)) is not None:
+                return found
+        return objects.of_certificates(self._find(ObjectClass.CERTIFICATE, key_id))
 
     def private_keys(self) -> list[KeyInfo]:
         with self.calling("find"):

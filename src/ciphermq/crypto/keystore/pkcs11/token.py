@@ -62,6 +62,8 @@ class Token:
         self._expected: frozenset[lookup.ExpectedKey] = frozenset()
         self._serial = address.serial
         """The serial number of a token that is known to be this one."""
+        self.on_serial: Callable[[str], None] | None = None
+        """Called with the serial number when `check_private` first succeeds."""
         self._reached: TokenAddress | None = None
         """Label and serial number of the token of the last session, which has accepted the PIN."""
 
@@ -162,14 +164,21 @@ class Token:
         there."""
         return self._do(lambda session: session.public(key_id))
 
-    def shows(self, key_id: bytes) -> bool:
-        """Whether the token shows a public key of that id. Some show it only after a login."""
-        return self._do(lambda session: session.shows(key_id))
+    def public_ids(self) -> set[bytes]:
+        """The ids of the public key objects. Some tokens show them only after a login."""
+        return self._do(TokenSession.public_ids)
+
+    def has_certificate(self, key_id: bytes) -> bool:
+        """Whether the token shows a certificate of that id."""
+        return bool(self._do(lambda session: session.certified_keys(key_id)))
 
     def check_private(self, key_id: bytes) -> None:
         """Check that the token has exactly one private key of that id; raises as `public_key`
         does."""
         self._do(lambda session: session.private(key_id))
+        if (tell := self.on_serial) is not None:
+            self.on_serial = None
+            tell(self._serial)
 
     def private_keys(self) -> list[KeyInfo]:
         return self._do(TokenSession.private_keys)
