@@ -126,6 +126,21 @@ def test_other_combinations_are_refused(ciphermq_broker):
         ciphermq_broker.run(own, database=connection)
 """
 
+PSYCOPG2_HOOK = """
+import django
+django.setup()
+from django.db import connection, transaction
+from ciphermq.service.leases import APPLICATION
+
+def hook():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT 1")
+        print(connection.Database.__name__, cursor.fetchone())
+
+with APPLICATION.transaction(connection):
+    transaction.on_commit(hook)
+"""
+
 
 @pytest.fixture
 def project(database, tmp_path, monkeypatch):
@@ -161,6 +176,15 @@ def test_pytest_django_tests_a_service(project, database):
     assert "9 passed" in python("pytest -p pytest_django.plugin -p ciphermq.testing.pytest")
     left = "SELECT datname FROM pg_database WHERE starts_with(datname, %s)"
     assert database.rows(left, f"test_{database.name}") == []
+
+
+def test_hooks_can_query_with_psycopg2(project, database):
+    Path("billing/settings.py").write_text(
+        "import sys; sys.modules['psycopg'] = None\n"
+        f"DATABASES = {{'default': {django_settings(database.url)!r}}}"
+    )
+    Path("hook.py").write_text(PSYCOPG2_HOOK)
+    assert python("hook") == "psycopg2 (1,)\n"
 
 
 def test_both_commands_run_the_service_on_migrated_tables(project, database):

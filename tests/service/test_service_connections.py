@@ -16,9 +16,10 @@ import wrapt
 from ciphermq import PostgresInbox, PostgresOutbox, Service
 from ciphermq.client.database.guard import ends_transaction
 from ciphermq.client.database.login import PASSWORD_COMMAND
-from ciphermq.errors import UsageError
+from ciphermq.errors import StoreError, UsageError
+from support.databases import url_of
 from support.handler_stacks import Stack, result_of
-from support.postgres import PASSWORD, USER
+from support.postgres import PASSWORD, USER, pgbouncer
 from support.services import Order, bill, billing_service, invoices, place
 
 OWN_POOLS = ("url", "url async", "url pgbouncer", "url pgbouncer async")
@@ -54,6 +55,38 @@ async def test_nothing_of_a_call_reaches_the_next(name, database, broker, shop):
         await asyncio.to_thread(broker.wait_until_idle, service, allow_errors=True)
     assert [each[:-1] for each in seen] == [('"$user", public', USER, None, 0)] * 9
     assert len({each[-1] for each in seen}) <= (3 if "pgbouncer" in name else 1)
+
+
+@pytest.mark.parametrize("name", ["url", "url async"])
+async def test_a_reset_keeps_what_the_pooler_has_set(name, database):
+    stack, show = Stack(name), "SELECT current_setting('search_path'), current_user::text"
+    made = "connect_query='SET search_path = billing; SET ROLE pg_monitor'"
+    entry = f"own = host=127.0.0.1 port={database.server.port} dbname={database.name} {made}"
+    with pgbouncer(database.server, "transaction", "[databases]", entry) as port:
+        service = Service("billing", database=url_of("own", port))
+        for _ in range(3):
+            async with stack.inside(service.transaction()) as db:
+                assert await fetch(stack, db, show) == ("billing", "pg_monitor")
+                await stack.execute(db, "SET search_path = other")
+
+
+async def test_a_first_send_makes_no_tables_that_its_connection_cannot_see(database, broker):
+    async with AsyncExitStack() as exits:
+        hook = "SET search_path = information_schema"
+        pool = await hooked_pool("pool psycopg", database.url, hook, exits)
+        service = Service("billing", database=pool, identity=broker.identity("billing"))
+        with pytest.raises(StoreError, match="start the service once"):
+            place(service, 1)
+    assert database.rows("SELECT FROM pg_tables WHERE tablename ~ '^ciphermq'") == []
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_a_plain_block_that_calls_an_async_helper_fails(where):
+    async def save(db):
+        pass
+
+    with pytest.raises(UsageError, match="save"), Service("a", database=where).transaction() as db:
+        save(db)
 
 
 @pytest.mark.parametrize("name", ["url", "url async"])

@@ -9,7 +9,7 @@ import sqlalchemy
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 from sqlalchemy import event, text
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session, registry, sessionmaker
 
 from ciphermq import Service
 from ciphermq.errors import UsageError
@@ -83,10 +83,10 @@ def test_after_commit_waits_for_the_real_commit(database, sessions, service, bro
     def bill(order: Order, db):
         calls.append(order)
         db.info["name"] = "handler"
-        for name, number, end in (("kept", 1, db.commit), ("undone", 2, db.rollback)):
+        for number, end in ((1, db.commit), (2, db.rollback)):
             with service.transaction() as inner:
-                inner.info["name"] = name
                 inner.execute(INSERT, {"id": number})
+                inner.commit()
             end()
         db.execute(INSERT, {"id": 3})
         assert len(calls) > 1
@@ -94,9 +94,35 @@ def test_after_commit_waits_for_the_real_commit(database, sessions, service, bro
     broker.run(service, database=sessions)
     (sent,) = place(shop, 1)
     broker.wait_until_idle(allow_errors=True)
-    assert heard == [("kept", [1, 3]), ("handler", [1, 3])]
+    assert heard == [("handler", [1, 3])]
     assert (shop.state(sent).status, len(calls)) == ("done", 2)
     assert "no mail server" in caplog.text
+
+
+def test_a_helper_that_joins_shares_the_handlers_objects(database, sessions, service, broker, shop):
+    class Invoice:
+        pass
+
+    key = sqlalchemy.Column("key", sqlalchemy.Integer, primary_key=True)
+    table = sqlalchemy.Table("invoices", sqlalchemy.MetaData(), key, sqlalchemy.Column("id"))
+    registry().map_imperatively(Invoice, table)
+    database.execute("ALTER TABLE invoices ADD key integer; INSERT INTO invoices VALUES (100, 1)")
+
+    @service.handler(senders="shop")
+    def bill(order: Order, db):
+        invoice = db.get(Invoice, 1)
+        with service.transaction() as inner:
+            inner.get(Invoice, 1).id += 10
+        with pytest.raises(KeyError), service.transaction() as inner:
+            invoice.id += 1000
+            inner.commit()
+            raise KeyError
+        invoice.id += 5
+
+    broker.run(service, database=sessions)
+    place(shop, 1)
+    broker.wait_until_idle()
+    assert stored(database) == [115]
 
 
 def test_outside_a_handler_a_commit_is_a_savepoint_too(database, service):

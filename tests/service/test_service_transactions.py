@@ -72,6 +72,8 @@ class Call:
             if catches and step.removeprefix("caught ") not in (*HARMLESS, *AS_SAVEPOINTS):
                 with suppress(Exception):  # under a library that knows the transaction has ended
                     await self.raw_work(raw)
+                with suppress(Exception):
+                    await self.step("other task", raw)
             await self.work(self.db)
 
     async def work(self, db):
@@ -103,6 +105,8 @@ class Call:
                 del self.kept[self.saved :]
         elif step in ("raw commit", "raw rollback", "raw close"):
             await result_of(getattr(raw, step.removeprefix("raw "))())
+        elif step == "other task":
+            await (asyncio.gather(self.raw_work(raw)) if stack.is_async else self.raw_work(raw))
         elif step.startswith("sql "):
             await stack.execute(db, step.removeprefix("sql "))
         elif step.startswith("raw sql "):
@@ -144,6 +148,7 @@ def listed_programs():
         yield [step, "fail"]
         yield ["caught fail", step]
     yield ["commit", "joined", "rollback", "commit"]
+    yield ["other task"]
     yield ["caught sql ROLLBACK", "caught sql BEGIN", "caught raw commit"]
     yield ["caught raw rollback", "caught raw sql ROLLBACK", "caught raw commit"]
 
@@ -237,3 +242,32 @@ async def test_effects_sends_and_the_senders_state_agree(stack, place, broker, f
         assert sorted(it for it in effects if it.startswith(f"{name} ")) == kept, (steps, state)
         sent = sorted(it for it in received.elements() if it.startswith(f"{name} "))
         assert sent == [it for it in kept if not it.endswith("unsent")], (steps, state)
+
+
+@pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")
+async def test_a_transaction_outside_a_handler_is_whole_too(stack, place, broker):
+    programs = [it for it in listed_programs() if not any("joined" in step for step in it)]
+    service = Service("billing", database="unused.db", identity=broker.identity("billing"))
+    kept = []
+
+    async def perform(name, steps):
+        with suppress(Exception):
+            async with stack.inside(service.transaction()) as db:
+                call = Call(stack, service, db, None, name, 2)
+                await call.run(steps)
+            kept.extend(call.kept)
+            return
+        assert not must_succeed(stack, steps), steps
+
+    async with AsyncExitStack() as exits:
+        database = await stack.database(place, exits)
+        await exits.enter_async_context(service.lifespan(database=database))
+        for name, steps in enumerate(programs):
+            if stack.is_async:
+                await perform(name, steps)
+            else:
+                await asyncio.to_thread(stack.call, perform(name, steps))
+    assert sorted(rows(place, "SELECT what FROM effects")) == sorted(kept)
+    # The receiver doesn't exist, so the messages wait.
+    (sends,) = rows(place, "SELECT sum(count) FROM ciphermq_outbox_waiting")
+    assert sends == sum(not each.endswith("unsent") for each in kept)

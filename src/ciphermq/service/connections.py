@@ -154,7 +154,7 @@ class ApplicationPool:
     def _lease(self, connection: object) -> Lease:
         if self._sessions is None:
             return Lease(connection, is_async=self.is_async)
-        return SessionLease(connection, self._sessions)
+        return SessionLease(connection, self._sessions())
 
     @asynccontextmanager
     async def pooling(self, size: int) -> AsyncIterator[None]:
@@ -173,6 +173,8 @@ class ApplicationPool:
 def _close_if_read_only(connection: Any, error: Exception) -> Any:
     """Make the pool replace a connection to a former primary. Returns what is to be awaited."""
     if failures.is_read_only(error):
+        if getattr(connection, "vendor", None) and connection.connection is not None:
+            connection.connection.close()  # Django's own `close` would return it to its pool
         for name in ("invalidate", "terminate", "close"):  # SQLAlchemy, asyncpg, the others
             with suppress(AttributeError):
                 return getattr(connection, name)()

@@ -71,7 +71,7 @@ class HandlerMessage(Message):
         if self._sends_at_once:
             return send()
         self._replies.append(send)
-        return _Held() if self._is_async else None
+        return _HeldReply() if self._is_async else None
 
     def send_replies(self, outcome: Settlement) -> None:
         """Send the held replies, if they are true after this `outcome` of the call."""
@@ -99,7 +99,7 @@ class HandlerMessage(Message):
             _log.warning("a reply is lost", **names_of(self), code=error.code, reason=str(error))
 
 
-class _Held:
+class _HeldReply:
     """What an async handler may await in place of a reply's confirm."""
 
     def __await__(self) -> Generator[None, None, None]:

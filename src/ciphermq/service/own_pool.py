@@ -26,6 +26,7 @@ from ciphermq.client.database.login import DatabaseLogin, SessionInfo
 from ciphermq.client.outbox.postgres_tables import TABLES
 from ciphermq.errors import CipherMQError, NotInstalled
 from ciphermq.service.leases import Lease
+from ciphermq.transport import sockets
 
 SERVICE_SPARE_CONNECTIONS: Final = 10  # limit
 """Connections that a service keeps for `Service.transaction`, beside those of its handlers."""
@@ -56,10 +57,11 @@ class _Session(PooledSession):
 
     def __init__(self, info: SessionInfo, descriptor: int) -> None:
         role = info.local.get("role", "").replace('"', '""')
-        super().__init__(_KEEPALIVE + f'; SET LOCAL ROLE "{role}"' * bool(role), _RESET)
+        settings = _KEEPALIVE + f'; SET LOCAL ROLE "{role}"' * bool(role)
+        super().__init__(settings, "; ".join([_RESET, *info.poolers_settings]))
         self.server = info.server
         self.borrowed_at: float | None = None
-        self.socket = socket.socket(fileno=os.dup(descriptor))
+        self.socket = sockets.duplicate(descriptor)
         """A descriptor of our own: the driver's may be closed and reused at any time."""
 
     def borrow(self) -> None:

@@ -10,6 +10,7 @@ from contextlib import (
     AsyncExitStack,
     ExitStack,
     asynccontextmanager,
+    closing,
     contextmanager,
     nullcontext,
     suppress,
@@ -27,6 +28,7 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.client.inbox.postgres_inbox import PostgresInbox
 from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.outbox.postgres_outbox import PostgresOutbox
+from ciphermq.client.outbox.postgres_tables import TABLES
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import CipherMQError, InboxError, Requeue, UsageError
@@ -214,15 +216,15 @@ class PostgresDatabase(ServiceDatabase):
     # --- sending --------------------------------------------------------------------------------
 
     def add(self, db: object, payload: Payload, *, receipts: bool, **options: Any) -> str:
-        if not self._is_adopted and (found := session_on(db)).has_outbox:
-            self._adopt(found)
+        if not self._is_adopted:
+            self._adopt_from_sender(session_on(db))
         return self._outbox()._add_message(db, payload, receipts=receipts, **options)  # noqa: SLF001
 
     async def add_async(
         self, db: object, payload: Payload, *, receipts: bool, **options: Any
     ) -> str:
-        if not self._is_adopted and (found := await session_on_async(db)).has_outbox:
-            await in_thread(self._adopt, found)
+        if not self._is_adopted:
+            await in_thread(self._adopt_from_sender, await session_on_async(db))
         if (outbox := self._opened_outbox) is None:
             outbox = await in_thread(self._outbox)
         return await outbox._add_message_async(db, payload, receipts=receipts, **options)  # noqa: SLF001
@@ -237,6 +239,19 @@ class PostgresDatabase(ServiceDatabase):
         if self._loop is None:
             raise UsageError("the service is not running")
         return asyncio.run_coroutine_threadsafe(borrowed_session_async(pool), self._loop).result()
+
+    def _adopt_from_sender(self, session: ApplicationSession) -> None:
+        """In a process that only sends, the pool may have no second connection to lend. And `db`
+        may not be the pool's, so no Outbox is made by its settings: no relay might read that."""
+        if session.has_outbox:
+            self._adopt(session)
+            return
+        with closing(OwnConnection(self._pool.login, TABLES)) as own:
+            if own.first_schema() not in session.schemas:
+                raise TABLES.error(
+                    f"the search_path of `db` ({session.search_path}) has no Outbox: start the "
+                    "service once, or put its tables into a migration"
+                )
 
     def _adopt(self, session: ApplicationSession) -> None:
         """Give our own connections the settings that a pool's hooks or listeners have made."""

@@ -10,12 +10,14 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
+    ExitStack,
     asynccontextmanager,
     contextmanager,
     suppress,
 )
+from functools import partial
 from importlib import import_module
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from ciphermq.service.leases import APPLICATION, Lease
 
@@ -24,51 +26,65 @@ _OF_TRANSACTION: Final = ("isolation_level", "postgresql_deferrable", "postgresq
 
 
 class SessionLease(Lease):
-    """A connection of the `sessionmaker`'s engine, on which the application gets sessions."""
+    """A connection of the `sessionmaker`'s engine, with the session that the application gets."""
 
-    def __init__(self, connection: Any, make_session: Callable[[], Any]) -> None:
+    def __init__(self, connection: Any, db: Any) -> None:
         super().__init__(connection, is_async=hasattr(connection, "sync_connection"))
+        self._db = db
         self._core = getattr(connection, "sync_connection", connection)
-        self._make_session = make_session
-        self._first = _JoinedSession(make_session(), self._core)
-        self._innermost = self._first
-        if self._first.options:
-            self._core.execution_options(**self._first.options)
+        self._session = getattr(db, "sync_session", db)
+        _join(self._session, self._core)
+        self._after_commit = _HeldListeners(self._session)
 
     @contextmanager
     def working(self) -> Iterator[Any]:
-        with self._first.working():
-            yield self._first.db
+        session = self._session
+        try:
+            yield self._db
+            session.expire_on_commit = False  # SQLAlchemy too calls listeners before it expires
+            session.commit()
+        except BaseException:
+            with suppress(Exception):  # the connection may be lost
+                session.rollback()
+            raise
 
     def committed(self) -> None:
-        self._first.call_listeners()
+        try:
+            self._after_commit.listeners(self._session)
+        finally:
+            type(self._session).close(self._session)
 
     @contextmanager
     def transaction(self) -> Iterator[Any]:
-        # The session begins it, so that its first statement can still choose the isolation level.
-        self._core.begin = lambda: _FirstTransaction(self._core)
-        try:
-            with self.working() as db:
-                yield db
-        finally:
-            del self._core.begin
-        if self._core.in_transaction():
-            APPLICATION.commit(self._core)
+        with _LateTransaction(self._core), self.working() as db:
+            yield db
         self.committed()
 
     @contextmanager
     def savepoint(self) -> Iterator[Any]:
-        # The block gets a session of its own: its `commit` would end a savepoint of the outer one.
-        outer = self._innermost
-        outer.session.flush()
-        outer.session.connection()
-        inner = self._innermost = _JoinedSession(self._make_session(), self._core)
-        try:
-            with self._core.begin_nested(), inner.working():
-                yield inner.db
-        finally:
-            self._innermost = outer
-        outer.include(inner)
+        # The session's own `commit` and `rollback` would end the block's savepoint too.
+        session = self._session
+        former = session.commit, session.rollback
+        with session.begin_nested():
+            marks = [session.begin_nested()]
+
+            def end(method: str) -> None:
+                getattr(marks[-1], method)()
+                if session.expire_on_commit:
+                    session.expire_all()
+                marks[-1] = session.begin_nested()
+
+            session.commit, session.rollback = partial(end, "commit"), partial(end, "rollback")
+            try:
+                yield self._db
+                marks[-1].commit()
+            except BaseException:
+                with suppress(Exception):  # the connection may be lost
+                    marks[-1].rollback()
+                session.expire_all()
+                raise
+            finally:
+                session.commit, session.rollback = former
 
     def working_async(self) -> AbstractAsyncContextManager[Any]:
         return _in_greenlet(self.working())
@@ -83,86 +99,78 @@ class SessionLease(Lease):
         return _in_greenlet(self.savepoint())
 
 
-class _JoinedSession:
-    """One session on a connection. It stands in for the session's `after_commit` listeners."""
+def _join(session: Any, connection: Any) -> None:
+    """Make the session use `connection`, and savepoints in place of its own transactions."""
+    if options := getattr(session, "execution_options", None):
+        connection.execution_options(**options)
+        rest = {name: value for name, value in options.items() if name not in _OF_TRANSACTION}
+        session.execution_options = type(options)(rest)
+    session.join_transaction_mode, session.autobegin = "create_savepoint", True
+    engine, get_bind = connection.engine, session.get_bind
 
-    def __init__(self, db: Any, connection: Any) -> None:
-        self.db = db
-        session = self.session = getattr(db, "sync_session", db)
-        self.options = dict(getattr(session, "execution_options", None) or {})
-        if self.options:
-            rest = {name: it for name, it in self.options.items() if name not in _OF_TRANSACTION}
-            session.execution_options = type(session.execution_options)(rest)
-        session.join_transaction_mode, session.autobegin = "create_savepoint", True
-        engine, get_bind = connection.engine, session.get_bind
+    # Not `bind`: a session's `binds`, or its own `get_bind`, may name the same engine.
+    def joined_bind(*args: Any, **kwargs: Any) -> Any:
+        bind = get_bind(*args, **kwargs)
+        return connection if bind is engine else bind
 
-        # Not `bind`: a session's `binds`, or its own `get_bind`, may name the same engine.
-        def joined_bind(*args: Any, **kwargs: Any) -> Any:
-            bind = get_bind(*args, **kwargs)
-            return connection if bind is engine else bind
+    session.get_bind = joined_bind
+    # A rollback here would drop sends and writes of a handler that then counts as done.
+    session.close = session.reset = lambda: None
 
-        session.get_bind = joined_bind
-        # A rollback here would drop sends and writes of a handler that then counts as done.
-        session.close = session.reset = lambda: None
-        self._listeners = session.dispatch.after_commit.for_modify(session.dispatch)
+
+class _HeldListeners:
+    """Stands in for a session's `after_commit` listeners, so that no savepoint calls them."""
+
+    def __init__(self, session: Any) -> None:
+        self.listeners = session.dispatch.after_commit.for_modify(session.dispatch)
         session.dispatch.after_commit = self
-        self._included: list[tuple[Any, _JoinedSession]] = []
-        """Inner sessions, each with this session's transaction that has its work."""
 
-    def __call__(self, session: Any) -> None:
-        """The session has committed a savepoint, so its parent has the inner sessions' work."""
-        ended = session.get_nested_transaction() or session.get_transaction()
-        self._included = [
-            (ended.parent if at is ended else at, inner) for at, inner in self._included
-        ]
+    def __call__(self, _session: object) -> None:
+        pass
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._listeners, name)  # for `event.listen` on this session
-
-    def include(self, inner: _JoinedSession) -> None:
-        """Call the listeners of `inner` with our own, unless its work is rolled back."""
-        at = self.session.get_nested_transaction() or self.session.get_transaction()
-        self._included.append((at, inner))
-
-    @contextmanager
-    def working(self) -> Iterator[None]:
-        session = self.session
-        try:
-            yield
-            session.expire_on_commit = False  # SQLAlchemy too calls listeners before it expires
-            session.commit()
-        except BaseException:
-            with suppress(Exception):  # the connection may be lost
-                session.rollback()
-            raise
-
-    def call_listeners(self) -> None:
-        """The real transaction has been committed."""
-        try:
-            for at, inner in self._included:
-                if at is None:
-                    inner.call_listeners()
-            self._listeners(self.session)
-        finally:
-            type(self.session).close(self.session)
+        return getattr(self.listeners, name)  # for `event.listen` on this session
 
 
-class _FirstTransaction:
-    """The connection's real transaction, as the session sees it. Until the session's first
-    `commit`, its `rollback` undoes everything, and needs no savepoint."""
+class _LateTransaction:
+    """The real transaction outside a handler, which the session begins and takes for its own.
+
+    So its first statement can still choose the isolation level. Until the session's first `commit`,
+    its `rollback` undoes everything, and needs no savepoint.
+    """
 
     def __init__(self, connection: Any) -> None:
-        self._real = type(connection).begin(connection)
+        self.is_active = False
+        self._connection = connection
+        self._real = ExitStack()
+
+    def __enter__(self) -> None:
+        self._connection.begin = self._begin
+
+    def __exit__(self, *error: object) -> None:
+        vars(self._connection).pop("begin", None)
+        self._real.__exit__(*error)
+
+    def _begin(self) -> Self:
+        del self._connection.begin
+        self._real.enter_context(APPLICATION.transaction(self._connection, has_entry=False))
         self.is_active = True
+        return self
 
     def commit(self) -> None:
         self.is_active = False
 
     def rollback(self) -> None:
         self.is_active = False
-        self._real.rollback()
+        with suppress(_Undo), self._real:
+            raise _Undo
+        self._connection.begin = self._begin
 
     close = rollback
+
+
+class _Undo(Exception):
+    """Makes a transaction's block roll back."""
 
 
 async def _spawn(function: Callable[..., Any], *args: object) -> Any:

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import wraps
 from typing import Any, TypeVar, cast
 
-from ciphermq.client.database import failures
 from ciphermq.errors import UsageError
 from ciphermq.service import enclosing
 from ciphermq.service.database import ServiceDatabase
-from ciphermq.service.unawaited import requiring_await
+from ciphermq.service.unawaited import is_of_database, requiring_await
 
 F = TypeVar("F", bound=Callable[..., object])
 
@@ -74,7 +72,7 @@ def db_first(method: F) -> F:
     def call(self: object, *args: Any, **kwargs: Any) -> object:
         lacks_one = len(args) == 1 and "payload" not in kwargs
         if lacks_one or (
-            len(args) == 2 and _is_connection(args[1]) and not _is_connection(args[0])
+            len(args) == 2 and is_of_database(args[1]) and not is_of_database(args[0])
         ):
             raise UsageError(
                 f"write `service.{method.__name__}(db, payload, to=…)`, with the handler's `db` or "
@@ -83,7 +81,3 @@ def db_first(method: F) -> F:
         return method(self, *args, **kwargs)
 
     return cast("F", call)
-
-
-def _is_connection(value: object) -> bool:
-    return isinstance(value, sqlite3.Connection) or failures.library(value) is not None

@@ -7,6 +7,7 @@ get a receipt, although a statement has never run or a message was never stored.
 from __future__ import annotations
 
 import inspect
+import sqlite3
 import warnings
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
@@ -83,12 +84,17 @@ def _watch_dropped_coroutines() -> None:
     def note_and_warn(coroutine: Any) -> None:
         with suppress(Exception):  # an argument's attributes may raise anything
             for value in coroutine.cr_frame.f_locals.values():
-                if failures.library(value) and (work := _block_of(value)) is not None:
+                if is_of_database(value) and (work := _block_of(value)) is not None:
                     work.dropped = coroutine.__qualname__
         if warn is not None:
             warn(coroutine)
 
     warnings._warn_unawaited_coroutine = note_and_warn  # type: ignore[attr-defined]  # noqa: SLF001
+
+
+def is_of_database(value: object) -> bool:
+    """Whether it is an object of a database library, such as a connection or a cursor."""
+    return isinstance(value, sqlite3.Connection | sqlite3.Cursor) or bool(failures.library(value))
 
 
 def _block_of(value: Any) -> _AsyncWork | None:

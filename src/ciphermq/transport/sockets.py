@@ -68,3 +68,8 @@ async def _connect_socket(sock: socket.socket, name: Any) -> None:
         error = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
     if error:
         raise OSError(error, os.strerror(error))
+
+
+def duplicate(descriptor: int) -> socket.socket:
+    """Another descriptor for a socket that a library owns."""
+    return socket.socket(fileno=os.dup(descriptor))

@@ -157,12 +157,6 @@ class ApplicationSide:
                 await block.__aexit__(None, None, None)
             guarding.check_committed(self._tables)
 
-    def commit(self, connection: Any) -> None:
-        """Commit what a `Connection` of SQLAlchemy has begun by itself."""
-        self.ask(connection, f"SELECT {guard.DURABLE}")  # fails in a transaction that has failed
-        with self._explained(committing=True):
-            connection.commit()
-
     def savepoint(self, connection: object) -> AbstractContextManager[object]:
         """The library's own savepoint in the open transaction."""
         return self._blocking(connection).savepoint()
@@ -240,7 +234,7 @@ class _Guarding:
 
     def __init__(self, driver: BlockingDriver | AsyncDriver, *, cursor: bool) -> None:
         self.guard = guard.TransactionGuard(cursor=cursor)
-        self.guard.is_lent = driver.LENDS
+        self.guard.is_returned = driver.is_returned
         self._driver = driver
         self._hooks: guard_hooks.Hooks | None = None
 
@@ -264,7 +258,7 @@ class _Guarding:
             self._hooks = guard_hooks.install(self._driver.raw(), self.guard)
             if self._hooks.joins_commands and not self._hooks.in_transaction():
                 return  # no listener has made the library send it yet
-        for statement in self.guard.opening if self._hooks is not None else ():
+        for statement in list(self.guard.opening) if self._hooks is not None else ():
             yield Sql(statement)
 
     def close(self, intact: bool) -> Operation[None]:
@@ -275,8 +269,10 @@ class _Guarding:
             return
         self.guard.check_whole(self._hooks.in_transaction())
         self.guard.may_commit = True
-        for statement in () if self._hooks.joins_commands else self.guard.closing:
-            yield Sql(statement)
+        if not self._hooks.joins_commands:
+            self.guard.is_off = True  # the hooks won't see the commit
+            for statement in self.guard.closing:
+                yield Sql(statement)
 
     def check_committed(self, tables: TableSet) -> None:
         """Raise unless the commit that the library has reported is durable."""

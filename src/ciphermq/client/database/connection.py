@@ -94,6 +94,11 @@ class OwnConnection:
         """Create or upgrade the tables, unless that was done."""
         self._submit(self._tables.create(), creating=True).result()
 
+    def first_schema(self) -> str | None:
+        """The schema in which `create_tables` would create the tables."""
+        rows = self._submit(query("SELECT current_schema()::text"), creating=True).result()
+        return cast("str | None", rows[0][0])
+
     @property
     def interrupted_at(self) -> float:
         """When the connection was last found lost or the database down, on the monotonic clock."""

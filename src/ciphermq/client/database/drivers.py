@@ -113,6 +113,10 @@ class BlockingDriver:
         """The driver's connection. If the library `LENDS` it, only after `begin`."""
         return self._connection
 
+    def is_returned(self) -> bool:
+        """Whether the library may have returned the driver's connection to its pool."""
+        return False
+
     def is_outermost(self) -> bool:
         """Whether `begin` has begun a real transaction."""
         return True
@@ -191,6 +195,9 @@ class _DjangoDriver(BlockingDriver):
     def raw(self) -> Any:
         return self._connection.connection
 
+    def is_returned(self) -> bool:
+        return bool(self._connection.closed_in_transaction)
+
     def is_outermost(self) -> bool:
         return len(self._connection.atomic_blocks) == 1
 
@@ -232,6 +239,9 @@ class _AlchemyDriver(BlockingDriver):
     def savepoint(self) -> AbstractContextManager[object]:
         block: AbstractContextManager[object] = self._connection.begin_nested()
         return block
+
+    def is_returned(self) -> bool:
+        return bool(getattr(self._connection, "closed", True))  # a session does so at a rollback
 
     def raw(self) -> Any:
         # The hooks know no two-phase commit, so such a session gets only the guard's cursor.
@@ -283,6 +293,9 @@ class AsyncDriver:
 
     def raw(self) -> Any:
         return self._connection
+
+    def is_returned(self) -> bool:
+        return False
 
     def is_outermost(self) -> bool:
         return True
@@ -342,6 +355,9 @@ class _AsyncAlchemyDriver(AsyncDriver):
 
     def raw(self) -> Any:
         return self._raw
+
+    def is_returned(self) -> bool:
+        return _AlchemyDriver(self._connection).is_returned()
 
     async def intact(self) -> bool:
         return bool(await self._connection.run_sync(lambda it: _AlchemyDriver(it).intact()))

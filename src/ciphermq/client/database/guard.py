@@ -17,6 +17,7 @@ round trip. This module only decides, and touches no connection.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Final
 
 from ciphermq._common.threads import thread_and_task
@@ -84,11 +85,15 @@ class TransactionGuard:
 
     def __init__(self, *, cursor: bool) -> None:
         """`cursor`: whether to declare the cursor, after which ``SET TRANSACTION`` fails."""
-        self.opening = [_DECLARE] * cursor
-        self.closing = ["CLOSE ciphermq_guard"] * cursor + [f"SELECT {DURABLE}"]
+        self.opening: list[str] = []
+        self.closing = [f"SELECT {DURABLE}"]
+        if cursor:
+            self.add_cursor()
         self.session: PooledSession | None = None
-        self.is_lent = False
-        """Whether the library may return the connection to its pool after a rollback."""
+        self.is_returned: Callable[[], bool] = lambda: False
+        """Whether the library may have returned the connection to its pool, for others to use."""
+        self.is_off = False
+        """Set with the commit: the hooks that follow it may use the connection."""
         self.has_begun = False
         self.may_commit = False
         self.has_committed = False
@@ -98,12 +103,15 @@ class TransactionGuard:
         self._has_refused = False
         self._owner = thread_and_task()
 
+    def add_cursor(self) -> str:
+        """Return the statement that declares the cursor, and close the cursor before the commit."""
+        self.opening.append(_DECLARE)
+        self.closing.insert(0, "CLOSE ciphermq_guard")
+        return _DECLARE
+
     def check(self, in_transaction: bool, sql: str = "") -> None:
         """Raise `UsageError` unless the application may send a statement."""
-        is_ours = self.may_commit and sql in self.closing
-        if self._applies(in_transaction) and (
-            self._has_ended or (ends_transaction(sql) and not is_ours)
-        ):
+        if self._applies(in_transaction) and (self._has_ended or ends_transaction(sql)):
             self._has_refused = True  # the application may catch the error
             raise broken()
 
@@ -140,11 +148,11 @@ class TransactionGuard:
         if command == "COMMIT":
             if self._has_ended:
                 raise broken()
-            self.has_committed = True
+            self.has_committed = self.is_off = True
 
     def _applies(self, in_transaction: bool) -> bool:
-        if self.has_committed:  # hooks that follow the commit may use the connection
+        if self.is_off:
             return False
         self.has_begun |= in_transaction
         self._has_ended |= self.has_begun and not in_transaction
-        return not (self._has_ended and self.is_lent and thread_and_task() != self._owner)
+        return not (self._has_ended and self.is_returned() and thread_and_task() != self._owner)

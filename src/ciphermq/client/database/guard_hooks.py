@@ -64,6 +64,10 @@ class Hooks:
         """False if the connection is known to have no transaction."""
         return True
 
+    def check(self, sql: str) -> None:
+        """Raise `UsageError` unless the application may send this statement."""
+        self.guard.check(self.in_transaction(), sql)
+
     def remove(self) -> None:
         """Leave the connection as it was. Idempotent."""
         with _changing:
@@ -89,7 +93,7 @@ def _checking(cursor: type, methods: tuple[str, ...]) -> type:
         def call(self: Any, *args: Any, **kwargs: Any) -> object:
             if (hooks := _installed.get(id(self.connection))) is not None:
                 query = args[0] if args else kwargs.get("query", "")
-                hooks.guard.check(hooks.in_transaction(), _text_of(query, self))
+                hooks.check(_text_of(query, self))
             return method(self, *args, **kwargs)
 
         return call
@@ -124,6 +128,14 @@ class _Psycopg2Hooks(_CursorHooks):
 
     def in_transaction(self) -> bool:
         return bool(self.connection.info.transaction_status != _IDLE)
+
+    def check(self, sql: str) -> None:
+        super().check(sql)
+        # Only the cursor can refuse `commit()`, so it follows once `SET TRANSACTION` can't come.
+        is_needed = not (self.guard.opening or self.guard.is_off or self.connection.autocommit)
+        if is_needed and not sql.lstrip().upper().startswith("SET "):
+            with import_module("psycopg2.extensions").cursor(self.connection) as cursor:
+                cursor.execute(self.guard.add_cursor())
 
     def _install(self) -> None:
         default = import_module("psycopg2.extensions").cursor

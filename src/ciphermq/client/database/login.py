@@ -34,12 +34,18 @@ ASYNCPG_FAILURES: Final = (
     asyncpg.InternalClientError,  # the server has ended, and the connection has not noticed yet
 )
 
-_ABOUT_SESSION: Final = (
-    "SELECT current_setting('transaction_read_only') = 'on', pg_backend_pid(),"
-    " extract(epoch FROM pg_postmaster_start_time())::text,"
-    " current_setting('transaction_isolation') = 'serializable',"
-    " current_setting('role'), current_setting('search_path')"
-)
+_ABOUT_SESSION: Final = """
+    SELECT current_setting('transaction_read_only') = 'on', pg_backend_pid(),
+        extract(epoch FROM pg_postmaster_start_time())::text,
+        current_setting('transaction_isolation'), current_setting('role'),
+        current_setting('search_path'),
+        ARRAY(
+            SELECT format('SELECT pg_catalog.set_config(%L, %L, false)', name, setting) FROM (
+                SELECT name, setting FROM pg_catalog.pg_settings
+                WHERE source = 'session' AND name !~ '^transaction_'
+                UNION ALL SELECT 'role', current_setting('role')
+            ) AS made)
+"""
 
 _Host = tuple[str | None, int | None]
 
@@ -57,6 +63,8 @@ class SessionInfo(NamedTuple):
     """The role and the search path that each transaction must set, if the login doesn't."""
     inherits_options: bool
     """Whether server options, such as a search path, come from outside the address."""
+    poolers_settings: list[str]
+    """Statements that repeat what a pooler has set in the session, as by its `connect_query`."""
 
 
 def is_read_only(connection: Any) -> bool:
@@ -163,7 +171,7 @@ class DatabaseLogin:
         return connection, session
 
     def _accept(self, host: _Host, attempt: _Attempt, row: Sequence[Any], pid: int) -> SessionInfo:
-        read_only, real_pid, server, is_serialisable, role, path = row
+        read_only, real_pid, server, level, role, path, settings = row
         if read_only:
             raise asyncpg.ReadOnlySQLTransactionError("it is a standby, or read-only")
         # A pooler makes up the process id that it tells its client.
@@ -172,7 +180,13 @@ class DatabaseLogin:
         local = {name: value for name, value in attempt.local.items() if value != present[name]}
         address = attempt.address
         return SessionInfo(
-            str(address), server, pid != real_pid, is_serialisable, local, address.inherits_options
+            place=str(address),
+            server=server,
+            has_pooler=pid != real_pid,
+            is_serialisable=level == "serializable",
+            local=local,
+            inherits_options=address.inherits_options,
+            poolers_settings=list(settings) if pid != real_pid else [],
         )
 
     def _given(self) -> DatabaseAddress:
