@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import threading
+from types import SimpleNamespace
 
 import pytest
 
 from ciphermq import Message, Receipts, Service
+from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.receipts import ReceiptSender
+from ciphermq.service.attempt_counts import FURTHER_COPY, CrashIsolation, MessageHistory
 from support.services import Order, bill, billing_service, invoices, place, until
 
 
@@ -100,3 +103,14 @@ def test_old_rows_are_deleted_without_a_restart_or_a_rejection(where, broker, sh
     broker.wait_until_idle()
     with service.transaction() as db:
         assert ("gone",) not in list(db.execute("SELECT message FROM ciphermq_service_attempts"))
+
+
+def test_an_outage_in_a_further_copys_call_does_not_pass_for_its_redrive(file):
+    def history(copy: bytes) -> MessageHistory:
+        origin = SimpleNamespace(digest=bytes(8), carrier=None, batch_id=copy, max_tries=3)
+        return MessageHistory("billing", SimpleNamespace(origin=origin, sender="shop", id="1"))
+
+    update = Service("billing", database=file)._database.update_history
+    update(history(b"first").end(settlements.reject("mine")))
+    update(history(b"second").end(settlements.release()))
+    assert update(history(b"second").begin(1, CrashIsolation())) is FURTHER_COPY

@@ -121,7 +121,9 @@ class MessageHistory:
     def end(self, wish: Settlement) -> Operation[Settlement]:
         """Record a call that has ended without a commit, and return what to do."""
         if (row := (yield from self._lock())) is None:
-            return (yield from self._dead_letter(FURTHER_COPY))
+            # A release may be an outage's, which makes no dead letter. Its next delivery does.
+            is_released = wish.action is Disposition.RELEASE
+            return wish if is_released else (yield from self._dead_letter(FURTHER_COPY))
         if wish.action is Disposition.REJECT:
             return (yield from self._reject(wish))
         if wish.action is Disposition.RELEASE:
