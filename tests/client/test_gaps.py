@@ -334,27 +334,19 @@ async def test_messages_that_were_opened_and_not_handled_can_still_go_missing(
     assert gaps == [[2, 3]]
 
 
-def last_number(outbox: Outbox) -> int:
-    """The number of the last message that a relay has sealed."""
-    with outbox.transaction() as db:
-        return db.execute("SELECT next_number - 1 FROM ciphermq_outbox_stream").fetchone()[0]
-
-
 async def test_an_outbox_continues_its_stream_from_one_relay_to_the_next(
     bob: Client, join: Join, gaps: Reports, tmp_path: Path
 ) -> None:
-    numbers = {}
     with Inbox(tmp_path / "inbox") as inbox:
         for text in "123":
             with Outbox(tmp_path / "outbox") as outbox:
                 outbox.add(text, to="bob")
                 await (await join("alice")).drain(outbox, limit=TIMEOUT)
-                numbers[text] = last_number(outbox)
             if text == "2":
                 await bob.purge("bob")
             else:
                 assert await receive(bob, 1, inbox=inbox, on_gap=gaps) == [text]
-    assert gaps == [[numbers["2"]]]
+    assert gaps == [[2]]
 
 
 async def test_a_purge_is_a_loss(alice: Client, bob: Client, gaps: Reports, tmp_path: Path) -> None:
@@ -556,10 +548,7 @@ async def test_a_refusal_hides_none_of_the_last_ranges_that_an_outbox_has_sent(
     async def relay(text: str) -> None:
         outbox.add(text, to="bob")
         await alice.drain(outbox, limit=TIMEOUT)
-        if text == "lost":
-            lost.append(last_number(outbox))
 
-    lost: list[int] = []
     with Outbox(tmp_path / "outbox") as outbox, Inbox(tmp_path / "inbox") as inbox:
         await relay("1")
         await receive(bob, 1, inbox=inbox, whole_stream=True)
@@ -574,7 +563,7 @@ async def test_a_refusal_hides_none_of_the_last_ranges_that_an_outbox_has_sent(
         await relay("last")
         assert await receive(bob, 1, inbox=inbox, on_gap=gaps, whole_stream=True) == ["last"]
         assert [each.code for each in outbox.failed()] == [BadRequest.code] * refusals
-    assert gaps == [lost[-16:]]
+    assert gaps == [list(range(2, 2 * refusals + 3, 2))[-16:]]
 
 
 async def test_a_batch_that_is_sealed_again_hides_no_loss_but_its_own(
@@ -585,26 +574,25 @@ async def test_a_batch_that_is_sealed_again_hides_no_loss_but_its_own(
     def hold(_stream: Any, _sealed: bytes, on_done: Any, **_: Any) -> object:
         return asyncio.get_running_loop().call_soon(on_done, Unroutable("made up"))
 
-    async def relay(text: bytes) -> int:
+    async def relay(text: bytes) -> None:
         stored.add(text)
         await alice.drain(stored.outbox, limit=TIMEOUT)
-        return stored.sql("SELECT next_number - 1 FROM @stream")[0][0]
 
     stored = make_outbox()
     with Inbox(tmp_path / "inbox") as inbox:
         await relay(b"1")
         await receive(bob, 1, inbox=inbox, whole_stream=True)
-        second = await relay(b"2")
+        await relay(b"2")
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(alice._publisher, "send", hold)
             with pytest.raises(Unroutable):
                 await relay(b"3")
         stored.sql("UPDATE @sealed SET sealed_ms = sealed_ms - 86400001")
-        fourth = await relay(b"4")
+        await relay(b"4")
         assert await bob.purge("bob") == 3
         await relay(b"5")
         assert await receive(bob, 1, inbox=inbox, on_gap=gaps, whole_stream=True) == ["5"]
-    assert gaps == [[second, fourth]]
+    assert gaps == [[2, 4]]
 
 
 async def test_a_message_that_was_left_for_another_consumer_is_no_gap(
@@ -672,7 +660,9 @@ async def test_a_restored_outbox_gives_no_number_twice_and_leaves_no_gap(
             shutil.copy(tmp_path / "outbox", tmp_path / "backup")
             numbers += [await pass_on("outbox", text) for text in "bc"]
             numbers += [await pass_on("backup", text) for text in "def"]
-    assert (numbers, gaps) == (sorted(set(numbers)), [])
+    after = numbers[3]
+    assert (numbers, gaps) == ([1, 2, 3, after, after + 1, after + 2], [])
+    assert after > 3
 
 
 async def test_a_redriven_message_is_no_start_for_a_new_receiver(

@@ -159,6 +159,43 @@ async def test_a_replayed_receipt_doesnt_settle_a_resent_message(
     assert stored.outbox.state(sent).status == "sent"
 
 
+async def test_an_unread_receipt_from_before_the_restore_settles_nothing(
+    broker: Broker,
+    alice: Client,
+    bob: Client,
+    inbox: Inbox,
+    restored: Inbox,
+    make_outbox: MakeOutbox,
+) -> None:
+    stored = make_outbox(receipts=KEEP)
+    sent = stored.add(b"x")
+    async with alice.relay(stored.outbox) as relay:
+        await until(lambda: relay.confirmed)
+    async with Worker(bob, inbox):
+        queue = ids.receipt_queue("alice", stored.sql("SELECT token FROM @relay")[0][0])
+        await broker.reaches(queue, 1, 0)
+    assert resend(stored) == (0, 0, 0)
+    async with alice.relay(stored.outbox) as relay:
+        await until(lambda: relay.confirmed)
+        await broker.reaches(queue, 0, 0)
+    assert stored.outbox.state(sent).status == "sent"
+    assert (await handled(alice, stored, bob, restored)).handled == [(sent, b"x")]
+
+
+async def test_a_redrive_counts_after_its_row_was_resent(
+    alice: Client, bob: Client, inbox: Inbox, make_outbox: MakeOutbox
+) -> None:
+    stored = make_outbox(receipts=KEEP)
+    _, bad = stored.add_many([b"ok", b"bad"])
+    await handled(alice, stored, bob, inbox)
+    assert resend(stored) == (1, 0, 0)
+    await handled(alice, stored, bob, inbox)
+    async with alice.relay(stored.outbox), bob.receiver("dead.bob", inbox=inbox) as receiver:
+        (await receiver.next()).ack()
+        await until(lambda: stored.outbox.state(bad).status == "done")
+    assert resend(stored) == (2, 0, 0)
+
+
 async def test_payloads_are_not_kept_by_default_and_the_command_says_so(
     alice: Client,
     bob: Client,

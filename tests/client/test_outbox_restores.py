@@ -19,15 +19,14 @@ from ciphermq.client.outbox.relay_operations import OutboxTables
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.errors import StoreError, Unroutable
 from ciphermq.protocol import ids
+from ciphermq.protocol.numbering import MAX_CONFIRMED
 from support.broker import TIMEOUT, Broker
 from support.clients import Join
 from support.databases import Database, url_of
 from support.deployment import Deployment
 from support.failover import Server, replicated
-from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox, until
+from support.outboxes import AnyOutbox, Worker, until
 from support.postgres import PASSWORD, pgbouncer
-
-__all__ = ["make_outbox"]
 
 
 @pytest.fixture(autouse=True)
@@ -162,34 +161,39 @@ def test_a_row_that_was_read_before_a_restore_is_not_committed_after_it(
     assert tables.routes == {}
 
 
-@pytest.mark.parametrize("restored", [False, True])
-async def test_each_loss_is_reported_after_a_restart_or_a_restore(
-    alice: Client, bob: Client, make_outbox: MakeOutbox, tmp_path: Path, restored: bool
+@pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
+async def test_each_loss_is_reported_after_many_relays_and_after_restores(
+    alice: Client, bob: Client, stack: ExitStack, tmp_path: Path, kind: str
 ) -> None:
-    stored, gaps = make_outbox(), []
+    server = stack.enter_context(Server()) if kind == "postgresql" else None
+    where = server.url() if server else tmp_path / "shop.db"
+    stored, gaps, places = AnyOutbox(stack, where, alice.identity), [], []
+    inbox = stack.enter_context(Inbox(tmp_path / "inbox.db"))
 
-    async def sent(count: int) -> None:
-        stored.add_many([b"x"] * count)
+    async def relayed() -> None:
+        stored.add(b"x")
         await alice.drain(stored.outbox, limit=TIMEOUT)
 
-    async def received(count: int) -> list[tuple[str | None, int | None]]:
-        places = []
-        options = {"inbox": inbox, "whole_stream": True, "on_gap": gaps.append, "limit": count}
-        await bob.receiver(**options).run(lambda it: places.append((it.stream, it.number)))
-        return places
-
-    with Inbox(tmp_path / "inbox.db") as inbox:
-        await sent(1)
-        (backup,) = stored.sql("SELECT next_number, since, dropped FROM @stream")
-        await sent(20)
-        places = await received(21)
-        if restored:
-            stored.sql("UPDATE @stream SET next_number = ?, since = ?, dropped = ?", *backup)
-        await sent(3)
+    async def lose(count: int) -> None:
+        for _ in range(count):
+            await relayed()
         await bob.purge("bob")
-        await sent(1)
-        places += await received(1)
-    assert [gap.count for gap in gaps] == [3]
+        await relayed()
+        options = {"inbox": inbox, "whole_stream": True, "on_gap": gaps.append, "limit": 1}
+        await bob.receiver(**options).run(lambda it: places.append((it.stream, it.number)))
+
+    await lose(0)
+    if server:
+        dump = server.dump()
+    else:
+        db, copy = (stack.enter_context(closing(sqlite3.connect(it))) for it in (where, ":memory:"))
+        db.backup(copy)
+    await lose(MAX_CONFIRMED + 2)
+    assert [number for _, number in places] == [1, MAX_CONFIRMED + 4]
+    for _ in range(2):
+        server.restore_dump(dump) if server else copy.backup(db)
+        await lose(3)
+    assert [gap.count for gap in gaps] == [MAX_CONFIRMED + 2, 3, 3]
     assert places == sorted(set(places))
     assert len({stream for stream, _ in places}) == 1
 

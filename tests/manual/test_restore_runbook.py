@@ -19,13 +19,14 @@ from typing import Any
 import psycopg
 import pytest
 
-from ciphermq import Receipts, Service
+from ciphermq import Message, Receipts, Service
 from ciphermq.cli.main import run
 from ciphermq.client.outbox import postgres_tables
 from ciphermq.testing import TemporaryBroker
 from support import runbooks
 from support.broker import TIMEOUT
 from support.failover import Server
+from support.pages import DOCS
 from support.postgres import required_binaries
 
 pytestmark = pytest.mark.slow
@@ -52,6 +53,7 @@ class Services:
             for name in NAMES:
                 server.sql(f"CREATE DATABASE {name}")
                 self.where[name] = server.url(name)
+        self.rejected: set[str] = set()
         self.shop = self._service("shop")
 
     def _service(self, name: str) -> Service:
@@ -64,7 +66,10 @@ class Services:
             db.execute("CREATE TABLE IF NOT EXISTS effects (what text)")
 
         @service.handler(senders=list(NAMES))
-        def record(what: str, db: Any) -> None:
+        def record(what: str, db: Any, message: Message) -> None:
+            if what in self.rejected:
+                message.reject()
+                return
             db.execute(f"INSERT INTO effects VALUES ('{what}')")
             if name == "billing":
                 service.send(db, what, to="stock")
@@ -107,7 +112,7 @@ class Services:
             case ["ciphermq", *words]:
                 assert run(words) == 0
             case ["pg_restore", *_, file, copy] if self._server is None:
-                for suffix in ("-wal", "-shm"):
+                for suffix in ("-wal", "-shm", ".relay"):
                     Path(file + suffix).unlink(missing_ok=True)
                 shutil.copy(self._folder / copy, file)
             case ["pg_restore", *words]:
@@ -138,6 +143,7 @@ def services(
         server = stack.enter_context(Server()) if request.param == "postgres" else None
         broker = stack.enter_context(TemporaryBroker())
         monkeypatch.setenv("CIPHERMQ_URL", broker.url)
+        monkeypatch.setenv("CIPHERMQ_IDENTITY", str(broker.identity("admin")))
         made = Services(broker, tmp_path, server)
         stack.callback(made.stop)
         for name in reversed(NAMES):
@@ -179,3 +185,39 @@ def test_both_databases_are_restored(
     services.done(waiting + services.send("f"))
     assert services.effects("billing") == "abcdef"
     assert services.shop.state(later[0]).status == "unknown"
+
+
+def test_a_message_that_was_redriven_after_the_backup_is_redriven_again(
+    services: Services, capsys: pytest.CaptureFixture[str]
+) -> None:
+    restore, resend, status = runbooks.commands(PAGE, without="The sender's database")
+    page = (DOCS / f"runbooks/{PAGE}.md").read_text()
+    listing, redrive = re.findall(r"`(ciphermq dead .*?)`", page)
+
+    def put_back() -> str:
+        def listed() -> list[str]:
+            services.do(listing)
+            said.append(capsys.readouterr().out)
+            return re.findall(r"[0-9a-f]{8}-[0-9a-f-]{27}", said[-1])
+
+        said: list[str] = []
+        until(listed)
+        services.do(redrive.replace("ID", listed()[0]))
+        services.done(sent)
+        return said[-1]
+
+    services.rejected.add("a")
+    sent = services.send("a")
+    until(lambda: services.shop.state(sent[0]).status == "rejected")
+    services.back_up("billing")
+    services.rejected.clear()
+    put_back()
+    services.stop("billing")
+    services.do(restore)
+    services.start("billing")
+    services.do(resend)
+    capsys.readouterr()
+    until(lambda: services.do(status) or "billing" not in capsys.readouterr().out)
+    assert services.effects("billing") == ""
+    assert "rejected-before" in put_back()
+    assert services.effects("billing") == "a"

@@ -227,6 +227,9 @@ def resend(
     These are all whose receipt "done" has come since TIME. They keep their ids and go oldest first,
     and the receiver's Inbox drops those that it knows. Only a relay with `keep_payloads` keeps
     their payloads. It ends with an error if some were not kept.
+
+    If the receiver's Inbox has `remember`, TIME must lie within that. Older messages get no
+    receipt, and are sent until `outbox cancel`.
     """
     import msgspec
 

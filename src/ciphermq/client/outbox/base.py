@@ -14,7 +14,7 @@ from ciphermq._common import arguments, clock, limits
 from ciphermq._common.quantities import Seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import lost_messages, outcomes
+from ciphermq.client.outbox import lost_messages, marks, outcomes
 from ciphermq.client.outbox.capacity import IF_SENT, IF_WAITING, OutboxCapacity
 from ciphermq.client.outbox.data_keys import AddingKey, hold_sealing_keys
 from ciphermq.client.outbox.lost_messages import ResentMessages
@@ -72,6 +72,9 @@ class RelayDatabase(Protocol):
 
     def renew(self) -> None:
         """Stay the active relay. It is called often."""
+
+    def may_be_restored(self) -> Operation[bool]:
+        """Whether the tables may lack commits of an earlier relay. A relay's first write asks."""
 
     def check_route(self, number: int, route: Route) -> None:
         """Stop being the active relay, and raise, if this number is now another route's."""
@@ -238,7 +241,7 @@ class OutboxBase(ABC):
                 self._capacity.use(route, body.count)
             added.append((base_id, body.count))
         if source is not None:
-            yield from note_position(source, position)
+            yield from marks.store(source, position)
         return added
 
     def _hold_keys(self) -> Operation[None]:
@@ -356,10 +359,14 @@ class OutboxBase(ABC):
         oldest first, behind those that wait now. This needs their payloads, which only a relay with
         `Receipts(keep_payloads=True)` keeps, for `Receipts.keep`.
 
+        The messages that lack the receiver's receipt go again too, since a receipt from before the
+        restore may still be on its way. So call this after the restore.
+
         Args:
             to: The client or group that has lost them.
             since: All are sent whose receipt "done" has come at this time or later. A time without
-                a time zone is local time.
+                a time zone is local time. If the receiver's Inbox has `remember`, the time must lie
+                within that: the Inbox refuses older messages without a receipt, until you `cancel`.
 
         Returns:
             How many messages wait again, and how many were left out.
@@ -481,16 +488,6 @@ class OutboxBase(ABC):
                 "only an Outbox with receipts follows single messages: make it with receipts=True"
             )
         return outcomes.state(message_id)
-
-
-def note_position(source: str, position: int) -> Operation[None]:
-    """Store how far a source has been read."""
-    yield Sql(
-        "INSERT INTO ciphermq_outbox_source VALUES ($1::text, $2::bigint)"
-        " ON CONFLICT (source) DO UPDATE SET position = excluded.position",
-        source,
-        position,
-    )
 
 
 def _number(statement: str, *values: str) -> Operation[int]:

@@ -5,7 +5,6 @@ rejection counts too, since a redrive may turn it into a "done". ::
 
     added      the row's `seq` while it waited, which orders the rows of one millisecond
     at_ms      the time of its latest receipt. It is deleted together with that receipt
-    resent_ms  after a `resend`: a receipt that reaches less far is from before the receiver's loss
 
 Both tables have no version, so that relays of 2.0.0b3 can share the Outbox. Those delete a data key
 that has no waiting or failed rows, so `ciphermq_outbox_kept_key` has a copy of each.
@@ -83,26 +82,16 @@ def _copy(added: str, rows: str, seqs: Sequence[int], now_ms: int) -> Operation[
     )
 
 
-def resent_after(bases: Sequence[bytes], reached_ms: int) -> Operation[list[tuple[bytes, int]]]:
-    """The id and route of those rows that were resent after a receipt with this `reached_ms`."""
-    those = "id = ANY ($1::bytea[]) AND resent_ms > $2::bigint"
-    return (yield Sql(f"SELECT id, route FROM {TABLE} WHERE {those}", list(bases), reached_ms))
-
-
-def restore(seq: int, bits: Bitmap, resent_ms: int) -> Operation[bool]:
+def restore(seq: int, bits: Bitmap) -> Operation[bool]:
     """Make these messages of a kept row wait again. The relay verifies it like any other. Returns
     False if the row was deleted meanwhile."""
     if not (yield Sql(f"SELECT 1 FROM {TABLE} WHERE seq = $1::bigint", seq)):
         return False
     # With one attempt counted, the row keeps its numbers and is marked as a repeat.
-    yield from together(
-        Sql(f"UPDATE {TABLE} SET resent_ms = $1::bigint WHERE seq = $2::bigint", resent_ms, seq),
-        Sql(
-            f"INSERT INTO ciphermq_outbox_waiting (attempts, settled, unsettled, {_COLUMNS})"
-            f" SELECT 1, count - $1::bigint, $2::bytea, {_COLUMNS} FROM {TABLE}"
-            " WHERE seq = $3::bigint",
-            *(bits.bit_count(), bits.to_bytes((bits.bit_length() + 7) // 8, "little"), seq),
-        ),
+    yield Sql(
+        f"INSERT INTO ciphermq_outbox_waiting (attempts, settled, unsettled, {_COLUMNS})"
+        f" SELECT 1, count - $1::bigint, $2::bytea, {_COLUMNS} FROM {TABLE} WHERE seq = $3::bigint",
+        *(bits.bit_count(), bits.to_bytes((bits.bit_length() + 7) // 8, "little"), seq),
     )
     return True
 

@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import kept_payloads
-from ciphermq.client.outbox.outcomes import LOCK
+from ciphermq.client.outbox import kept_payloads, marks
+from ciphermq.client.outbox.outcomes import LOCK, numbers
 from ciphermq.errors import ReceiptInvalid
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.receipt import parse as parse_receipt
@@ -61,7 +61,8 @@ class _KeptRow(NamedTuple):
 def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -> ResentMessages:
     """See `Outbox.resend`. Each call of `write` is one transaction."""
     done: _Done = defaultdict(int)
-    latest_ms = read(_latest_receipt())
+    # First, so that no "done" from before the restore is stored behind those that are read below.
+    latest_ms = write(_distrust_earlier_receipts(to, now_ms))
     while since_ms <= latest_ms:
         since_ms = read(_add_done(done, to, since_ms))
     total = sum(bits.bit_count() for bits in done.values())
@@ -74,13 +75,31 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
     rows.sort()
     resent = 0
     for at in range(0, len(rows), _RESENT_TOGETHER):
-        resent += write(_restore(rows[at : at + _RESENT_TOGETHER], latest_ms, now_ms))
+        resent += write(_restore(rows[at : at + _RESENT_TOGETHER], now_ms))
     return ResentMessages(resent, expired, total - resent - expired)
 
 
-def _latest_receipt() -> Operation[int]:
-    ((at_ms,),) = yield Sql("SELECT max(at_ms) FROM ciphermq_outbox_outcome")
-    return -_END_OF_TIME if at_ms is None else int(at_ms)
+def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[int]:
+    """Let only a receipt for a later batch settle a message of `to`, and have those sent again that
+    await one. Returns a time after all batches and receipts so far.
+
+    That time comes from the tables, so it is by the relay's clock, like a receipt's `reached_ms`.
+    """
+    yield Sql(LOCK)
+    found = yield Sql("SELECT id, receivers FROM ciphermq_outbox_route")
+    if not (routes := {number for number, names in found if to in names.split(",")}):
+        return -_END_OF_TIME
+    owed = f"route IN ({numbers(routes)}) AND receipts = 1"
+    (times,) = yield Sql(
+        "SELECT max(sent_ms), (SELECT max(at_ms) FROM ciphermq_outbox_outcome)"
+        # The `sent_ms` of a delayed message is when it is due.
+        f" FROM ciphermq_outbox_waiting WHERE {owed} AND due_ms <= $1::bigint",
+        now_ms,
+    )
+    latest_ms: int = 1 + max(each or 0 for each in times)
+    yield from marks.store(marks.RESENT + to, latest_ms)
+    yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE {owed} AND again_ms > 0")
+    return latest_ms
 
 
 def _add_done(done: _Done, to: str, since_ms: int) -> Operation[int]:
@@ -130,7 +149,7 @@ def _add_kept(
     return expired
 
 
-def _restore(rows: Sequence[_KeptRow], latest_ms: int, now_ms: int) -> Operation[int]:
+def _restore(rows: Sequence[_KeptRow], now_ms: int) -> Operation[int]:
     """Make these rows wait, and return how many of their messages do."""
     yield Sql(LOCK)
     yield from kept_payloads.restore_keys(now_ms)
@@ -145,6 +164,6 @@ def _restore(rows: Sequence[_KeptRow], latest_ms: int, now_ms: int) -> Operation
     count = 0
     for row in rows:
         bits = row.bits & ~waiting[row.base, row.route]
-        if not bits or (yield from kept_payloads.restore(row.seq, bits, latest_ms)):
+        if not bits or (yield from kept_payloads.restore(row.seq, bits)):
             count += row.bits.bit_count()
     return count

@@ -13,8 +13,8 @@ from typing import Final, Literal
 
 import msgspec
 
-from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, together
-from ciphermq.client.outbox import failed_payloads, kept_payloads, revoked_readers
+from ciphermq.client.database.operations import Operation, Rows, Sql, for_any, for_rows, together
+from ciphermq.client.outbox import failed_payloads, kept_payloads, marks, revoked_readers
 from ciphermq.client.outbox.resending import (
     Destination,
     destinations,
@@ -333,16 +333,19 @@ def settle(
     that have failed or were rejected meanwhile. Returns how many. `keep`: keep their payloads."""
     said = receipt.said
     where = said.queue, said.receiver
-    named = yield from _named(receipt, routes, keep=keep)
+    named = _named(receipt)
     among = "id = ANY ($1::bytea[])"
     rows = yield Sql(
         "SELECT 'owed', seq, route, id, count, unsettled, NULL::bytea FROM ciphermq_outbox_waiting"
         f" WHERE {among} UNION ALL SELECT 'failed', seq, route, id, count, bits,"
         f" NULL::bytea FROM ciphermq_outbox_failed WHERE {among}"
         " UNION ALL SELECT 'rejected', 0, 0, id, 0, bits, receipt FROM ciphermq_outbox_outcome"
-        f" WHERE {among} AND done = 0",
-        list(named),
+        f" WHERE {among} AND done = 0"
+        " UNION ALL SELECT 'resent', position, 0, NULL, 0, NULL, NULL FROM ciphermq_outbox_source"
+        " WHERE source = $2::text",
+        *(list(named), marks.RESENT + said.receiver),
     )
+    rows = _since_resend(rows, receipt)
     receipt_id = hashlib.sha256(receipt.data).digest()[:16]
     outcomes: list[tuple[bytes, bytes, int, bytes, int]] = []
     replaced: list[tuple[bytes, bytes, bytes, bytes]] = []
@@ -384,20 +387,24 @@ def settle(
     return settled
 
 
-def _named(
-    receipt: VerifiedReceipt, routes: Mapping[int, Route], *, keep: bool
-) -> Operation[dict[bytes, list[Bitmap]]]:
+def _named(receipt: VerifiedReceipt) -> dict[bytes, list[Bitmap]]:
     """The rejected and the done messages of a receipt, by the ids of their rows."""
-    said = receipt.said
     named: dict[bytes, list[Bitmap]] = {}
-    for each in said.ranges:
+    for each in receipt.said.ranges:
         named.setdefault(each.base_id, [0, 0])[each.done] |= each.bits
-    if keep:
-        # A broker could drop a resent copy, and replay the "done" from before the restore.
-        for base, number in (yield from kept_payloads.resent_after(list(named), said.reached_ms)):
-            if number in routes and (said.queue, said.receiver) in destinations(routes[number]):
-                named[base] = [0, 0]
     return named
+
+
+def _since_resend(rows: Rows, receipt: VerifiedReceipt) -> Rows:
+    """The rows of `settle` that a receipt may change.
+
+    A receipt from before a `resend` is from before its receiver's restore: it was on its way, or a
+    broker replays it. It settles no message, since each has been sent again. The "done" of a
+    redriven dead letter counts, though it reaches only as far as the old batch.
+    """
+    if any(kind == "resent" and receipt.said.reached_ms < at_ms for kind, at_ms, *_ in rows):
+        return [row for row in rows if row[0] == "rejected"]
+    return [row for row in rows if row[0] != "resent"]
 
 
 def _replaceable(

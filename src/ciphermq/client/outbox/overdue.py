@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from ciphermq._common import limits
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import kept_payloads
+from ciphermq.client.outbox import kept_payloads, marks
 from ciphermq.client.outbox.outcomes import fail_where, numbers
 from ciphermq.client.outbox.resending import Evidence, Receipts, all_attempts_ms
 from ciphermq.errors import BatchExpired, CipherMQError, NoReceipt
@@ -91,12 +91,13 @@ def reset_future_times(now_ms: int) -> Operation[None]:
         "UPDATE ciphermq_outbox_waiting SET sent_ms = 0, again_ms = 1"
         f" WHERE again_ms > 0 AND sent_ms > {future_ms:d} AND sent_ms > due_ms"
     )
+    yield Sql(
+        f"UPDATE ciphermq_outbox_source SET position = {now_ms:d}"
+        f" WHERE position > {future_ms:d} AND source LIKE $1::text",
+        f"{marks.RESENT}%",
+    )
     tables = ["failed", "outcome", "receipt"]
     if (yield from kept_payloads.has_table()):
-        yield Sql(
-            f"UPDATE {kept_payloads.TABLE} SET resent_ms = {now_ms:d}"
-            f" WHERE resent_ms > {future_ms:d} AND id IN (SELECT id FROM ciphermq_outbox_waiting)"
-        )
         tables.append("kept")
     for table in tables:
         yield Sql(

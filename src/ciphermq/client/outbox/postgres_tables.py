@@ -24,7 +24,7 @@ from ciphermq._common import chance, clock
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import Operation, Sql, query, together
 from ciphermq.client.database.schema import TableSet
-from ciphermq.client.outbox import failed_payloads, kept_payloads, postgres_sequences
+from ciphermq.client.outbox import failed_payloads, kept_payloads, marks, postgres_sequences
 from ciphermq.client.sending.sealing import Route
 from ciphermq.errors import StoreError
 
@@ -165,7 +165,6 @@ EXECUTE 'CREATE TABLE ' || beside || '.ciphermq_outbox_kept (
     seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     added bigint NOT NULL,
     at_ms bigint NOT NULL,
-    resent_ms bigint NOT NULL DEFAULT 0,
     route bigint NOT NULL,
     expires_ms bigint NOT NULL,
     due_ms bigint NOT NULL,
@@ -251,6 +250,16 @@ class PostgresRelayDatabase:
     def renew(self) -> None:
         if clock.source.monotonic() - self._renewed_at > OUTBOX_LEASE / 4:
             self.write(together())
+
+    def may_be_restored(self) -> Operation[bool]:
+        # A copy of the database on the same server keeps its tables' file numbers.
+        ((database,),) = yield Sql(
+            "SELECT oid::bigint FROM pg_catalog.pg_database WHERE datname = current_database()"
+        )
+        if (yield from marks.read(marks.SERVER)) == self._server + database:
+            return False
+        yield from marks.store(marks.SERVER, self._server + database)
+        return True
 
     def check_route(self, number: int, route: Route) -> None:
         """Nothing to do: a route's number is a digest of its names."""

@@ -35,7 +35,7 @@ from ciphermq._common import chance, limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, query, together
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.outbox import kept_payloads, postgres_sequences, revoked_readers
+from ciphermq.client.outbox import kept_payloads, marks, postgres_sequences, revoked_readers
 from ciphermq.client.outbox.base import RelayDatabase
 from ciphermq.client.outbox.outcomes import fail_where, numbers, routes_where
 from ciphermq.client.outbox.resending import Receipts, backoff_ms
@@ -58,10 +58,10 @@ _FEW_ROUTES: Final = 64
 commit would take quadratic time."""
 
 _NUMBERS_PER_MS: Final = 1000
-"""No stream uses more numbers than this on average. A relay can't know whether its database was
-restored, and a number that is used twice would hide a gap. So each relay continues a stream at the
-number that this rate gives for the stream's age. A new stream would not do: its batches could not
-show the loss of the former relay's last ones."""
+"""No stream uses more numbers than this on average. After a restore, a number that is used twice
+would hide a gap. So a stream then continues at the number that this rate gives for its age. A new
+stream would not do: its batches could not show the loss of the last ones before. Each skip takes
+one of a batch's `MAX_CONFIRMED` ranges, so a relay skips only if there may have been a restore."""
 
 _RANGES: Final = re.compile(r"([0-9]{1,18}, [0-9]{1,18}(, |\Z))*")
 
@@ -124,7 +124,6 @@ class _StoredStream(msgspec.Struct):
     next: int = 1
     sealed: dict[int, int] = msgspec.field(default_factory=dict)
     """The first number of each sealed batch that has numbers, by its `seq`."""
-    is_stored: bool = True
 
 
 class BatchToStore(NamedTuple):
@@ -197,8 +196,8 @@ class OutboxTables:
         self._next_routes: deque[int] = deque()
         self._streams: dict[int, _StoredStream] = {}
         """By route. Only the active relay changes a stream, so it reads each one once."""
-        self._continued: set[int] = set()
-        """The routes in whose streams this relay has used numbers: see `_NUMBERS_PER_MS`."""
+        self._restored_ms = 0
+        """See `marks.RESTORED`."""
         self._last_sealed = 0
         """The highest `seq` among the sealed batches that this relay has found."""
 
@@ -210,7 +209,7 @@ class OutboxTables:
         """
         if not self.database.acquire():
             return None
-        self._streams, self._continued, self._next_routes = {}, set(), deque()
+        self._streams, self._next_routes = {}, deque()
         self.reader.forget()
         state = self.database.write(self._begin())
         self.reader.read_routes()
@@ -219,6 +218,7 @@ class OutboxTables:
     def _begin(self) -> Operation[RelayState]:
         if self._policy.keep_payloads and not (yield from kept_payloads.has_table()):
             raise StoreError(f"{self.database.place}: {kept_payloads.NOT_MIGRATED}")
+        self._restored_ms = yield from self._last_restore()
         names = [row[0] for row in (yield Sql("SELECT name FROM ciphermq_outbox_sender"))]
         found = yield Sql(
             "SELECT seq, route, count, due_ms, sealed_ms, kept FROM ciphermq_outbox_sealed"
@@ -262,6 +262,13 @@ class OutboxTables:
         self._last_sealed = max((row.seq for row in sealed), default=0)
         left_out = yield from revoked_readers.read_left_out()
         return RelayState(sorted({*sealed} - {*again}), token, store, bool(awaiting), left_out)
+
+    def _last_restore(self) -> Operation[int]:
+        is_new = yield from self.database.may_be_restored()
+        at_ms, now = (yield from marks.read(marks.RESTORED)), now_ms()
+        if is_new or not isinstance(at_ms, int) or at_ms > now:
+            yield from marks.store(marks.RESTORED, at_ms := now)
+        return at_ms
 
     def empty(self) -> bool:
         """Whether no message is unconfirmed or awaits a receipt, except in skipped rows."""
@@ -323,9 +330,7 @@ class OutboxTables:
         unconfirmed = stored.sealed.keys() - {row.seq for row in confirmed}
         end = min((stored.sealed[seq] for seq in unconfirmed), default=stored.next)
         known = spans.without(spans.of([(stored.since, end)]), stored.dropped)
-        least = 0
-        if stored.is_stored and route not in self._continued:
-            least = (now_ms() - began_ms(stored.id)) * _NUMBERS_PER_MS
+        least = (self._restored_ms - began_ms(stored.id)) * _NUMBERS_PER_MS
         return RouteStream(stored.id, stored.next, known, least), bool(unconfirmed)
 
     def move(
@@ -343,11 +348,10 @@ class OutboxTables:
 
         Returns the new rows.
         """
-        # Reversed, so that each route gets the number of its first batch.
         firsts = {
             it.waiting.route: it.began
-            for it in reversed(sealed)
-            if any(it.span) and it.waiting.route not in self._continued
+            for it in sealed
+            if it.stream is not None and any(it.span) and it.began == it.stream.least
         }
 
         def changes(now: int) -> Operation[list[SealedRow]]:
@@ -366,7 +370,6 @@ class OutboxTables:
 
         streams, self._streams = self._streams, {}  # after an error, they are read again
         added = self.database.write(changes(now_ms()))
-        self._continued.update(firsts)
         for route in (*firsts, *(row.route for row, _ in failed)):
             streams.pop(route, None)
         for row in confirmed:
@@ -425,7 +428,7 @@ def _read_stream(route: int) -> Operation[_StoredStream]:
         route,
     )
     if not rows:
-        return _StoredStream(new_stream(now_ms()), is_stored=False)
+        return _StoredStream(new_stream(now_ms()))
     stream, since, dropped, following, *_ = rows[0]
     sealed = {seq: first for *_, seq, first in rows if first}
     return _StoredStream(stream, since, _ranges(dropped), following, sealed)

@@ -42,7 +42,8 @@ from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.offline_renewal import check_or_renew
-from ciphermq.client.outbox.base import OutboxBase, RelayDatabase, note_position
+from ciphermq.client.outbox import marks
+from ciphermq.client.outbox.base import OutboxBase, RelayDatabase
 from ciphermq.client.outbox.data_keys import AddingKey
 from ciphermq.client.outbox.outcomes import FailedMessages
 from ciphermq.client.outbox.resending import Receipts
@@ -264,7 +265,7 @@ class Outbox(OutboxBase):
                 )
                 added += body.count
             if source is not None:
-                perform_on(self._store, note_position(source, position))
+                perform_on(self._store, marks.store(source, position))
         return added
 
     def encrypt_waiting(self) -> int:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar
 
 from ciphermq._common import disk
 from ciphermq.client.database.operations import PARAMETER, JoinedSql, Operation, Rows, Sql, perform
-from ciphermq.client.outbox import failed_payloads, kept_payloads
+from ciphermq.client.outbox import failed_payloads, kept_payloads, marks
 from ciphermq.client.sending.sealing import Route
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import StoreError, StoreNotWritten
@@ -142,7 +143,6 @@ KEPT: Final = """
         seq INTEGER PRIMARY KEY AUTOINCREMENT,
         added INTEGER NOT NULL,
         at_ms INTEGER NOT NULL,
-        resent_ms INTEGER NOT NULL DEFAULT 0,
         route INTEGER NOT NULL,
         count INTEGER NOT NULL,
         expires_ms INTEGER NOT NULL,
@@ -169,6 +169,7 @@ _ANY: Final = re.compile(r"= ANY \(\$(\d+)::\w+\[\]\)")
 _UNNEST: Final = re.compile(r"unnest\([^)]+\) AS \w+ \(([^)]+)\)")
 _RETURNING: Final = " RETURNING seq"
 _ROWS_TOGETHER: Final = 100
+_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 @lru_cache(maxsize=64)
@@ -223,6 +224,39 @@ def perform_on(store: SqliteStore, operation: Operation[T]) -> T:
     return perform(operation, partial(_execute, store))
 
 
+class _Witness:
+    """Notes in the relay's lock file how far the database has come, so that a restore shows.
+
+    The note also names the file itself and the machine's boot, since a backup may include it. It is
+    not synced: a note that is missing or old only makes the next relay skip numbers.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._origin = f"{os.fstat(descriptor).st_ino}"
+        with suppress(OSError):
+            self._origin += f" {_BOOT_ID.read_text().strip()}"
+        self.stored = b""
+        with suppress(OSError):
+            self.stored = os.pread(descriptor, 256, 0)
+
+    def note_of(self, store: SqliteStore) -> bytes:
+        """The note for the database's present state."""
+        (progress,) = store.ask(
+            "SELECT (SELECT seq FROM sqlite_sequence WHERE name = 'ciphermq_outbox_sealed'),"
+            " (SELECT position FROM ciphermq_outbox_source WHERE source = ?)",
+            (marks.RESTORED,),
+        )
+        return f"{self._origin} {progress}".encode().ljust(256)
+
+    def write(self, note: bytes) -> None:
+        """Store a note, once its state is committed."""
+        if note != self.stored:
+            self.stored = note
+            with suppress(OSError):
+                os.pwrite(self._descriptor, note, 0)
+
+
 class SqliteRelayDatabase:
     """An `base.RelayDatabase`. The active relay is the one that has a lock on a file, which
     ends with its process: so it needs no lease.
@@ -242,6 +276,7 @@ class SqliteRelayDatabase:
         self._opened = False
         self._lock: int | None = None
         self.deposed = self._is_stale = False
+        self._witness: _Witness | None = None
         self._inode: int | None = None
         self._schema_version: int | None = None
         """What the active relay has found in its first operation."""
@@ -269,6 +304,7 @@ class SqliteRelayDatabase:
         try:
             if self._lock is None:
                 self._lock = disk.claim(path.with_name(path.name + ".relay"))
+                self._witness = _Witness(self._lock)
         except BlockingIOError as error:
             if not self._standby:
                 raise StoreError(
@@ -284,6 +320,10 @@ class SqliteRelayDatabase:
     def renew(self) -> None:
         if self._present_inode() not in (None, self._inode):
             self._depose()
+
+    def may_be_restored(self) -> Operation[bool]:
+        yield from ()
+        return self._witness is None or self._witness.stored != self._witness.note_of(self._store)
 
     def check_route(self, number: int, route: Route) -> None:
         rows = self._store.ask(
@@ -302,7 +342,11 @@ class SqliteRelayDatabase:
     def write(self, operation: Operation[T]) -> T:
         with self._store.transaction():
             self._check_schema_version()
-            return perform_on(self._store, operation)
+            result = perform_on(self._store, operation)
+            note = self._witness.note_of(self._store) if self._witness else b""
+        if self._witness is not None:
+            self._witness.write(note)
+        return result
 
     def _check_schema_version(self) -> None:
         if self._lock is not None:
@@ -329,4 +373,4 @@ class SqliteRelayDatabase:
             self._store.close()
         if self._lock is not None:
             os.close(self._lock)
-            self._lock = None
+            self._lock = self._witness = None

@@ -1,0 +1,35 @@
+"""Single numbers that an Outbox stores about itself.
+
+They are rows of `ciphermq_outbox_source`, which maps names to numbers. A table of their own would
+need a migration, and every relay needs them.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ciphermq.client.database.operations import Operation, Sql
+
+SERVER: Final = "ciphermq: server"
+"""The PostgreSQL server and table on which the last relay has run."""
+
+RESTORED: Final = "ciphermq: restored at"
+"""When a relay last found that the database may have gone back in time."""
+
+RESENT: Final = "ciphermq: resent to "
+"""With a receiver's name: its receipts that reach less far are from before the last `resend`."""
+
+
+def read(name: str) -> Operation[int | None]:
+    """The number with this name."""
+    rows = yield Sql("SELECT position FROM ciphermq_outbox_source WHERE source = $1::text", name)
+    return rows[0][0] if rows else None
+
+
+def store(name: str, number: int) -> Operation[None]:
+    """Store a number under a name."""
+    yield Sql(
+        "INSERT INTO ciphermq_outbox_source VALUES ($1::text, $2::bigint)"
+        " ON CONFLICT (source) DO UPDATE SET position = excluded.position",
+        *(name, number),
+    )
