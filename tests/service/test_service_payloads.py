@@ -4,7 +4,7 @@ import collections
 import dataclasses
 import enum
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import InitVar, dataclass, field
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
@@ -276,8 +276,6 @@ CHANGING = {
     "hook, on a field that `==` leaves out": (Uncompared(5), "Uncompared.cents"),
     "wrong type": (Reminder("s3cret"), "Reminder.id: wrong type"),
     "subclass": (model(Paid)(it=Disputed(id=1, reason="s3cret")), "Disputed arrives as Paid"),
-    "tuple for a list": (holder(Sequence[int])((1,)), "tuple arrives as list"),
-    "UUID for text": (holder(str)(UUID(int=1)), "UUID arrives as str"),
     "untagged": (model(Paid | Refunded)(it=PAID), "Model.it: fits Paid and Refunded"),
     "undeclared key": (holder(Entry)({"paid": PAID, "extra": 1, "s3cret": 2}), "Holder.it"),
     "NaN for None": (holder(float | None)(float("nan")), "NaN"),
@@ -348,9 +346,12 @@ def test_json_that_fits_several_classes_is_rejected(annotation, payload):
     assert problem(annotation, payload)["problem"].startswith("fits ")
 
 
-def test_a_class_in_a_union_decodes_as_it_does_alone():
-    for annotation in (Reminder, Reminder | Invoice, Reminder | Down):
-        assert problem(annotation, {"id": "1", "kind": "reminder"})["problem"] == "wrong type"
+def test_a_class_in_a_union_is_read_laxly_if_it_must_be():
+    payload = {"id": "1", "kind": "reminder"}
+    assert problem(Reminder, payload)["problem"] == "wrong type"
+    for annotation in (Reminder | Invoice, Reminder | Down):
+        assert read(annotation, payload) == Reminder(1)
+        assert problem(annotation, payload | {"id": "x"})["field"] == "Reminder.id"
 
 
 def test_nested_trials_take_no_exponential_time():

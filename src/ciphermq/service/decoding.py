@@ -10,8 +10,12 @@ import codecs
 import typing
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from types import NoneType
-from typing import Any
+from typing import Any, Final
+from uuid import UUID
 
 import msgspec
 
@@ -19,10 +23,12 @@ from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import UsageError
 from ciphermq.service.typed import pydantic_parts
 from ciphermq.service.typed.misfits import Misfit, misfit_of
-from ciphermq.service.typed.reading import BINARY, reader_for, uses_pydantic
-from ciphermq.service.typed.shapes import Kind, TypeShape, shape_of
+from ciphermq.service.typed.reading import reader_for, reads_laxly, uses_pydantic
+from ciphermq.service.typed.shapes import BINARY, Kind, TypeShape, shape_of
 
 Decoder = Callable[[Message], Any]
+
+_WRITTEN_AS_TEXT: Final = (UUID, Decimal, date, time, timedelta, *BINARY)
 
 
 def decoder_for(annotation: Any) -> Decoder:
@@ -62,8 +68,16 @@ def _decoder(shape: TypeShape) -> Decoder:
         return lambda message: message
     if shape.annotation is str or shape.annotation is bytes:
         return lambda message: message.text if shape.cls is str else message.payload
+    read_raw = _raw_reader(shape)
+    if read_raw is not None and shape.bare.kind is Kind.UNION and _is_plain(shape):
+        # `send` never writes text as JSON, so in JSON the other members come first.
+        members = sorted(shape.members, key=lambda each: each.bare.cls is str)
+        shape = TypeShape(shape.annotation, Kind.UNION, parts=members)
+    if not reads_laxly(shape):  # 2.0.0b3 took the others
+        for part in _inner_shapes(shape):
+            _check_text_unions(part, set())
     read_json = reader_for(shape)
-    if (read_raw := _raw_reader(shape)) is None:
+    if read_raw is None:
         return lambda message: read_json(message.payload.removeprefix(codecs.BOM_UTF8))
 
     def decode(message: Message) -> Any:
@@ -76,6 +90,41 @@ def _decoder(shape: TypeShape) -> Decoder:
             raise
 
     return decode
+
+
+def _is_plain(union: TypeShape) -> bool:
+    """Whether it says nothing beside its members."""
+    return not any(each.metadata for each in union.walk() if each.bare.kind is Kind.UNION)
+
+
+def _inner_shapes(shape: TypeShape) -> list[TypeShape]:
+    """The parts that are not a class's own fields, so that `send` doesn't know their types."""
+    found = []
+    for member in (each.bare for each in shape.members):
+        if member.kind is Kind.RECORD:
+            found += map(shape_of, typing.get_args(member.annotation))
+        else:
+            found += member.parts
+    return found
+
+
+def _check_text_unions(shape: TypeShape, seen: set[TypeShape]) -> None:
+    """In `list[UUID | str]`, text that looks like a UUID would arrive as one."""
+    if shape in seen:
+        return
+    seen.add(shape)
+    members = [each.bare for each in shape.members]
+    if any(each.cls is str for each in members):
+        for other in filter(_is_written_as_text, members):
+            raise TypeError(f"nothing tells {other.name} from str in JSON, so take one of them")
+    for part in _inner_shapes(shape):
+        _check_text_unions(part, seen)
+
+
+def _is_written_as_text(shape: TypeShape) -> bool:
+    if _is_subclass(shape, (Enum,)) and not _is_subclass(shape, (str,)):
+        return any(isinstance(each.value, str) for each in shape.cls)
+    return _is_subclass(shape, _WRITTEN_AS_TEXT)
 
 
 def _raw_reader(shape: TypeShape) -> Callable[[bytes], Any] | None:

@@ -6,9 +6,11 @@ to go by, so each object in it is checked as its own class.
 
 from __future__ import annotations
 
+import copy
 import math
 import typing
 from collections.abc import Callable
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final
 
@@ -87,6 +89,9 @@ def _find_replaced(value: Any, *, has_null: bool, has_mask: bool) -> None:
 def _check_read_back(value: Any, data: bytes | None = None) -> None:
     """`data`: the value's JSON, if it is the whole payload."""
     shape = class_shape(value.__class__)
+    if shape.kind is Kind.RECORD and hasattr(value, "__orig_class__"):  # made as `Box[Order](...)`
+        with suppress(TypeError):  # an argument has no hash
+            shape = class_shape(value.__orig_class__)
     # A time or an enum inside a dict arrives as JSON has it.
     is_named = shape.kind is Kind.RECORD or (data is not None and shape.kind is Kind.VALUE)
     if not is_named or (read := _reader(shape)) is None:
@@ -95,7 +100,7 @@ def _check_read_back(value: Any, data: bytes | None = None) -> None:
                 _check_read_back(part)
         return
     try:
-        found = difference(value, read(value, data or write_part(value)), shape)
+        found = difference(value, read(value, data or write_part(value)), shape, write_part)
     except Misfit as misfit:
         found = misfit
     if found is not None:
@@ -107,7 +112,7 @@ def _check_read_back(value: Any, data: bytes | None = None) -> None:
 def _reader(shape: TypeShape) -> Callable[[Any, bytes], Any] | None:
     """Makes a value again from its JSON. None if no handler can name the class."""
     try:
-        if getattr(shape.cls, "__parameters__", ()) and not shape.is_pydantic_class:
+        if getattr(shape.annotation, "__parameters__", ()) and not shape.is_pydantic_class:
             return _generic_reader(shape)
         read = reader_for(shape)
     except TypeError:
@@ -122,12 +127,16 @@ def _generic_reader(shape: TypeShape) -> Callable[[Any, bytes], Any]:
         for field, part in zip(shape.fields, shape.parts, strict=True)
     }
 
+    has_hooks = hasattr(shape.cls, "__post_init__") or hasattr(shape.cls, "__attrs_attrs__")
+
     def read(value: Any, _: bytes) -> Any:
         values = {name: getattr(value, name, msgspec.UNSET) for name in readers}
         for name, read_field in readers.items():
             try:
                 if read_field is None:
                     _check_read_back(values[name])
+                    if has_hooks:  # they must not change the sender's own objects
+                        values[name] = _copy(values[name])
                 elif values[name] is not msgspec.UNSET:
                     values[name] = read_field(write_part(values[name]))
             except Misfit as misfit:
@@ -138,6 +147,13 @@ def _generic_reader(shape: TypeShape) -> Callable[[Any, bytes], Any]:
             raise misfit_of(error, shape) from None
 
     return read
+
+
+def _copy(value: Any) -> Any:
+    try:
+        return copy.deepcopy(value)
+    except TypeError:  # a `memoryview`, say
+        return msgspec.json.decode(write_part(value))
 
 
 def _has_type_variable(shape: TypeShape) -> bool:

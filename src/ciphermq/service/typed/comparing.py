@@ -1,98 +1,237 @@
-"""Decides whether a value has arrived as it was sent: with the same classes and equal fields.
+"""Decides whether a value has arrived as it was sent.
 
-`==` is not enough. A class can leave fields out of it or have none, and what is annotated `Any` may
-arrive as JSON has it.
+`==` is not enough: a class can leave fields out of it, or have none. It is also too much. A value
+may take on its field's type, or JSON's type under `Any`, if it then has the same JSON.
 """
 
 from __future__ import annotations
 
+import json
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
+from contextlib import suppress
 from datetime import datetime, timedelta
+from decimal import Decimal
 from enum import Enum
 from itertools import repeat
+from types import NoneType
 from typing import Any, Final
 
 from ciphermq.service.typed import records
 from ciphermq.service.typed.misfits import Misfit
-from ciphermq.service.typed.shapes import SCALARS, Kind, TypeShape, class_shape
+from ciphermq.service.typed.shapes import BINARY, SCALARS, Kind, TypeShape, class_shape
 
 _UNKNOWN: Final = TypeShape(None)
 _ABSENT: Final = object()
 _ZERO: Final = timedelta(0)
+_COLLECTIONS: Final = (list, tuple, deque, AbstractSet)
 
 
-def difference(sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
-    """How `got` differs from `sent`, if it does. The answer has nothing of their content."""
-    if type(sent) in SCALARS and type(got) in SCALARS and sent == got:
-        return None
-    if (shape := shape.bare).kind is Kind.ANY:
-        return None
-    if shape.kind is Kind.UNION:
-        members = [it for it in shape.members if _may_hold(it.bare, sent)] or [_UNKNOWN]
-        found = [difference(sent, got, each) for each in members]
-        return None if None in found else found[0]
-    own = shape if shape.cls is type(sent) else class_shape(sent.__class__)
-    if own.kind is Kind.RECORD and (shape.kind is Kind.RECORD or not isinstance(sent, tuple)):
-        if type(got) is not type(sent) and _origin(type(got)) is not _origin(type(sent)):
-            return _other_class(sent, got)
-        return _of_fields(sent, got, own)
-    if isinstance(sent, Mapping) and isinstance(got, Mapping):
-        return _of_mappings(sent, got, shape)
-    for cls in (list, tuple, deque):
-        if isinstance(sent, cls) and isinstance(got, cls):
-            return _of_items(sent, got, shape)
-    if isinstance(sent, AbstractSet) and isinstance(got, AbstractSet) and _holds_any(shape):
-        return None if len(sent) == len(got) else _changed()
-    if _is_equal(sent, got):
-        return None
-    return _changed() if type(sent) is type(got) else _other_class(sent, got)
-
-
-def _of_fields(sent: Any, got: Any, record: TypeShape) -> Misfit | None:
-    extra = getattr(sent, "__pydantic_extra__", None)
-    if extra and len(extra) != len(got.__pydantic_extra__ or ()):
-        return _changed()
-    try:
-        if (get := record.scalar_fields) is not None and get(sent) == get(got):
-            return None
-    except AttributeError:
-        pass  # a field with `init=False` may have no value
-    for field, part in zip(record.fields, record.parts, strict=True):
-        before, after = getattr(sent, field.name, _ABSENT), getattr(got, field.name, _ABSENT)
-        if before is after or (found := difference(before, after, part)) is None:
-            continue
-        # A field that its class excludes is meant to stay with the sender.
-        if not (record.is_pydantic_class and _is_excluded(part.metadata[-1], before)):
-            return found.inside(record, field.name)
-    return None
-
-
-def _of_mappings(
-    sent: Mapping[Any, Any], got: Mapping[Any, Any], shape: TypeShape
+def difference(
+    sent: Any, got: Any, shape: TypeShape, write: Callable[[Any], bytes] | None = None
 ) -> Misfit | None:
-    keys, values = shape.parts if shape.kind is Kind.MAPPING else (_UNKNOWN, _UNKNOWN)
-    if sent.keys() != got.keys():
+    """How `got` differs from `sent`, if it does. The answer has nothing of their content.
+
+    `write` makes a part's JSON. Without it, no class may change, and `Any` is not compared.
+    """
+    return _Comparison(write).of(sent, got, shape)
+
+
+class _Comparison:
+    """One walk over both values, which visits each part once."""
+
+    __slots__ = ("_doubt", "_has_set", "_in_pydantic", "_write")
+
+    def __init__(self, write: Callable[[Any], bytes] | None) -> None:
+        self._write = write
+        self._in_pydantic = self._has_set = False
+        self._doubt: Misfit | None = None
+        """A difference that the serialisers or settings of a pydantic class may explain."""
+
+    def of(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
+        if type(sent) in SCALARS and type(got) in SCALARS and sent == got:
+            return None
+        if (shape := shape.bare).kind is Kind.UNION:
+            if (member := _member(shape, sent, got)) is None:
+                return _other_class(sent, got)
+            shape = member
+        if shape.kind is Kind.ANY and (self._write is None or _is_same_plain(sent, got)):
+            return None
+        own = shape if shape.cls is type(sent) else class_shape(sent.__class__)
+        if own.kind is Kind.RECORD:
+            if type(got) is type(sent) or _origin(type(got)) is _origin(type(sent)):
+                return self._of_record(sent, got, own)
+            if records.is_record(type(got)):
+                return _other_class(sent, got)
+        if isinstance(sent, Mapping) and isinstance(got, Mapping):
+            return self._of_mappings(sent, got, shape)
+        if isinstance(sent, _COLLECTIONS) and isinstance(got, _COLLECTIONS):
+            return self._of_items(sent, got, shape)
+        if _is_equal(sent, got):
+            return None
+        return _changed() if type(sent) is type(got) else self._of_converted(sent, got, shape)
+
+    def _of_record(self, sent: Any, got: Any, record: TypeShape) -> Misfit | None:
+        if self._in_pydantic or not record.is_pydantic_class:
+            return self._of_fields(sent, got, record)
+        self._in_pydantic = True
+        found = self._of_fields(sent, got, record)
+        doubt, self._doubt, self._in_pydantic = self._doubt, None, False
+        if found is not None or doubt is None:
+            return found
+        to_json = sent.__pydantic_serializer__.to_json
+        with suppress(ValueError):
+            one, other = (
+                json.loads(to_json(it, round_trip=True, warnings=False)) for it in (sent, got)
+            )
+            if one == other or (self._has_set and _unordered(one) == _unordered(other)):
+                return None
+        return doubt
+
+    def _of_fields(self, sent: Any, got: Any, record: TypeShape) -> Misfit | None:
+        extra = getattr(sent, "__pydantic_extra__", None)
+        if extra and (found := self.of(extra, got.__pydantic_extra__ or {}, class_shape(dict))):
+            return found
+        try:
+            if (get := record.scalar_fields) is not None and get(sent) == get(got):
+                return None
+        except AttributeError:
+            pass  # a field with `init=False` may have no value
+        for field, part in zip(record.fields, record.parts, strict=True):
+            before, after = getattr(sent, field.name, _ABSENT), getattr(got, field.name, _ABSENT)
+            if before is after:
+                continue
+            earlier, found = self._doubt, self.of(before, after, part)
+            if found is None and self._doubt is earlier:
+                continue
+            # A field that its class excludes is meant to stay with the sender.
+            if records.is_incidental(record.cls, field.name) or (
+                record.is_pydantic_class and _is_excluded(part.metadata[-1], before)
+            ):
+                self._doubt = earlier
+            elif found is not None:
+                return found.inside(record, field.name)
+            elif self._doubt is not None:
+                self._doubt.inside(record, field.name)
+        return None
+
+    def _of_mappings(
+        self, sent: Mapping[Any, Any], got: Mapping[Any, Any], shape: TypeShape
+    ) -> Misfit | None:
+        rest = shape if shape.kind is Kind.ANY else _UNKNOWN
+        keys, values = shape.parts if shape.kind is Kind.MAPPING else (rest, rest)
+        if sent.keys() == got.keys():
+            typed = {it.name: part for it, part in zip(shape.fields, shape.parts, strict=False)}
+            parts = (typed.get(key, values) for key in sent)
+            return self._first(sent.values(), (got[key] for key in sent), parts)
         if len(sent) != len(got):
             return _changed()
-        return _first(sent, got, repeat(keys)) or _first(
-            sent.values(), got.values(), repeat(values)
+        # JSON's keys are text, so a number is spelt differently as a key.
+        is_same = keys.bare.kind is not Kind.UNION and self._has_same_json(
+            *(dict(zip(each, range(len(each)), strict=True)) for each in (sent, got))
         )
-    typed = {field.name: part for field, part in zip(shape.fields, shape.parts, strict=False)}
-    return _first(sent.values(), (got[key] for key in sent), (typed.get(it, values) for it in sent))
+        found = None if is_same else self._first(sent, got, repeat(keys))
+        return found or self._first(sent.values(), got.values(), repeat(values))
+
+    def _of_items(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
+        if len(sent) != len(got):
+            return _changed()
+        if self._write is None and type(sent) is not type(got):
+            return None if _is_equal(sent, got) else _other_class(sent, got)
+        if isinstance(sent, AbstractSet) or isinstance(got, AbstractSet):
+            self._has_set = True
+            if sent == got:
+                return None
+            sent, got = sorted(sent, key=self._sort_key), sorted(got, key=self._sort_key)
+        if shape.kind in (Kind.TUPLE, Kind.RECORD) and len(shape.parts) == len(sent):
+            return self._first(sent, got, shape.parts)
+        rest = shape if shape.kind is Kind.ANY else _UNKNOWN
+        return self._first(sent, got, repeat(shape.parts[0] if shape.kind is Kind.ITEMS else rest))
+
+    def _first(
+        self, sent: Iterable[Any], got: Iterable[Any], shapes: Iterable[TypeShape]
+    ) -> Misfit | None:
+        return next(filter(None, map(self.of, sent, got, shapes)), None)
+
+    def _of_converted(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
+        found = _other_class(sent, got)
+        if self._write is None or got is None or hasattr(got, "get_secret_value"):
+            return found
+        if shape.kind is not Kind.ANY and (isinstance(sent, BINARY) or isinstance(got, BINARY)):
+            # Bytes and their base64 have the same JSON, and are not the same value.
+            texts = [each.encode() if isinstance(each, str) else each for each in (sent, got)]
+            return None if texts[0] == texts[1] else found
+        if {type(sent), type(got)} == {float, Decimal} and Decimal(str(sent)) == Decimal(str(got)):
+            return None
+        if self._has_same_json(sent, got):
+            return None
+        if not self._in_pydantic:
+            return found
+        self._doubt = self._doubt or found
+        return None
+
+    def _has_same_json(self, sent: Any, got: Any) -> bool:
+        one, other = self._json(sent), self._json(got)
+        if one is None or other is None:
+            return False
+        return one == other or bool(json.loads(one) == json.loads(other))
+
+    def _json(self, value: Any) -> bytes | None:
+        with suppress(TypeError, ValueError):
+            if self._in_pydantic:
+                from pydantic_core import to_json
+
+                return to_json(value, by_alias=True, round_trip=True)
+            if self._write is not None:
+                return self._write(value)
+        return None
+
+    def _sort_key(self, value: Any) -> bytes:
+        """Pairs the items of sets. An item may have sets too, whose order says nothing."""
+        return _unordered(json.loads(self._json(value) or b"null")).encode()
 
 
-def _of_items(sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
-    if len(sent) != len(got):
-        return _changed()
-    if shape.kind in (Kind.TUPLE, Kind.RECORD) and len(shape.parts) == len(sent):
-        return _first(sent, got, shape.parts)
-    return _first(sent, got, repeat(shape.parts[0] if shape.kind is Kind.ITEMS else _UNKNOWN))
+def _member(union: TypeShape, sent: Any, got: Any) -> TypeShape | None:
+    """The shape to compare by. None if a value of one member has arrived as another member."""
+    members = [it.bare for it in union.members if it.bare.cls is not NoneType]
+    if anything := [each for each in members if each.kind is Kind.ANY]:
+        return anything[0]
+    if len(members) == 1:
+        return members[0]
+    own = [each for each in members if _may_hold(each, sent)]
+    if not (both := [each for each in own or members if _may_hold(each, got)]):
+        return None if own and not _is_equal(sent, got) else _UNKNOWN
+    if len(both) == 1 or not isinstance(got, (Mapping, *_COLLECTIONS)):
+        return both[0]
+    # To try each member in turn would take exponential time in a recursive type.
+    is_mapping = isinstance(got, Mapping)
+    keys = [each.parts[0] for each in both if each.kind is Kind.MAPPING]
+    values = [it for each in both for it in each.parts[each.kind is Kind.MAPPING :]]
+    parts = [_union_of(keys), _union_of(values)] if is_mapping else [_union_of(values)]
+    return TypeShape(None, Kind.MAPPING if is_mapping else Kind.ITEMS, parts=parts)
 
 
-def _first(sent: Iterable[Any], got: Iterable[Any], shapes: Iterable[TypeShape]) -> Misfit | None:
-    return next(filter(None, map(difference, sent, got, shapes)), None)
+def _union_of(shapes: list[TypeShape]) -> TypeShape:
+    members = dict.fromkeys(member for each in shapes for member in each.members)
+    return TypeShape(None, Kind.UNION, parts=list(members))
+
+
+def _is_same_plain(sent: Any, got: Any) -> bool:
+    """A short cut for the usual content of `Any`."""
+    try:
+        return type(got) in (dict, list) and (sent == got) is True
+    except ValueError:  # an array's `==` gives an array
+        return False
+
+
+def _unordered(value: object) -> str:
+    """Decoded JSON without the order of its arrays and objects."""
+    if isinstance(value, dict):
+        return "{" + ",".join(sorted(f"{key!r}:{_unordered(value[key])}" for key in value)) + "}"
+    if isinstance(value, list):
+        return "[" + ",".join(sorted(map(_unordered, value))) + "]"
+    return ascii(value)
 
 
 def _is_equal(sent: Any, got: Any) -> bool:
@@ -113,15 +252,11 @@ def _is_equal(sent: Any, got: Any) -> bool:
 
 def _may_hold(member: TypeShape, value: object) -> bool:
     """Whether this member of a union could be the value's type."""
-    if member.kind is Kind.RECORD:
-        return isinstance(value, dict if records.is_typed_dict(member.cls) else member.cls)
-    if member.kind in (Kind.ITEMS, Kind.TUPLE, Kind.MAPPING):
-        return isinstance(value, member.cls)
-    return member.kind is Kind.ANY
-
-
-def _holds_any(shape: TypeShape) -> bool:
-    return shape.kind is Kind.ITEMS and shape.parts[0].bare.kind is Kind.ANY
+    if member.cls is None:
+        return False
+    if member.kind is Kind.VALUE:
+        return type(value) is member.cls
+    return isinstance(value, dict if records.is_typed_dict(member.cls) else _origin(member.cls))
 
 
 def _is_excluded(info: Any, value: object) -> bool:

@@ -44,7 +44,7 @@ def reader(shape: TypeShape) -> Callable[[bytes], Any]:
 
     def read(data: bytes) -> Any:
         value = adapter.validate_json(data)
-        guard.check(shape, data, {})
+        guard.check(shape, data, Choices(data))
         return value
 
     return read
@@ -125,7 +125,7 @@ class _UnionGuard:
     def __init__(self, root: TypeShape) -> None:
         shapes = list(root.walk())
         self._unions = {
-            each: UnionMembers(each.members, is_read_by_pydantic=True)
+            each: UnionMembers(each.members, is_read_by_pydantic=True, is_field=True)
             for each in shapes
             if each.kind is Kind.UNION and sum(it.has_record for it in each.members) > 1
         }
@@ -159,7 +159,7 @@ class _UnionGuard:
             yield from ((None, each, data) for each in bare.members)
         else:
             try:
-                chosen = self._unions[bare].choose(data, partial(self._try, data), choices)
+                chosen, _ = self._unions[bare].choose(data, [partial(self._try, data)], choices)
             except Ambiguous:
                 if not _discriminators(shape.metadata):
                     raise

@@ -3,6 +3,9 @@
 The libraries spell values differently: bytes are base64 for msgspec and text for pydantic. So
 pydantic reads its own classes and types, and msgspec reads whatever it can read whole. What mixes
 the two is split here, and put together again from its parts.
+
+Releases up to 2.0.0b3 let pydantic read the whole of some annotations, and pydantic takes `"1"` for
+1. Stored messages rely on that, so there a value that msgspec rejects gets a second, lax reading.
 """
 
 from __future__ import annotations
@@ -11,17 +14,17 @@ import dataclasses
 import typing
 from collections import defaultdict
 from collections.abc import Callable, Sized
+from contextlib import suppress
+from functools import cache
 from types import GenericAlias
-from typing import Annotated, Any, Final, TypeAlias
+from typing import Annotated, Any, TypeAlias
 
 import msgspec
 
 from ciphermq.service.typed import documents, misfits, pydantic_parts, records
 from ciphermq.service.typed.misfits import Misfit, misfit_of
-from ciphermq.service.typed.shapes import Kind, TypeShape, shape_of
-from ciphermq.service.typed.unions import Choices, UnionMembers
-
-BINARY: Final = (bytes, bytearray, memoryview)
+from ciphermq.service.typed.shapes import BINARY, Kind, TypeShape, shape_of
+from ciphermq.service.typed.unions import UNREAD, Choices, UnionMembers
 
 _Read: TypeAlias = Callable[[bytes, Choices], Any]
 
@@ -31,8 +34,16 @@ def reader_for(shape: TypeShape) -> Callable[[bytes], Any]:
 
     Raises `TypeError`, with the reason, for a shape that can't be read or can't be validated.
     """
-    read = _Readers().of(shape)
-    return lambda data: read(data, {})
+    read = _Readers(shape).of(shape, is_lax=reads_laxly(shape))
+    return lambda data: read(data, Choices(data))
+
+
+def reads_laxly(shape: TypeShape) -> bool:
+    """Whether it has a part of pydantic, or a union of dataclasses."""
+    unions = (each.members for each in shape.walk() if each.kind is Kind.UNION)
+    return uses_pydantic(shape) or any(
+        sum(dataclasses.is_dataclass(it.bare.cls) for it in members) > 1 for members in unions
+    )
 
 
 def uses_pydantic(shape: TypeShape) -> bool:
@@ -43,12 +54,18 @@ def uses_pydantic(shape: TypeShape) -> bool:
 class _Readers:
     """The readers of one annotation's shapes."""
 
-    def __init__(self) -> None:
+    def __init__(self, root: TypeShape) -> None:
+        fields = [part for each in root.walk() if each.kind is Kind.RECORD for part in each.parts]
+        self._in_fields = set(TypeShape(None, parts=fields).walk())
         self._made: dict[tuple[TypeShape, bool], _Read] = {}
 
     def of(self, shape: TypeShape, *, is_lax: bool = False) -> _Read:
-        """`is_lax`: it takes `"1"` for 1. That never applies to the fields of another class."""
-        key = (shape, is_lax := is_lax and not shape.has_record)
+        """`is_lax`: it takes `"1"` for 1."""
+        if shape.kind is Kind.RECORD and issubclass(shape.cls, msgspec.Struct):
+            is_lax = False  # pydantic has never read one
+        elif shape.kind is Kind.RECORD and dataclasses.is_dataclass(shape.cls):
+            is_lax = is_lax or reads_laxly(shape)
+        key = (shape, is_lax)
         if key in self._made:
             return self._made[key]
         made: _Read
@@ -66,19 +83,27 @@ class _Readers:
         return read
 
     def _make(self, shape: TypeShape, is_lax: bool) -> _Read:
-        if (decode := _msgspec_decoder(shape, is_lax)) is not None:
+        if (decode := _msgspec_decoder(shape)) is None:
+            return self._by_parts(shape, is_lax)
+        # pydantic would take base64 for the bytes themselves.
+        if not is_lax or shape.kind is Kind.ANY or shape.cls in BINARY:
             return lambda data, _: decode(data)
+        if shape.kind is not Kind.VALUE:
+            return _or_else(decode, self._by_parts(shape, is_lax))
+        return _or_by_pydantic(decode, shape)
+
+    def _by_parts(self, shape: TypeShape, is_lax: bool) -> _Read:
         match shape.kind:
             case Kind.WRAPPER:
                 return self._wrapper(shape, is_lax)
             case Kind.UNION:
-                return self._union(shape)
+                return self._union(shape, is_lax)
             case Kind.ITEMS | Kind.TUPLE:
-                return self._items(shape)
+                return self._items(shape, is_lax)
             case Kind.MAPPING:
-                return self._mapping(shape)
+                return self._mapping(shape, is_lax)
             case Kind.RECORD if not _is_for_pydantic(shape):
-                return self._record(shape)
+                return self._record(shape, is_lax)
             case Kind.ANY:  # a type variable, whose bound msgspec can't read
                 return self.of(shape_of(getattr(shape.annotation, "__bound__", None) or Any))
         for base in (str, bytes):
@@ -97,20 +122,25 @@ class _Readers:
         if is_simple or (check := pydantic_parts.checker(shape.metadata)) is None:
             _check_no_base64(shape)
             return _then(_by_pydantic(shape), *checks)
-        return _then(self.of(shape.parts[0]), *checks, check)
+        return _then(self.of(shape.parts[0], is_lax=is_lax), *checks, check)
 
-    def _union(self, shape: TypeShape) -> _Read:
-        (union := UnionMembers(members := _own_members(shape))).check_distinct()
-        readers = {each: self.of(each) for each in members}
+    def _union(self, shape: TypeShape, is_lax: bool) -> _Read:
+        members = _own_members(shape)
+        (union := UnionMembers(members, is_field=shape in self._in_fields)).check_distinct()
+        # A member that fits strictly comes before one that fits laxly.
+        ways = [{it: self.of(it, is_lax=each) for it in members} for each in sorted({False, is_lax})]
+
+        def trial(way: dict[TypeShape, _Read], *given: Any) -> Callable[[TypeShape], Any]:
+            return lambda member: way[member](*given)
 
         def read(data: bytes, choices: Choices) -> Any:
-            member = union.choose(data, lambda each: readers[each](data, choices), choices)
-            return readers[member](data, choices)
+            member, value = union.choose(data, [trial(it, data, choices) for it in ways], choices)
+            return ways[-1][member](data, choices) if value is UNREAD else value
 
         return read
 
-    def _items(self, shape: TypeShape) -> _Read:
-        readers = [self.of(each) for each in shape.parts]
+    def _items(self, shape: TypeShape, is_lax: bool) -> _Read:
+        readers = [self.of(each, is_lax=is_lax) for each in shape.parts]
 
         def read(data: bytes, choices: Choices) -> Any:
             items = _split(data, list)
@@ -121,11 +151,11 @@ class _Readers:
 
         return read
 
-    def _mapping(self, shape: TypeShape) -> _Read:
+    def _mapping(self, shape: TypeShape, is_lax: bool) -> _Read:
         # JSON's keys are text, so a library converts them only as the keys of an object.
         numbered = shape_of(GenericAlias(dict, (shape.parts[0].annotation, int)))
         read_keys = _msgspec_decoder(numbered) or pydantic_parts.reader(numbered)
-        read_value = self.of(shape.parts[1])
+        read_value = self.of(shape.parts[1], is_lax=is_lax)
         factory = (shape.parts[1].bare.cls,) if shape.cls is defaultdict else ()
 
         def read(data: bytes, choices: Choices) -> Any:
@@ -137,12 +167,10 @@ class _Readers:
 
         return read
 
-    def _record(self, shape: TypeShape) -> _Read:
+    def _record(self, shape: TypeShape, is_lax: bool) -> _Read:
         cls, fields = shape.cls, list(zip(shape.fields, shape.parts, strict=True))
         if (tag := records.struct_tag(cls)) is not None:
             fields.insert(0, (tag, shape_of(tag.annotation)))
-        # Senders rely on a dataclass with such parts converting values as pydantic does.
-        is_lax = dataclasses.is_dataclass(cls)
         readers = [(field, self.of(part, is_lax=is_lax)) for field, part in fields]
         is_closed = issubclass(cls, msgspec.Struct) and cls.__struct_config__.forbid_unknown_fields
         container = list if records.is_array(cls) else dict
@@ -167,16 +195,43 @@ class _Readers:
         return read
 
 
-def _msgspec_decoder(shape: TypeShape, is_lax: bool = False) -> Callable[[bytes], Any] | None:
+def _msgspec_decoder(shape: TypeShape) -> Callable[[bytes], Any] | None:
     """None if msgspec can't read the whole shape, or would skip pydantic's validators."""
     if uses_pydantic(shape):
         return None
     annotation = Any if shape.annotation is object else shape.annotation
     try:
         msgspec.json.schema(annotation)  # a decoder refuses an unknown class only at a message
-        return msgspec.json.Decoder(annotation, strict=not is_lax).decode
+        return msgspec.json.Decoder(annotation).decode
     except (TypeError, ValueError, NameError, RuntimeError):
         return None
+
+
+def _or_else(decode: Callable[[bytes], Any], read_laxly: _Read) -> _Read:
+    def read(data: bytes, choices: Choices) -> Any:
+        try:
+            return decode(data)
+        except msgspec.ValidationError as error:
+            if error.__cause__ is not None:  # a `__post_init__` has raised it
+                raise
+        return read_laxly(data, choices)
+
+    return read
+
+
+def _or_by_pydantic(decode: Callable[[bytes], Any], shape: TypeShape) -> _Read:
+    # Importing pydantic is slow, and few messages need it.
+    adapter = cache(lambda: pydantic_parts.adapter_for(shape.annotation))
+
+    def read(data: bytes, _: Choices) -> Any:
+        try:
+            return decode(data)
+        except msgspec.ValidationError:
+            with suppress(TypeError, ValueError):
+                return adapter().validate_json(data)
+            raise
+
+    return read
 
 
 def _by_pydantic(shape: TypeShape) -> _Read:

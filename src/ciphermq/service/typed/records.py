@@ -71,6 +71,22 @@ def is_in_init(cls: type, name: str) -> bool:
     return bool(getattr(getattr(cls, "__dataclass_fields__", {}).get(name), "init", True))
 
 
+def is_incidental(cls: type, name: str) -> bool:
+    """Whether each instance makes this field for itself, and `==` leaves it out: a cache, say."""
+    if (field := getattr(cls, "__dataclass_fields__", {}).get(name)) is not None:
+        return not (field.init or field.compare)
+    fields = getattr(cls, "__attrs_attrs__", ())
+    return any(each.name == name and not (each.init or each.eq) for each in fields)
+
+
+def written_keys(cls: type) -> set[str | int]:
+    """What `send` writes for a class beside its fields: a struct's tag, and computed fields."""
+    if (tag := struct_tag(cls)) is not None:
+        return {tag.paths[0][0]}
+    computed = getattr(getattr(cls, "__pydantic_decorators__", None), "computed_fields", {})
+    return {each.info.alias or name for name, each in computed.items()}
+
+
 def is_written(cls: Any, name: str) -> bool:
     """False for a field that only the class holds. msgspec writes what an instance holds."""
     if is_in_init(cls, name) or is_pydantic(cls) or "__slots__" in vars(cls):

@@ -50,6 +50,8 @@ SCALARS: Final = frozenset(
 )
 """The usual classes without parts. A walk over a value skips them, to keep `send` quick."""
 
+BINARY: Final = (bytes, bytearray, memoryview)
+
 _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 
 

@@ -1,7 +1,8 @@
 """Chooses the member of a union: by the tag, or else the only class that the JSON fits.
 
 A class doesn't fit if it would drop fields that another one takes. A member without any class, such
-as `dict`, takes only what no class fits.
+as `dict`, takes what no class fits. If it stands first, it also takes what a class would lose
+fields of.
 """
 
 from __future__ import annotations
@@ -12,8 +13,8 @@ import hashlib
 import itertools
 import json
 import typing
-from collections.abc import Callable, Iterator
-from typing import Any, Final, NamedTuple, TypeAlias
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -23,13 +24,34 @@ from ciphermq.service.typed.documents import Path
 from ciphermq.service.typed.misfits import Ambiguous, Misfit
 from ciphermq.service.typed.shapes import Kind, TypeShape
 
-Choices: TypeAlias = dict[tuple[object, bytes], TypeShape | tuple[str, str]]
-"""The choices so far in one payload. Without them, nested trials would take exponential time."""
+UNION_TRIAL_FACTOR: Final = 64  # limit
+"""How many times its own size a typed payload may be read to choose in unions without a tag."""
+
+_LEAST_SIZE: Final = 64 * 1024
+"""A smaller payload gets the allowance of this size."""
+
+UNREAD: Final = object()
 
 TAG_REMEDY: Final = (
     "give each class the same field with another value, such as "
     '`kind: Literal["placed"] = "placed"`'
 )
+
+
+class Choices:
+    """The choices so far in one payload. Without them, nested trials take exponential time."""
+
+    __slots__ = ("_allowance", "made")
+
+    def __init__(self, payload: bytes) -> None:
+        self.made: dict[tuple[object, bytes], TypeShape | tuple[str, str]] = {}
+        self._allowance = UNION_TRIAL_FACTOR * max(len(payload), _LEAST_SIZE)
+
+    def count(self, data: bytes) -> None:
+        """Each union around a part reads it again, so a sender could make that slow."""
+        self._allowance -= len(data)
+        if self._allowance < 0:
+            raise Ambiguous("unions without a tag are nested too deeply")
 
 
 class _Tag(NamedTuple):
@@ -40,8 +62,12 @@ class _Tag(NamedTuple):
 class UnionMembers:
     """The members of a union, and the field that tells its classes apart."""
 
-    def __init__(self, members: list[TypeShape], *, is_read_by_pydantic: bool = False) -> None:
+    def __init__(
+        self, members: list[TypeShape], *, is_read_by_pydantic: bool = False, is_field: bool = False
+    ) -> None:
+        """`is_field`: the union is in a class's field, so `send` has checked what arrives."""
         self._members = members
+        self._is_field = is_field
         classes = [each for each in members if each.bare.kind is Kind.RECORD]
         self._tag_name, self._tags = _common_tag(classes) if len(classes) > 1 else ("", {})
         if is_read_by_pydantic and not all(
@@ -66,21 +92,28 @@ class UnionMembers:
                 "a default is not sent",
             )
 
-    def choose(self, data: bytes, read: Callable[[TypeShape], Any], choices: Choices) -> TypeShape:
-        """The member that this JSON is for. `read` tries a member. Raises `Misfit`."""
+    def choose(
+        self, data: bytes, reads: Sequence[Callable[[TypeShape], Any]], choices: Choices
+    ) -> tuple[TypeShape, Any]:
+        """The member that this JSON is for, and its value or `UNREAD`. Raises `Misfit`.
+
+        `reads` try a member. A later one is used only if no member fits with the one before.
+        """
         members, has_tag = self._by_tag(data)
         if len(members) == 1:
-            return members[0]
-        key = (self, hashlib.blake2b(data).digest())
-        if key not in choices:
+            return members[0], UNREAD
+        choices.count(data)
+        key, value = (self, hashlib.blake2b(data).digest()), UNREAD
+        # A value is not kept: equal parts would share it, and a class's hook may change it.
+        if key not in choices.made:
             try:
-                choices[key] = self._by_trial(members, data, read, has_tag)
+                choices.made[key], value = self._by_trial(members, data, reads, has_tag)
             except Ambiguous:
                 raise
             except Misfit as misfit:
-                choices[key] = (misfit.problem, misfit.field)
-        if isinstance(choice := choices[key], TypeShape):
-            return choice
+                choices.made[key] = (misfit.problem, misfit.field)
+        if isinstance(choice := choices.made[key], TypeShape):
+            return choice, value
         raise Misfit(*choice)
 
     def _by_tag(self, data: bytes) -> tuple[list[TypeShape], bool]:
@@ -100,37 +133,54 @@ class UnionMembers:
         return members, has_tag
 
     def _by_trial(
-        self, members: list[TypeShape], data: bytes, read: Callable[[TypeShape], Any], has_tag: bool
-    ) -> TypeShape:
-        values, failures = {}, []
-        for member in members:
-            try:
-                values[member] = read(member)
-            except Ambiguous:
-                raise
-            except Misfit as misfit:
-                failures.append(misfit)
+        self,
+        members: list[TypeShape],
+        data: bytes,
+        reads: Sequence[Callable[[TypeShape], Any]],
+        has_tag: bool,
+    ) -> tuple[TypeShape, Any]:
+        for read in reads:
+            values, failures = _try_each(members, read)
+            if values:
+                break
         if not values:
             if self._tags and isinstance(documents.split(data), dict):
                 raise self._tag_misfit(misfits.UNKNOWN_TAG if has_tag else "missing tag")
             named = (each for each in failures if each.field or each.problem != misfits.WRONG_TYPE)
             raise next(named, failures[0])
-        first, *others = best = _best(values, data)
+        first, *others = best = _best(values, data, self._is_field)
         # An empty list fits a list of any class, and is the same value for each.
         if any(difference(values[first], values[each], first) is not None for each in others):
             problem = f"fits {' and '.join(each.name for each in best)}"
             raise Ambiguous(f"{problem}, and has no `{self._tag_name}`" if self._tags else problem)
-        return first
+        return first, values[first]
 
     def _tag_misfit(self, problem: str) -> Misfit:
         return Misfit(problem, f"{'|'.join(each.name for each in self._tags)}.{self._tag_name}")
 
 
-def _best(values: dict[TypeShape, Any], data: bytes) -> list[TypeShape]:
+def _try_each(
+    members: list[TypeShape], read: Callable[[TypeShape], Any]
+) -> tuple[dict[TypeShape, Any], list[Misfit]]:
+    values, failures = {}, []
+    for member in members:
+        try:
+            values[member] = read(member)
+        except Ambiguous:
+            raise
+        except Misfit as misfit:
+            failures.append(misfit)
+    return values, failures
+
+
+def _best(values: dict[TypeShape, Any], data: bytes, is_field: bool) -> list[TypeShape]:
     """Of the members that have read the JSON, those that no other one fits better."""
     if len(values) == 1:
         return list(values)
     if dropped := {each: set(_dropped(each, data)) for each in values if each.has_record}:
+        # In a field, a `dict` that stands first always wins, as it does in a pydantic model.
+        if (first := next(iter(values))) not in dropped and (is_field or all(dropped.values())):
+            return [first]
         return [it for it in dropped if not any(other < dropped[it] for other in dropped.values())]
     if documents.split(data) is not None:
         return list(values)
@@ -146,6 +196,7 @@ def _dropped(shape: TypeShape, data: bytes, place: Path = ()) -> Iterator[Path]:
         return
     if (shape := members[0]).kind is Kind.RECORD and not records.is_root_model(shape.cls):
         known = {path[0] for field in shape.fields for path in field.paths}
+        known |= records.written_keys(shape.cls)
         if isinstance(parts := documents.split(data), dict):
             yield from ((*place, key) for key in parts if key not in known)
     for index, (field, part, text) in enumerate(shape.pair(data)):

@@ -94,7 +94,7 @@ def _write_dataclass(value: Any) -> bytes:
 def _is_read_back(value: Any, data: bytes) -> bool:
     try:
         again = value.__pydantic_validator__.validate_json(data)
-        return difference(value, again, class_shape(value.__class__)) is None
+        return difference(value, again, class_shape(value.__class__), write_part) is None
     except Exception:  # noqa: BLE001 - a validator may raise anything
         return False
 
