@@ -3,12 +3,12 @@
 import asyncio
 import functools
 import sys
+from types import SimpleNamespace
 
 import pytest
 
 from ciphermq import Message, Service
 from ciphermq.errors import UsageError
-from ciphermq.service.handlers import is_async
 from support.services import Order, billing_service, place
 
 
@@ -141,7 +141,6 @@ def test_a_decorated_handler_is_called_as_it_expects(function, awaited, file):
     definition = service._handlers["billing"]
     order = definition.decode(type("Delivered", (), {"payload": b'{"id": 1}'}))
     result = function(order, "db", *["the message"] * definition.takes_message)
-    assert is_async(function) == awaited
     assert (asyncio.run(result) if awaited else result) == Order(1)
 
 
@@ -150,18 +149,76 @@ def test_a_decorator_without_wraps_is_named_as_the_cause(file):
         Service("billing", database=file).handler(senders="*")(lambda *args: plain(*args))
 
 
-def test_a_decorated_async_handler_runs(database, broker, shop):
+def wait(coroutine):
+    return asyncio.run(coroutine)
+
+
+def waiting(function):
+    @functools.wraps(function)
+    def wrapper(*args):
+        return wait(function(*args))
+
+    return wrapper
+
+
+def passing_with_run(function):
+    tracer = SimpleNamespace(run=lambda: None)
+
+    @functools.wraps(function)
+    def wrapper(*args):
+        tracer.run()
+        return function(*args)
+
+    return wrapper
+
+
+@pytest.mark.parametrize("decorator", [passing, passing_with_run])
+@pytest.mark.parametrize("options", [{}, {"key": lambda order: 0}], ids=["any order", "key"])
+def test_a_wrapper_that_returns_the_coroutine_is_async(decorator, options, database, broker, shop):
     service, got = Service("billing", database="unused.db"), []
 
-    @service.handler(senders="shop")
-    @passing
+    @service.on_start
+    @decorator
+    async def start(db):
+        got.append(await db.fetchval("SELECT 0"))
+
+    @service.handler(senders="shop", **options)
+    @decorator
     async def bill(order: Order, db):
         got.append(await db.fetchval("SELECT $1::int", order.id))
 
     broker.run(service, database=database.url)
+    broker.connect_sync("billing").update_queue("billing", max_tries=1)
+    for number in range(1, 6):
+        place(shop, number)
+    broker.wait_until_idle()
+    assert (got if options else sorted(got)) == list(range(6))
+
+
+@pytest.mark.parametrize("decorator", [blocking, waiting])
+@pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
+def test_a_wrapper_that_runs_the_coroutine_is_plain(decorator, kind, file, database, broker, shop):
+    service, got = Service("billing", database="unused.db"), []
+
+    @service.handler(senders="shop")
+    @decorator
+    async def bill(order: Order, db):
+        got.append(db.execute("SELECT 1").fetchone()[0])
+
+    broker.run(service, database=file if kind == "sqlite" else database.url)
     place(shop, 1)
     broker.wait_until_idle()
     assert got == [1]
+
+
+def test_a_returned_coroutine_ends_a_service_that_cant_await_it(file, broker, shop):
+    service = Service("billing", database="unused.db")
+    service.handler(senders="shop")(passing(coroutine))
+    broker.run(service, database=file)
+    place(shop, 1)
+    with pytest.raises(UsageError, match=r"handler `coroutine`.*without `async`"):
+        broker.wait_until_idle()
+    assert broker.connect_sync("billing").queue_info("billing")["messages_ready"] == 1
 
 
 LAZY = """

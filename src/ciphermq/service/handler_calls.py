@@ -38,7 +38,7 @@ from ciphermq.service.attempt_counts import FURTHER_COPY, CrashIsolation, Messag
 from ciphermq.service.database import ServiceDatabase, is_unavailable
 from ciphermq.service.decoding import describe_invalid
 from ciphermq.service.handler_message import HandlerMessage
-from ciphermq.service.handlers import HandlerDefinition
+from ciphermq.service.handlers import HandlerDefinition, ReturnsCoroutine, check_not_coroutine
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.queue_limit import QueueLimit
 from ciphermq.service.unawaited import requiring_await
@@ -69,11 +69,13 @@ class Attempts(Settler):
         database: ServiceDatabase,
         metrics: ServiceMetrics,
         isolation: CrashIsolation,
-        on_error: Callable[[Exception], object],
+        on_error: Callable[[Exception, Message], object],
     ) -> None:
         super().__init__()
         self.running: dict[Message, float] = {}
         """When each running call began, on the monotonic clock."""
+        self.on_coroutine: Callable[[], None] = lambda: None
+        """Is told, in the call's thread, that the handler needs `call_async`."""
         self._handler = handler
         self._database = database
         self._metrics = metrics
@@ -102,7 +104,13 @@ class Attempts(Settler):
                     payload = self._decode(message)
                     with self._database.handling(source.inbox, message) as db:  # noqa: SIM117
                         with requiring_await(db), _no_exit():
-                            _before_commit(message, self._invoke(payload, db, message))
+                            result = self._invoke(payload, db, message)
+                            check_not_coroutine(self._handler.function, result)
+                            _before_commit(message, result)
+            except ReturnsCoroutine:
+                self.on_coroutine()
+                self._end_uncounted(message)
+                raise
             except Exception as error:  # noqa: BLE001 - `_end` raises the service's own faults
                 outcome = self._end(source, message, error)
             else:
@@ -149,7 +157,7 @@ class Attempts(Settler):
         """Requeue the message of an overdue call. This runs in the event loop, which can't wait for
         the database, so only the next delivery can reject the message."""
         if not message.settling.committed & message.bits:  # otherwise only its reply is late
-            self._on_error(TimeoutError(f"handler `{self._handler.name}` has timed out"))
+            self._on_error(TimeoutError(f"handler `{self._handler.name}` has timed out"), message)
             self._metrics.count("failed_attempts", self._handler.queue)
         return settlements.release()
 
@@ -164,7 +172,7 @@ class Attempts(Settler):
         try:
             return self._handler.decode(message)
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
-            self._on_error(error)
+            self._on_error(error, message)
             # No traceback: the error's cause may quote the payload.
             _log.warning("a payload is invalid", **self._names(message), **describe_invalid(error))
         message.reject("invalid-payload")
@@ -174,7 +182,8 @@ class Attempts(Settler):
         message.was_handled, self._database_failed = True, False
         handler = self._handler
         if handler.key is not None:
-            hash(handler.key(payload))  # raises what `key_of` has hidden
+            hash(key := handler.key(payload))  # raises what `key_of` has hidden
+            handling.check_result(key, "key function")
         if handler.takes_message:
             return handler.function(payload, db, message)
         return handler.function(payload, db)
@@ -234,7 +243,7 @@ class Attempts(Settler):
             self._end_uncounted(message)
             raise error
         if not isinstance(error, _RollBack):
-            self._on_error(error)
+            self._on_error(error, message)
             _log.warning("a handler failed", **self._names(message), exc_info=error)
         wish, max_tries = message.wish or settlements.nack(), None
         if wish.action is Disposition.NACK:

@@ -6,11 +6,12 @@ import typing
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from types import CoroutineType
 from typing import Any, Final
 
 from ciphermq._common import arguments, limits
 from ciphermq.client.receiving.acceptance import Acceptance
-from ciphermq.errors import UsageError
+from ciphermq.errors import Requeue, UsageError
 from ciphermq.protocol import ids
 from ciphermq.service import signatures
 from ciphermq.service.decoding import Decoder, decoder_for
@@ -24,6 +25,10 @@ SERVICE_MAX_SIZE: Final = limits.MIB  # limit
 
 SERVICE_MAX_CONCURRENCY: Final = 1000  # limit
 """The highest `concurrency` of a service's handler. Each call has a connection to PostgreSQL."""
+
+
+class ReturnsCoroutine(Requeue):
+    """The `async def` inside a plain wrapper has not run, and needs an async call."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -166,8 +171,30 @@ def _argument_counts(function: Callable[..., Any], wanted: tuple[int, ...]) -> l
 
 
 def is_async(function: Callable[..., Any]) -> bool:
-    """Whether a call must be awaited."""
+    """Whether it is defined with `async def`."""
     return signatures.is_async(function)
+
+
+def starts_async(function: Callable[..., Any], check: Callable[..., None]) -> bool:
+    """Whether its first call is made as an async one. `check`: the database's `check_function`.
+
+    A plain wrapper around an `async def` is called as a plain function, if the database can serve
+    one. If that call raises `ReturnsCoroutine`, it is called as an async one from then on.
+    """
+    if not signatures.wraps_async(function):
+        return is_async(function)
+    try:
+        check(is_async=False)
+    except UsageError:
+        return True
+    return False
+
+
+def check_not_coroutine(function: Callable[..., Any], result: object) -> None:
+    """Raise `ReturnsCoroutine` if a plain wrapper has passed on the coroutine of an `async def`."""
+    if isinstance(result, CoroutineType) and signatures.wraps_async(function):
+        result.close()
+        raise ReturnsCoroutine("the handler returns a coroutine, so it is called as an async one")
 
 
 def name_of(function: object) -> str:

@@ -16,11 +16,18 @@ from ciphermq.client.connecting import ConnectContext
 from ciphermq.client.outbox.monitoring import RelayMonitor
 from ciphermq.client.outbox.relay import Relay
 from ciphermq.client.receiving.handling import check_result
+from ciphermq.client.receiving.messages import Message
 from ciphermq.service import topology
 from ciphermq.service.attempt_counts import CrashIsolation
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handler_calls import Attempts
-from ciphermq.service.handlers import HandlerDefinition, is_async
+from ciphermq.service.handlers import (
+    HandlerDefinition,
+    ReturnsCoroutine,
+    check_not_coroutine,
+    naming,
+    starts_async,
+)
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.outages import is_temporary, retrying
 from ciphermq.service.setup_warnings import keep_advising
@@ -48,7 +55,7 @@ class ServiceRunner:
         self.database = database
         self.queues = [each.queue for each in handlers]
         self.metrics = ServiceMetrics(self.queues)
-        self.on_error: Callable[[Exception], object] = lambda _: None
+        self.on_error: Callable[[Exception, Message], object] = lambda *_: None
         """Is told why a message has failed. Only tests listen: the error may quote the payload."""
         self._loop = asyncio.get_running_loop()
         self.opened: asyncio.Future[None] = self._loop.create_future()
@@ -71,8 +78,8 @@ class ServiceRunner:
         self._ending = asyncio.Event()
         self._error: BaseException | None = None
 
-    def _failed(self, error: Exception) -> None:
-        self.on_error(error)
+    def _failed(self, error: Exception, message: Message) -> None:
+        self.on_error(error, message)
 
     def stop(self) -> None:
         """Make `run` return. Any thread and any signal handler may call this."""
@@ -163,14 +170,18 @@ class ServiceRunner:
     async def _call_at_start(self, function: Callable[[Any], Any]) -> None:
         def call() -> None:
             with self.database.transaction(alone=True) as db, requiring_await(db):
-                check_result(function(db))
+                check_not_coroutine(function, result := function(db))
+                check_result(result)
 
-        if is_async(function):
-            async with self.database.transaction_async(alone=True) as db:
-                with requiring_await(db):
-                    await function(db)
-        else:
-            await in_daemon_thread(call)
+        if not starts_async(function, self.database.check_function):
+            with suppress(ReturnsCoroutine):
+                await in_daemon_thread(call)
+                return
+            with naming(function):
+                self.database.check_function(is_async=True)
+        async with self.database.transaction_async(alone=True) as db:
+            with requiring_await(db):
+                await function(db)
 
     async def _close_monitor(self, monitor: RelayMonitor) -> None:
         self._monitor = None

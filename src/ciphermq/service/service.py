@@ -30,6 +30,7 @@ from ciphermq.client.outbox import outcomes
 from ciphermq.client.outbox.outcomes import MessageState
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.receiving.acceptance import Senders
+from ciphermq.client.receiving.handling import check_result
 from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
 from ciphermq.service import handlers, web_server
@@ -208,7 +209,7 @@ class Service:
             self._check_not_running()
             if handlers.is_async(function) or not handlers.accepts(function, 1):
                 raise UsageError("it must be a plain function whose only parameter is `db`")
-        self._on_connect.append(function)
+        self._on_connect.append(lambda db: check_result(function(db), "`on_connect` function"))
         return function
 
     @staticmethod
@@ -507,7 +508,8 @@ class Service:
         functions = [(each.function, each.concurrency) for each in defined]
         for function, slots in (*functions, *((each, None) for each in self._on_start)):
             with handlers.naming(function):
-                database.check_function(is_async=handlers.is_async(function), concurrency=slots)
+                is_async = handlers.starts_async(function, database.check_function)
+                database.check_function(is_async=is_async, concurrency=slots)
         if self._on_connect and not database.is_local:
             raise UsageError(
                 "`on_connect` is for SQLite: for PostgreSQL, give the service a pool or an engine "

@@ -12,14 +12,9 @@ from collections.abc import Callable
 from functools import partial
 from inspect import Parameter
 from types import MethodType
-from typing import Any, Final, TypeAlias
+from typing import Any, TypeAlias
 
 Function: TypeAlias = Callable[..., Any]
-
-_RUNS_COROUTINES: Final = frozenset(
-    {"run", "run_until_complete", "run_coroutine_threadsafe", "async_to_sync"}
-)
-"""Names by which a plain wrapper shows that it runs the coroutine itself, and doesn't return it."""
 
 
 def takes(function: Function, count: int) -> bool:
@@ -57,13 +52,16 @@ def global_names(function: Function) -> dict[str, Any]:
 
 
 def is_async(function: Function) -> bool:
-    """Whether a call returns a coroutine: it is an `async def`, or passes on the result of one."""
-    for body in map(_body, _layers(function)):
-        if inspect.iscoroutinefunction(body):
-            return True
-        if _RUNS_COROUTINES.intersection(getattr(getattr(body, "__code__", 0), "co_names", ())):
-            return False
-    return False
+    """Whether it is an `async def` itself."""
+    return inspect.iscoroutinefunction(_body(function))
+
+
+def wraps_async(function: Function) -> bool:
+    """Whether it is a plain wrapper around an `async def`.
+
+    Only a call shows whether such a wrapper runs the coroutine, or returns it.
+    """
+    return not is_async(function) and any(map(is_async, _layers(function)))
 
 
 def is_generator(function: Function) -> bool:

@@ -17,7 +17,7 @@ from ciphermq.service import topology
 from ciphermq.service.borrowed_loop import BorrowedLoop
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handler_calls import Attempts, CallSource
-from ciphermq.service.handlers import SERVICE_MAX_SIZE, HandlerDefinition, is_async
+from ciphermq.service.handlers import SERVICE_MAX_SIZE, HandlerDefinition, naming, starts_async
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.outages import retrying
 from ciphermq.service.queue_limit import QueueLimit
@@ -58,6 +58,8 @@ class QueueWorker:
         self._receiving = False
         self._stopping = False
         self._hung_checks = 0
+        self._is_async = starts_async(handler.function, database.check_function)
+        attempts.on_coroutine = self._switch_to_async
 
     def why_not_ready(self) -> str | None:
         """None if it consumes, or stands by for an exclusive queue, and can use its database."""
@@ -118,13 +120,26 @@ class QueueWorker:
     async def _consume(self, client: Client) -> None:
         self._receiving, loop = True, BorrowedLoop()
         try:
-            if not is_async(self.handler.function):
+            if not self._is_async:
                 await in_daemon_thread(partial(self._receive_blocking, client, loop))
-                return
+                if self._stopping or not self._needs_async():
+                    return
             with self._database.inbox() as inbox:
                 await self._run_receiver(client, loop, inbox, self._attempts.call_async)
         finally:
             self._receiving, loop.returned = False, True
+
+    def _switch_to_async(self) -> None:
+        self._is_async = True
+        if self._receiver is not None:
+            self._receiver.stop()
+
+    def _needs_async(self) -> bool:
+        """Raises `UsageError`, with the remedy, if it does and the database can't serve that."""
+        if self._is_async:
+            with naming(self.handler.function):
+                self._database.check_function(is_async=True)
+        return self._is_async
 
     def _receive_blocking(self, client: Client, loop: BorrowedLoop) -> None:
         try:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
-from typing import Any, Final
+from collections.abc import Container, Iterator, Sequence
+from typing import Any, Final, TypeAlias
 
 from ciphermq import sync
+from ciphermq.client.dead_letters import broker_ids
 from ciphermq.errors import NotFound
 from ciphermq.protocol.ids import DEAD_PREFIX
+
+_Failed: TypeAlias = Sequence[Container[tuple[str, str]]]
+"""For each service, the queue and the broker id of the messages that have caused an exception."""
 
 _MOST_PEEKED: Final = 100
 
@@ -26,18 +30,15 @@ class DeadLetterWatch:
     def __init__(self) -> None:
         self._reported: set[tuple[object, ...]] = set()
 
-    def new(self, admin: sync.Client, watched: Container[str]) -> list[str]:
-        """Describe the new dead letters. The test gets the exceptions of the queues in `watched`
-        instead of the dead letters that follow from them."""
-        found = dict(_dead_letters(admin, watched))
+    def new(self, admin: sync.Client, failed: _Failed) -> list[str]:
+        """Describe the new dead letters, except those whose exception the test gets instead."""
+        found = dict(_dead_letters(admin, failed))
         new = [text for key, text in found.items() if key not in self._reported]
         self._reported |= found.keys()
         return new
 
 
-def _dead_letters(
-    admin: sync.Client, watched: Container[str]
-) -> Iterator[tuple[tuple[object, ...], str]]:
+def _dead_letters(admin: sync.Client, failed: _Failed) -> Iterator[tuple[tuple[object, ...], str]]:
     for queue in admin.rows("queues"):
         name, is_dead = queue["name"], queue["name"].startswith(DEAD_PREFIX)
         # A queue's `dead_letter_exchange` may lead to any other queue.
@@ -49,11 +50,19 @@ def _dead_letters(
             continue
         for batch in batches:
             dead = batch["dead"]
-            if dead and not (dead["queue"] in watched and dead["reason"] in _AFTER_AN_EXCEPTION):
+            if dead and not _follows_exception(batch, failed):
                 key = (name, batch["batch_id"], batch["bitmap"], dead.get("at_ms"))
                 yield key, _describe(batch["sender"], dead)
         if is_dead and len(batches) == _MOST_PEEKED:
             yield (name, count), f"{name} has {count} dead letters"
+
+
+def _follows_exception(batch: dict[str, Any], failed: _Failed) -> bool:
+    dead = batch["dead"]
+    return dead["reason"] in _AFTER_AN_EXCEPTION and all(
+        any((dead["queue"], broker_id) in each for each in failed)
+        for broker_id in broker_ids(batch["batch_id"], batch["bitmap"], batch["count"])
+    )
 
 
 def _describe(sender: str, dead: dict[str, Any]) -> str:

@@ -12,6 +12,8 @@ from typing import Final
 from ciphermq import sync
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import query
+from ciphermq.client.receiving.handling import names_of
+from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import UsageError, WaitTimeout
 from ciphermq.service.runner import ServiceRunner
 from ciphermq.service.service import Service
@@ -37,6 +39,8 @@ class ServiceThread:
     def __init__(self, service: Service, database: object, identity: Path, url: str) -> None:
         self.service = service
         self.handler_errors: list[Exception] = []
+        self.failed: set[tuple[str, str]] = set()
+        """The queue and the broker id of each message that has caused one of them."""
         self._failure: BaseException | None = None
         self._runner: ServiceRunner | None = None
         begun = threading.Event()
@@ -47,7 +51,7 @@ class ServiceThread:
                     in_any_loop(service._where if database is None else database),
                     service._running(database, identity, url) as self._runner,
                 ):
-                    self._runner.on_error = self.handler_errors.append
+                    self._runner.on_error = self._note_error
                     begun.set()
                     await self._runner.run(None)
             except BaseException as error:  # noqa: BLE001 - `check` raises it in the test
@@ -58,6 +62,10 @@ class ServiceThread:
         self._thread = threading.Thread(target=lambda: asyncio.run(run()), daemon=True)
         self._thread.start()
         begun.wait()
+
+    def _note_error(self, error: Exception, message: Message) -> None:
+        self.failed.add((message.queue, names_of(message)["broker_id"]))
+        self.handler_errors.append(error)
 
     def why_not_ready(self) -> str | None:
         """Raises the error that has ended the service."""
@@ -105,8 +113,7 @@ def why_busy(
     calls = [each.metrics.calls for each in runners.values()]
     reasons = (f"{each.name}: {why}" for each in services if (why := each.why_not_ready()))
     reason = next(reasons, None) or next(_work_left(runners, admin), None)
-    watched = [queue for each in threads for queue in each.service._handlers]
-    dead = dead_letters.new(admin, watched)
+    dead = dead_letters.new(admin, [each.failed for each in threads])
     if dead and not allow_errors:
         raise AssertionError(f"{'; '.join(dead)}. If the test expects that, give allow_errors=True")
     for thread in threads:
