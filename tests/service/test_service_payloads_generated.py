@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from support import generated_payloads
-from support.generated_payloads import case, outcome, sent
+from support.generated_payloads import case, content, outcome, sent
 from support.released import RELEASE_B3, environment, source_of
 from support.soak import sized
 
@@ -37,6 +37,13 @@ def test_a_value_arrives_equal_or_is_refused_beforehand(cases):
     assert min(counts["arrived"], counts["refused"], counts["undefined"]) >= 5
 
 
+def test_send_leaves_the_senders_value_alone():
+    for seed in SEEDS[1::2]:  # those with hazards
+        before = content((it := case(seed)).value)
+        sent(it.value)
+        assert content(it.value) == before, it.source
+
+
 def test_old_and_new_services_read_each_other(cases, tmp_path_factory):
     answers = subprocess.check_output(
         [sys.executable, "-W", "ignore", generated_payloads.__file__],
@@ -52,7 +59,7 @@ def test_old_and_new_services_read_each_other(cases, tmp_path_factory):
             assert ours.replace(',"total":120', "") == theirs, it.source
         if old_to_old == "arrived" and not it.hazards & RIGHT_BY_LUCK:
             worked += 1
-            assert (outcome(it, ours), outcome(it, theirs), new_to_old) == ("arrived",) * 3, (
-                it.source
-            )
+            assert outcome(it, theirs) == "arrived", it.source
+            if ours is not None or "value of another type" not in it.hazards:
+                assert (outcome(it, ours), new_to_old) == ("arrived", "arrived"), it.source
     assert worked > len(cases) // 5

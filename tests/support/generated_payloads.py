@@ -22,7 +22,7 @@ from ciphermq.service.decoding import decoder_for
 from ciphermq.service.encoding import encode
 
 PREAMBLE = """
-import dataclasses, enum
+import dataclasses, enum, itertools
 from datetime import *
 from decimal import Decimal
 from typing import *
@@ -39,6 +39,15 @@ class Size(enum.IntEnum):
     LARGE = 2
 
 Sku = NewType("Sku", str)
+T = TypeVar("T")
+STAMPS = itertools.count()
+
+@dataclasses.dataclass
+class Point:
+    x: int
+
+def either(sent, arriving):
+    return arriving if IS_ARRIVING else sent
 """
 
 SCALARS = {
@@ -69,6 +78,23 @@ SCALARS = {
     "Annotated[int, msgspec.Meta(ge=0)]": ["0"],
 }
 
+# These take on their field's type, and have the same JSON then.
+SCALARS |= {
+    "Sequence[int]": ["either((1, 2), [1, 2])", "either((), [])"],
+    "list[int]": ["either((2, 1), [2, 1])", "either({7}, [7])"],
+    "Optional[UUID]": ["either(str(UUID(int=5)), UUID(int=5))"],
+    "dict[str, Any]": ["either({'a': Point(1)}, {'a': {'x': 1}})"],
+    "list[Any]": ["either([UUID(int=5), (1,)], [str(UUID(int=5)), [1]])"],
+}
+
+# `send` may refuse these, but 2.0.0b3 wrote them, and pydantic read them.
+LAX = [
+    ("int", "either('7', 7)"),
+    ("int", "either(7.0, 7)"),
+    ("float", "either(Decimal('19.90'), 19.9)"),
+    ("datetime", "either(date(2030, 1, 31), datetime(2030, 1, 31))"),
+]
+
 HEADS = {
     "dataclass": "@dataclasses.dataclass(kw_only=True)\nclass {name}:",
     "struct": "class {name}(msgspec.Struct, kw_only=True{options}):",
@@ -87,6 +113,8 @@ class Case(NamedTuple):
     source: str
     annotation: Any
     value: Any
+    arriving: Any
+    """The value as the handler must get it."""
     hazards: set[str]
     """The features for which the value may be refused. Without any, it must arrive."""
 
@@ -106,6 +134,9 @@ class Generator:
         return found
 
     def any_type(self, depth: int, in_pydantic: bool) -> Type:
+        if self.hazard("value of another type", 0.08):
+            annotation, value = self.random.choice(LAX)
+            return Type(annotation, lambda: value)
         if depth == 0 or self.random.random() < 0.45:
             annotation = self.random.choice(list(SCALARS))
             return Type(annotation, lambda: self.random.choice(SCALARS[annotation]))
@@ -175,6 +206,11 @@ class Generator:
             body.append(f"kind: Literal['{name}'] = {default}")
         body += self._features(library, in_pydantic, fields)
         head = HEADS[library].format(name=name, options=options)
+        is_plain = library == "dataclass" and not any("def " in each for each in body)
+        if is_plain and self.hazard("hook under a type variable", 0.3):
+            head = head.replace(f"{name}:", f"{name}(Generic[T]):")
+            body += ["tags: T", "def __post_init__(self): self.tags.append('x')"]
+            fields["tags"] = Type("T", lambda: "[]")
         self.lines.append("\n    ".join([head, *body]))
         made = name
         # At the top, a handler that names the base class doesn't name the value's class.
@@ -203,15 +239,22 @@ class Generator:
                 body.append("unit_price: Annotated[int, pydantic.Field(alias='unitPrice')] = 0")
             fields["unitPrice" if library in OF_PYDANTIC else "unit_price"] = five
         if library in OF_PYDANTIC and self.hazard("one-way alias", 0.1):
-            body.append("rush: int = pydantic.Field(default=0, serialization_alias='isRush')")
+            kind = self.random.choice(["int", "Any"])
+            body.append(f"rush: {kind} = pydantic.Field(default=0, serialization_alias='isRush')")
             fields["rush"] = five
         if library in OF_PYDANTIC and self.random.random() < 0.2:
             body.append("@pydantic.computed_field\n    def total(self) -> int: return 120")
         if (converts := self.hazard("converting hook")) or self.random.random() < 0.2:
             hook = "model_post_init(self, _)" if library == "model" else "__post_init__(self)"
             change = "self.cents * 100" if converts else "abs(self.cents)"
-            body += ["cents: int", f"def {hook}: self.cents = {change}"]
+            body += [
+                f"cents: {self.random.choice(['int', 'Any'])}",
+                f"def {hook}: self.cents = {change}",
+            ]
             fields["cents"] = five
+        elif library == "dataclass" and self.random.random() < 0.1:
+            body.append("stamp: int = dataclasses.field(init=False, compare=False)")
+            body.append("def __post_init__(self): self.stamp = next(STAMPS)")
         if self.hazard("bytes that are no text", 0.1):
             body.append("blob: bytes")
             fields["blob"] = Type("bytes", lambda: r"b'\xff\x00'")
@@ -221,10 +264,12 @@ class Generator:
 def case(seed: int) -> Case:
     generator = Generator(seed)
     annotation, value = generator.composite(3, in_pydantic=False)
-    source = "\n".join([*generator.lines, f"ANNOTATION = {annotation}", f"VALUE = {value()}"])
+    made = value()
+    values = ["IS_ARRIVING = False", f"VALUE = {made}", "IS_ARRIVING = True", f"ARRIVING = {made}"]
+    source = "\n".join([*generator.lines, f"ANNOTATION = {annotation}", *values])
     sys.modules["generated"] = module = ModuleType("generated")
     exec(compile(PREAMBLE + source, "generated", "exec", dont_inherit=True), vars(module))
-    return Case(source, module.ANNOTATION, module.VALUE, generator.hazards)
+    return Case(source, module.ANNOTATION, module.VALUE, module.ARRIVING, generator.hazards)
 
 
 def content(value: Any) -> object:
@@ -234,7 +279,7 @@ def content(value: Any) -> object:
     elif isinstance(value, msgspec.Struct):
         parts = msgspec.structs.astuple(value)
     elif dataclasses.is_dataclass(value):
-        parts = [getattr(value, each.name) for each in dataclasses.fields(value)]
+        parts = [getattr(value, each.name) for each in dataclasses.fields(value) if each.compare]
     elif isinstance(value, dict):
         parts = sorted(value.items())
     elif isinstance(value, list | tuple):
@@ -264,7 +309,7 @@ def outcome(it: Case, payload: str | None) -> str:
         got = decode(SimpleNamespace(payload=payload.encode(), content_type="application/json"))
     except (ValueError, msgspec.DecodeError):
         return "rejected"
-    return "arrived" if content(got) == content(it.value) else "changed"
+    return "arrived" if content(got) == content(it.arriving) else "changed"
 
 
 if __name__ == "__main__":

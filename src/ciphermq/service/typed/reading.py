@@ -128,7 +128,9 @@ class _Readers:
         members = _own_members(shape)
         (union := UnionMembers(members, is_field=shape in self._in_fields)).check_distinct()
         # A member that fits strictly comes before one that fits laxly.
-        ways = [{it: self.of(it, is_lax=each) for it in members} for each in sorted({False, is_lax})]
+        ways = [
+            {it: self.of(it, is_lax=each) for it in members} for each in sorted({False, is_lax})
+        ]
 
         def trial(way: dict[TypeShape, _Read], *given: Any) -> Callable[[TypeShape], Any]:
             return lambda member: way[member](*given)
