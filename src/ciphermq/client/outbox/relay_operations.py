@@ -35,7 +35,7 @@ from ciphermq._common import chance, limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, query, together
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.outbox import kept_payloads, marks, postgres_sequences, revoked_readers
+from ciphermq.client.outbox import kept_payloads, marks, revoked_readers
 from ciphermq.client.outbox.base import RelayDatabase
 from ciphermq.client.outbox.outcomes import fail_where, numbers, routes_where
 from ciphermq.client.outbox.resending import Receipts, backoff_ms
@@ -402,7 +402,9 @@ class OutboxTables:
             ),
         )
         if sealed and seqs[0][0] <= self._last_sealed:
-            raise postgres_sequences.left_behind("ciphermq_outbox_sealed")
+            from ciphermq.client.outbox.postgres_sequences import left_behind  # SQLite needs none
+
+            raise left_behind("ciphermq_outbox_sealed")
         return [
             SealedRow(seq, *head, it.kept) for (seq,), (head, it) in zip(seqs, new, strict=True)
         ]

@@ -17,7 +17,6 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, SupportsIndex
 
 from ciphermq._common import arguments
-from ciphermq.client.database import failures
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.remote_inbox import RemoteInbox
 from ciphermq.errors import AlreadyDone, InboxError, ReceiverFault, Requeue, UsageError
@@ -151,6 +150,8 @@ def failure_of(error: BaseException, *, database_is_up: bool = False) -> Handler
 
 def ask_database(inbox: RemoteInbox, error: BaseException, message: Message) -> HandlerFailure:
     """What a handler's error means, in view of the Inbox's database. This blocks."""
+    from ciphermq.client.database import failures  # a program without PostgreSQL doesn't load it
+
     if any(failures.sqlstate(each) in failures.CONFLICTS for each in failures.causes(error)):
         return HandlerFailure.CONFLICT
     if inbox.is_outage(error, message.id):
