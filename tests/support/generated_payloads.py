@@ -95,6 +95,9 @@ LAX = [
     ("datetime", "either(date(2030, 1, 31), datetime(2030, 1, 31))"),
 ]
 
+# These show only where no other hazard has the value refused first, so they get seeds of their own.
+ALONE = {3: "value of another type", 7: "hook under a type variable"}
+
 HEADS = {
     "dataclass": "@dataclasses.dataclass(kw_only=True)\nclass {name}:",
     "struct": "class {name}(msgspec.Struct, kw_only=True{options}):",
@@ -127,8 +130,11 @@ class Generator:
         self._names = (f"C{number}" for number in range(10_000))
         self._classes_around = 0
         self._is_hazardous = seed % 2 == 1
+        self._only = ALONE.get(seed % 8)
 
     def hazard(self, name: str, chance: float = 0.15) -> bool:
+        if self._only is not None:
+            chance = 0.4 if name == self._only else 0
         if found := self._is_hazardous and self.random.random() < chance:
             self.hazards.add(name)
         return found
@@ -194,6 +200,8 @@ class Generator:
         has_tag: bool = False,
     ) -> Type:
         library = self.random.choice([it for it in HEADS if not (in_pydantic and it == "struct")])
+        if self._only is not None and self.random.random() < 0.7:
+            library = "dataclass"
         name, is_pydantic = next(self._names), library in OF_PYDANTIC
         fields = dict(fields or self._fields(depth, in_pydantic or is_pydantic))
         body = [f"{field}: {each.annotation}" for field, each in fields.items()]

@@ -99,7 +99,7 @@ def _is_plain(union: TypeShape) -> bool:
 
 def _inner_shapes(shape: TypeShape) -> list[TypeShape]:
     """The parts that are not a class's own fields, so that `send` doesn't know their types."""
-    found = []
+    found: list[TypeShape] = []
     for member in (each.bare for each in shape.members):
         if member.kind is Kind.RECORD:
             found += map(shape_of, typing.get_args(member.annotation))

@@ -110,7 +110,7 @@ class Attempts(Settler):
             except ReturnsCoroutine:
                 self.on_coroutine()
                 self._end_uncounted(message)
-                raise
+                raise Requeue("the handler returns a coroutine, so it is async") from None
             except Exception as error:  # noqa: BLE001 - `_end` raises the service's own faults
                 outcome = self._end(source, message, error)
             else:

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from ciphermq._common import arguments, limits
 from ciphermq.client.receiving.acceptance import Acceptance
-from ciphermq.errors import Requeue, UsageError
+from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
 from ciphermq.service import signatures
 from ciphermq.service.decoding import Decoder, decoder_for
@@ -27,7 +27,7 @@ SERVICE_MAX_CONCURRENCY: Final = 1000  # limit
 """The highest `concurrency` of a service's handler. Each call has a connection to PostgreSQL."""
 
 
-class ReturnsCoroutine(Requeue):
+class ReturnsCoroutine(Exception):
     """The `async def` inside a plain wrapper has not run, and needs an async call."""
 
 
@@ -194,7 +194,7 @@ def check_not_coroutine(function: Callable[..., Any], result: object) -> None:
     """Raise `ReturnsCoroutine` if a plain wrapper has passed on the coroutine of an `async def`."""
     if isinstance(result, CoroutineType) and signatures.wraps_async(function):
         result.close()
-        raise ReturnsCoroutine("the handler returns a coroutine, so it is called as an async one")
+        raise ReturnsCoroutine
 
 
 def name_of(function: object) -> str:
