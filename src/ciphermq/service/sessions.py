@@ -162,8 +162,7 @@ class _LateTransaction:
 
     def rollback(self) -> None:
         self.is_active = False
-        with suppress(_Undo), self._real:
-            raise _Undo
+        self._real.__exit__(_Undo, _Undo(), None)
         self._connection.begin = self._begin
 
     close = rollback
