@@ -17,6 +17,7 @@ from contextlib import (
 )
 from functools import partial
 from importlib import import_module
+from types import TracebackType
 from typing import Any, Final, Self
 
 from ciphermq.service.leases import APPLICATION, Lease
@@ -147,9 +148,14 @@ class _LateTransaction:
     def __enter__(self) -> None:
         self._connection.begin = self._begin
 
-    def __exit__(self, *error: object) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        frames: TracebackType | None,
+    ) -> None:
         vars(self._connection).pop("begin", None)
-        self._real.__exit__(*error)
+        self._real.__exit__(kind, error, frames)
 
     def _begin(self) -> Self:
         del self._connection.begin
