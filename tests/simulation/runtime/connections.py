@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import sqlite3
 from functools import cache
 from typing import Any
 
 
-def with_base(options: dict[str, Any], watcher: type[sqlite3.Connection]) -> dict[str, Any]:
+def with_base(options: dict[str, Any], watcher: type) -> dict[str, Any]:
     """The arguments of `sqlite3.connect`, with `watcher` between their `factory` and SQLite."""
     factory = options.get("factory")
     return {**options, "factory": watcher if factory is None else _combined(factory, watcher)}

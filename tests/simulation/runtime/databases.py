@@ -74,7 +74,7 @@ class LosingDatabase:
 def install(scheduler: Scheduler, databases: Mapping[str, LosingDatabase]) -> Callable[[], None]:
     """Watch each machine's connections to its database; return the function that ends that."""
 
-    def connect(where: Any, *others: Any, **options: Any) -> sqlite3.Connection:
+    def connect(where: Any, *others: Any, **options: Any) -> Any:
         process = scheduler.actor
         database = databases.get(process.machine.name) if isinstance(process, Process) else None
         if not isinstance(process, Process) or database is None or str(where) != str(database.path):
