@@ -38,6 +38,29 @@ def test_only_the_poison_message_becomes_a_dead_letter(half_open, max_tries):
     assert len(done) == 14
 
 
+@pytest.mark.parametrize("other", [("other", "worker"), ("q", "second")], ids=["queue", "name"])
+def test_a_crash_counts_for_each_consumer_of_a_connection(other):
+    rig, former, (queue, name) = Rig(), None, other
+    rig.queue("q", max_tries=1)
+    rig.queue("other", max_tries=1)
+    rig.publish("q")
+    for life in range(50):
+        _, connection = rig.consume("q", name="worker", instance=f"{life}", credit=1)
+        rig.sync()
+        rig.deliveries()
+        rig.consume(queue, name=name, instance=f"{life}", connection=connection)
+        if former:
+            rig.broker.release(former, rig.now, lost=True)
+        former = connection
+        rig.sync()
+        for held in rig.deliveries():
+            if number(held.entry.batch.batch_id) != 1:
+                rig.ack(held)
+        rig.publish(queue)
+        rig.deliveries()  # in work at the crash
+    assert rig.dead() == [(1, 1, "consumer-lost")]
+
+
 @pytest.mark.parametrize(("is_same_receiver", "lost"), [(True, True), (False, False)])
 def test_neither_a_broken_network_nor_a_deploy_counts_as_a_crash(is_same_receiver, lost):
     rig = Rig()

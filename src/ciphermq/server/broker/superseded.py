@@ -29,6 +29,19 @@ class _TakenOver(NamedTuple):
     """Whether it was a single poison-message candidate."""
 
 
+def _added(earlier: list[_TakenOver], new: list[_TakenOver]) -> list[_TakenOver]:
+    """Both lists, without what is settled or in them twice: a connection may last for months, and
+    its loss is one crash."""
+    again: dict[int, Bitmap] = {}
+    for entry, bits, _ in new:
+        again[id(entry)] = again.get(id(entry), 0) | bits
+    return new + [
+        each._replace(bits=left)
+        for each in earlier
+        if (left := each.bits & each.entry.live & ~again.get(id(each.entry), 0))
+    ]
+
+
 class SupersededConsumers:
     """What superseded consumers had unacked, until their connections end."""
 
@@ -36,7 +49,7 @@ class SupersededConsumers:
         self._state = state
         self._dead_letters = dead_letters
         self._taken_over: dict[int, list[_TakenOver]] = {}
-        """By the id of a connection, the deliveries of its last superseded consumer."""
+        """By the id of a connection, the deliveries of its superseded consumers, of any queue."""
 
     def note(self, consumer: Consumer, now: int) -> None:
         """Another receiver supersedes this consumer, whose deliveries are still unacked."""
@@ -55,7 +68,8 @@ class SupersededConsumers:
             else:
                 taken_over.append(_TakenOver(entry, bits, was_isolated))
         if taken_over:
-            self._taken_over[id(consumer.sink.owner)] = taken_over
+            owner = id(consumer.sink.owner)
+            self._taken_over[owner] = _added(self._taken_over.get(owner, []), taken_over)
 
     def ended(self, owner: object, *, lost: bool) -> None:
         """A connection has ended. If it was `lost`, count the crash."""
