@@ -51,7 +51,7 @@ def test_a_backup_is_restored_whole(
     assert status == 0
     assert again == {**done, "directory": str(restored), "warnings": again["warnings"]}
     before, after = contents(deployment.server_dir), contents(restored)
-    assert set(after) == {*before, "data/storage.marker"}
+    assert set(after) == {*before, "data/storage.marker", "data/restored-groups.json"}
     del after["data/storage.marker"]
     for name in ("data/catalog.db", "data/journal/bounds"):  # the same in other bytes
         del before[name], after[name]

@@ -80,6 +80,18 @@ async def test_without_a_revocation_a_restored_group_needs_no_owner(broker, join
     assert grouprecord.parse(stored).record.version == first.version
 
 
+async def test_a_record_from_after_the_first_start_is_not_withheld(
+    deployment, broker, join, restore_after
+):
+    await restore_after()
+    alice = await join("alice")
+    await alice.groups.renew(GROUP)
+    await alice.close()
+    await broker.restart()
+    keys = broker.server.context.keys
+    assert keys.restored.check(GROUP, await keys.get(GROUP), now_ms()) is None
+
+
 async def test_a_damaged_list_keeps_the_broker_from_starting(broker, restore_after):
     await restore_after()
     await broker.stop()

@@ -14,20 +14,50 @@ import msgspec
 
 from ciphermq._common import disk
 from ciphermq._common.decoding import UNDECODABLE
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
 from ciphermq.crypto import group_records
 from ciphermq.errors import StoreError, Unavailable
 from ciphermq.protocol import grouprecord
-from ciphermq.server.catalog.copying import group_versions
+from ciphermq.server.catalog.interface import Catalog
 
 RESTORED_GROUPS: Final = "restored-groups.json"
-"""In the data directory: the version of each group's record at the last restore."""
+"""In the data directory: ``null`` from a restore until the broker's next start, and then the
+version that each group's record had at that start."""
+
+_log = get_logger("server")
 
 
-def note_restore(catalog: Path, directory: Path) -> None:
-    """Write the groups of a restored SQLite catalog into the data `directory`."""
-    if versions := group_versions(catalog):
-        text = msgspec.json.encode(versions) + b"\n"
-        disk.write_file(directory / RESTORED_GROUPS, text, mode=disk.PUBLIC, replace=True)
+def mark_restored(directory: Path) -> None:
+    """Have the next broker with this data `directory` take all its groups for restored ones.
+
+    Only the broker can list them: a catalog in PostgreSQL is restored by other tools.
+    """
+    _write(directory / RESTORED_GROUPS, None)
+
+
+def note_restore(_catalog: Path, directory: Path) -> None:
+    """See `mark_restored`."""
+    mark_restored(directory)
+
+
+def _write(path: Path, versions: dict[str, int] | None) -> None:
+    disk.write_file(path, msgspec.json.encode(versions) + b"\n", mode=disk.PUBLIC, replace=True)
+
+
+def _read(path: Path) -> dict[str, int] | None:
+    try:
+        found: dict[str, int] | None = msgspec.json.decode(
+            path.read_bytes(), type=dict[str, int] | None
+        )
+    except (FileNotFoundError, NotADirectoryError):
+        return {}
+    except (OSError, *UNDECODABLE) as error:
+        raise StoreError(
+            f"{path} can't be read: {error}. Delete it, start the broker, and have the owner "
+            "of each group run `ciphermq groups renew`"
+        ) from error
+    return found
 
 
 class RestoredGroups:
@@ -36,18 +66,18 @@ class RestoredGroups:
     def __init__(self) -> None:
         self._versions: dict[str, int] = {}
 
-    def load(self, directory: Path) -> None:
-        """Read what `note_restore` has written, if anything. Raises `StoreError`."""
+    async def load(self, directory: Path, catalog: Catalog) -> None:
+        """Learn which records were restored, if any. Raises `StoreError` or `CatalogError`."""
         path = directory / RESTORED_GROUPS
-        try:
-            self._versions = msgspec.json.decode(path.read_bytes(), type=dict[str, int])
-        except (FileNotFoundError, NotADirectoryError):
-            return
-        except (OSError, *UNDECODABLE) as error:
-            raise StoreError(
-                f"{path} can't be read: {error}. Delete it, start the broker, and have the owner "
-                "of each group run `ciphermq groups renew`"
-            ) from error
+        if (versions := _read(path)) is None:
+            versions = await catalog.group_versions()
+            try:
+                await in_thread(_write, path, versions)
+            except OSError as error:
+                # A broker with a full disk must start. The mark stays, so the next start withholds
+                # these records and later ones.
+                _log.warning("the list of restored groups can't be written", reason=str(error))
+        self._versions = versions
 
     def check(self, name: str, stored: bytes, revoked_ms: int) -> None:
         """Raise `Unavailable` if a sender whose latest revocation is of `revoked_ms` must wait."""

@@ -299,7 +299,7 @@ class Server:
             storage, embedded = self._settings.storage, self._settings.engine.kind == "embedded"
             journal = journal_id(storage.journal_directory) if embedded else ""
             self.context.lost_names.start(storage.directory, catalog.identity, journal)
-            self.context.keys.restored.load(storage.directory)
+            await self.context.keys.restored.load(storage.directory, catalog)
             await self.context.keys.restore_group_queues()
             where = self.listener.start()
             self._start_zmq()

@@ -38,7 +38,7 @@ from ciphermq.server.catalog.copying import check_catalog, copy_catalog
 from ciphermq.server.crl_cache import add_cached_crls
 from ciphermq.server.journal import OsFiles, tools
 from ciphermq.server.journal.backup import copy as copy_journal
-from ciphermq.server.restored_groups import RESTORED_GROUPS, note_restore
+from ciphermq.server.restored_groups import RESTORED_GROUPS, mark_restored
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.storage.inspection import BrokerStorage, inspect
 from ciphermq.server.storage.marker import INNER, Marker, journal_id, write_marker
@@ -174,9 +174,8 @@ def restore(
             if progress is not None:
                 progress(done, total)
         summary = _check(places.journal, places.catalog, manifest.files)
-        if CATALOG in manifest.files:
-            undo.callback((places.data / RESTORED_GROUPS).unlink, missing_ok=True)
-            note_restore(places.catalog, places.data)
+        undo.callback((places.data / RESTORED_GROUPS).unlink, missing_ok=True)
+        mark_restored(places.data)
         restored = Marker(journal_id(places.journal), manifest.catalog, accepted=True)
         write_marker(places.data / INNER, restored)
         undo.pop_all()

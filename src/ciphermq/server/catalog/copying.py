@@ -46,16 +46,6 @@ def check_catalog(path: Path) -> int:
         raise CatalogError(f"{path}: the catalog can't be read: {error}") from error
 
 
-def group_versions(path: Path) -> dict[str, int]:
-    """Return the version of each group's record; raise `CatalogError` if that fails."""
-    try:
-        with contextlib.closing(_open_read_only(path)) as connection:
-            rows = connection.execute("SELECT client, version FROM keys WHERE client LIKE '%/%'")
-            return {group: int.from_bytes(version, "big") for group, version in rows}
-    except sqlite3.Error as error:
-        raise CatalogError(f"{path}: the catalog can't be read: {error}") from error
-
-
 def find_damage(path: Path) -> str:
     """Read a whole catalog; return what is damaged, or nothing.
 
