@@ -21,7 +21,7 @@ from ciphermq.client.maintenance import Trigger
 from ciphermq.client.receiving.inbox_base import too_old
 from ciphermq.client.renewal_agent import run_once
 from ciphermq.crypto.pki import crl_file, renewing
-from ciphermq.errors import CertificateError, CipherMQError, ClockWrong, KeyRecordRevoked
+from ciphermq.errors import CertificateError, CipherMQError, ClockWrong, KeyRecordRevoked, TlsFailed
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.tls_reload import TlsReloader
 from support.adversary_kit import SECRET
@@ -103,7 +103,7 @@ async def test_of_a_postdated_crl_only_the_revocations_count(
 
 async def test_a_postdated_crl_revokes_the_broker(deployment: Deployment, broker: Broker) -> None:
     deployment.load("alice").install_crl(postdated_crl(deployment, "server"))
-    with pytest.raises(CertificateError, match="revoked"):
+    with pytest.raises(TlsFailed, match="revoked"):
         await connect(broker.url, identity=deployment.load("alice"))
 
 

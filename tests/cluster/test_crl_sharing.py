@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from ciphermq import deployment as real
 from ciphermq._common import limits
 from ciphermq._common.telemetry.message_log import MessageLog
-from ciphermq.crypto.pki import pem
+from ciphermq.crypto.pki import pem, profiles
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import (
     AccessRefused,
@@ -259,6 +259,25 @@ async def test_of_two_crls_with_one_number_the_revocations_of_both_are_shared(
         return {(crl.der, crl.serials) for crl in crls}
 
     await until(lambda: in_use() == {(ca.revocation_list().der, frozenset(serials))})
+
+
+@pytest.mark.parametrize("days", [(1, 2, 3), (0, 1, 1), (-50, -51, 0)], ids=str)
+async def test_the_revocations_of_many_crls_with_one_number_are_all_shared(
+    fleet: Fleet, days: tuple[int, ...]
+) -> None:
+    ca = fleet.deployment.authority
+    servers = [await fleet.add().start() for _ in range(2)]
+    issuer, number = ca._issuer, ca.revocation_list().number + 1
+    for serial, day in enumerate(days, 1):
+        at_ms = now_ms() + day * DAY_MS
+        entry = profiles.revoked_entry(serial, at_ms, x509.ReasonFlags.unspecified)
+        crl = profiles.revocation_list(issuer, number, [entry], at_ms, at_ms + 7 * DAY_MS)
+        der = crl.public_bytes(Encoding.DER)
+        await servers[0].server._tls.adopt([RevocationList(der, [ca.certificate])])
+    servers.append(await fleet.add().start())
+    for each in servers:
+        tls = each.server._tls
+        await until(lambda tls=tls: tls.verifier().revocation_lists[0].serials == {1, 2, 3})
 
 
 async def test_a_server_that_leaves_the_database_keeps_the_newer_crl(fleet: Fleet) -> None:

@@ -23,6 +23,7 @@ plain = st.recursive(
 )
 
 _MEMBERS: dict[Any, st.SearchStrategy[Any]] = {
+    tuple[bytes, ...]: st.lists(st.binary(max_size=32), max_size=3).map(tuple),
     int: st.integers(-(2**63), 2**64 - 1),
     int | None: st.none() | u32,
     bool: st.booleans(),

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import socket
 import ssl
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,11 +18,12 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import crl_file, profiles
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import BadRequest, RevocationListStale
-from ciphermq.server.crl_cache import CRL_CACHE, crl_cache_path
+from ciphermq.server.crl_cache import CRL_CACHE, add_cached_crls, crl_cache_path, postdated_path
 from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.tls_reload import TlsReloader
 from ciphermq.server.tls_state import renewed_path
+from ciphermq.transport.revoked_peers import is_revoked
 from support import odd_certificates as odd
 from support.deployment import Deployment, make_deployment, now_ms
 from support.mounts import project, secret_of
@@ -182,6 +185,83 @@ async def test_a_broker_follows_a_timer_whose_clock_is_seven_minutes_ahead(
     assert numbers == [5, 6, 7]
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("number", [5, 6])
+async def test_a_crl_that_revokes_nothing_new_is_used_when_its_date_comes(
+    made: Deployment, first: RevocationList, number: int, restarts: bool, tmp_path: Path
+) -> None:
+    tls, alice, upcoming = started(made), made.load("alice"), signed(made, number, -7 / 1440, 1)
+    await intake_takes(made, tls, upcoming)
+    alice.install_crl(upcoming.der)
+    if restarts:
+        tls, alice = started(made), made.load("alice")
+    assert tls.verifier().revocation_lists[0].der == first.der
+    backup = tmp_path / "backup.pem"
+    crl_file.write(backup, [first])
+    add_cached_crls(backup, load_server_settings(made.config), made.config)
+    assert not postdated_path(backup).exists()  # earlier releases would refuse the backup
+
+    tls._now_ms = lambda: now_ms() + 3_600_000
+    assert await tls._reload_if_new(requested=False)
+    assert [crl.der for crl in tls.current.in_context] == [upcoming.der]
+    alice.verifier.merge((), tls._now_ms())
+    assert alice.verifier.revocation_lists[0].der == upcoming.der
+
+
+def greets(made: Deployment, context: ssl.SSLContext, how: str) -> bool:
+    """Whether the server gets a byte from a client with this context."""
+    tls, server = load_server_settings(made.config).tls, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server.load_cert_chain(tls.cert_path, tls.key_path)
+    server.num_tickets = 0
+    near, far = socket.socketpair()
+    far.settimeout(30)
+
+    def serve() -> bytes:
+        with far, suppress(OSError), server.wrap_socket(far, server_side=True) as session:
+            return session.recv(1)
+        return b""
+
+    def over_memory() -> None:
+        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        session = context.wrap_bio(incoming, outgoing, server_hostname="localhost")
+        for step in ([session.do_handshake] if "handshake" in how else []) + [
+            lambda: session.write(b"!")
+        ]:
+            while True:
+                try:
+                    step()
+                    break
+                except ssl.SSLWantReadError:
+                    near.sendall(outgoing.read())
+                    incoming.write(near.recv(65536))
+        near.sendall(outgoing.read())
+
+    with ThreadPoolExecutor(1) as thread:
+        served = thread.submit(serve)
+        with near, suppress(ssl.SSLCertVerificationError):
+            if "memory" in how:
+                over_memory()
+            else:
+                with context.wrap_socket(
+                    near, server_hostname="localhost", do_handshake_on_connect="handshake" in how
+                ) as session:
+                    session.sendall(b"!")
+        return served.result() == b"!"
+
+
+@pytest.mark.parametrize("how", ["socket, handshake", "socket", "memory, handshake", "memory"])
+@pytest.mark.parametrize("is_listed", [True, False])
+@pytest.mark.parametrize(("number", "days_old"), [(5, 3), (6, 9), (6, -2)])
+def test_an_identitys_context_refuses_only_the_server_that_a_crl_set_aside_revokes(
+    made: Deployment, first: RevocationList, number: int, days_old: int, is_listed: bool, how: str
+) -> None:
+    path = load_server_settings(made.config).tls.cert_path
+    serial = x509.load_pem_x509_certificate(path.read_bytes()).serial_number
+    alice = made.load("alice")
+    alice.install_crl(signed(made, number, days_old, serial if is_listed else 2).der)
+    assert greets(made, alice.ssl_context(), how) != is_listed
+
+
 @pytest.fixture
 def zmq_server(made: Deployment, first: RevocationList) -> ssl.SSLContext:
     from ciphermq.zmq import server_context
@@ -211,5 +291,5 @@ def test_a_zeromq_context_refuses_by_a_crl_that_openssl_passes_over(
     eve = certificate_of(made, "eve")
     crl_file.write(made.server_dir / files.CRL, [signed(made, number, days_old, eve.serial_number)])
     zmq_server.look()
-    assert zmq_server.is_revoked(odd.der(eve))
-    assert not zmq_server.is_revoked(odd.der(certificate_of(made, "alice")))
+    assert is_revoked(odd.der(eve), zmq_server.crls())
+    assert not is_revoked(odd.der(certificate_of(made, "alice")), zmq_server.crls())

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 from ciphermq._common import disk, limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.connecting import connect
+from ciphermq.client.connection import broker_crls
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore.armour import armour, strip_armour
 from ciphermq.crypto.pki import pem
@@ -164,9 +165,9 @@ class BrokerRecords:
     def revocation_lists(self) -> Sequence[bytes]:
         """See `RecordSource`. This also keeps the identity's own record registered."""
 
-        async def ask(client: Client) -> tuple[bytes]:
+        async def ask(client: Client) -> list[bytes]:
             await client.register_key()
-            return (await client.ask(frames.CrlGet),)
+            return await broker_crls.fetch_all(client.ask)
 
         return self._connected(ask)
 

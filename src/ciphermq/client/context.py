@@ -227,13 +227,10 @@ class ClientContext:
         """Read for each connection: a renewed certificate or a newer CRL applies at once."""
         self.refresh()
         self.presented = self.identity.certificate
-        is_joined = any(crl.set_aside for crl in self.identity.verifier.revocation_lists)
-        if is_joined and not expired_crl.needs_another(self.identity, now_ms()):
-            return expired_crl.context_without_crl(self.identity)  # see `_check_broker`
         return self.identity.ssl_context()
 
     def _check_broker(self, connection: BrokerConnection) -> None:
-        """Raise `CertificateError` for a revoked broker: TLS knows no CRL that is set aside."""
+        """Raise `CertificateError` for a broker that a CRL from during the handshake revokes."""
         if connection.transport is not None:
             certificate = names.load(connection.transport.peer_certificate)
             self.identity.verifier.check_not_revoked(certificate)

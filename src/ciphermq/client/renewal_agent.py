@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client.connection import broker_crls
 from ciphermq.client.connection.short_connection import ShortConnection, short_connection
 from ciphermq.crypto.pki import forgotten, keyfile, renewing
 from ciphermq.crypto.pki.authority import CERTIFICATE, Authority
@@ -178,9 +179,11 @@ async def _serve(authority: Authority, connection: ShortConnection, run: Renewal
 async def _catch_up(authority: Authority, connection: ShortConnection, run: RenewalRun) -> None:
     """Take over the revocations that a CA from a backup has forgotten. Each run raises its CRL's
     number, so the timer would otherwise undo them everywhere within hours."""
-    der = await connection.request(frames.CrlGet)
-    if not isinstance(der, bytes):
-        raise MalformedFrame("the broker's answer is no CRL")
+    for der in await broker_crls.fetch_all(connection.request):
+        _take_over(authority, der, run)
+
+
+def _take_over(authority: Authority, der: bytes, run: RenewalRun) -> None:
     try:
         found = RevocationList(der, [authority.certificate])
     except RevocationListStale:

@@ -5,8 +5,8 @@ one. It overwrites an older one, and anything that is not a CRL of that CA. So t
 carries CRLs and decides nothing: a row that was damaged, deleted or restored from a backup is
 repaired at the next comparison.
 
-A CRL that is set aside, mostly for a date in the future, has a second row, so that it doesn't
-displace the valid one.
+Each other CRL that `crl_merge` keeps has a further row, so that it doesn't displace the valid one.
+Older servers read only the first of those, which therefore holds the newest.
 """
 
 from __future__ import annotations
@@ -31,6 +31,8 @@ SHARED_CRL_POLL: Final = 1.0  # limit
 """How often a broker compares its CRLs with those in PostgreSQL. That costs one
 statement, which returns no row while nothing changes."""
 
+_FURTHER_ROWS: Final = 8
+"""For each CA. A CRL needs one only while it revokes something that no newer one does."""
 
 _log = get_logger("server")
 
@@ -38,8 +40,9 @@ _log = get_logger("server")
 class _CheckedRow(NamedTuple):
     """A CA's row when it was last read."""
 
-    digest: bytes
-    crl: RevocationList | None
+    key: bytes
+    digest: bytes = b""
+    crl: RevocationList | None = None
     """None if the row holds no CRL of this CA."""
 
 
@@ -58,8 +61,8 @@ class SharedCrls:
         self._tls = tls
         self._now_ms = now_ms
         self._changed = changed
-        self._rows: dict[x509.Certificate, _CheckedRow] = {}
-        self._set_aside: dict[x509.Certificate, _CheckedRow] = {}
+        self._rows: dict[x509.Certificate, list[_CheckedRow]] = {}
+        """For each CA, the row of the CRL in use, and then the further rows."""
         self._failing = False
 
     async def watch(self) -> None:
@@ -75,7 +78,7 @@ class SharedCrls:
         try:
             await self._tls.cache_crls()  # also while the database is down
             await self._read()
-            rows = [*self._rows.values(), *self._set_aside.values()]
+            rows = [row for each in self._rows.values() for row in each]
             if await self._tls.adopt(row.crl for row in rows if row.crl):
                 await self._changed()
             await self._write()
@@ -93,30 +96,58 @@ class SharedCrls:
             self._failing = False
 
     async def _read(self) -> None:
-        cas = self._tls.verifier().authorities
-        rows = {each: self._rows.get(each, _CheckedRow(b"", None)) for each in cas}
-        aside = {each: self._set_aside.get(each, _CheckedRow(b"", None)) for each in cas}
-        places = [(_row_key(ca), rows, ca) for ca in cas]
-        places += [(_set_aside_key(ca), aside, ca) for ca in cas]
-        found = await self._table.changed({key: known[ca].digest for key, known, ca in places})
-        for key, known, ca in places:
-            if (stored := found.get(key)) is not None:
-                crl = await in_thread(_verified, stored.der, [ca]) if stored.der else None
-                known[ca] = _CheckedRow(stored.digest, crl)
-        self._rows, self._set_aside = rows, aside
-
-    async def _write_set_aside(self, crl: RevocationList) -> None:
-        row = self._set_aside.get(crl.issuer)
-        if row is not None and (row.crl is None or row.crl.number < crl.number):
-            await self._table.replace(_set_aside_key(crl.issuer), row.digest, crl.der)
+        rows = {
+            ca: self._rows.get(ca) or [_CheckedRow(key) for key in _row_keys(ca)]
+            for ca in self._tls.verifier().authorities
+        }
+        found = await self._table.changed(
+            {row.key: row.digest for own in rows.values() for row in own}
+        )
+        for ca, own in rows.items():
+            for place, row in enumerate(own):
+                if (stored := found.get(row.key)) is not None:
+                    crl = await in_thread(_verified, stored.der, [ca]) if stored.der else None
+                    own[place] = _CheckedRow(row.key, stored.digest, crl)
+        self._rows = rows
 
     async def _write(self) -> None:
+        unshared = 0
         for own in self._tls.verifier().revocation_lists:
-            if own.set_aside:
-                await self._write_set_aside(own.set_aside[0])
-            row = self._rows.get(own.issuer)
-            if row is not None and self._current(own) and self._replaces(own, row.crl):
-                await self._table.replace(_row_key(own.issuer), row.digest, own.der)
+            if own.issuer not in self._rows:
+                continue
+            first, *further = self._rows[own.issuer]
+            replaces = self._current(own) and self._replaces(own, first.crl)
+            in_first = own.parts[0] if replaces else first.crl
+            # The further rows first: one of them may be for the CRL that is about to be replaced.
+            unshared += await self._write_further(further, own.parts, in_first)
+            if replaces:
+                await self._table.replace(first.key, first.digest, own.der)
+        if unshared:
+            raise CatalogError(f"no row is free for {unshared} of the CRLs that are set aside")
+
+    async def _write_further(
+        self,
+        rows: Sequence[_CheckedRow],
+        parts: Sequence[RevocationList],
+        in_first: RevocationList | None,
+    ) -> int:
+        """Store those of `parts` that add to the first row; return how many have found no row."""
+        kept = crl_merge.without_redundant([*parts, in_first] if in_first else parts)
+        wanted = {crl.der: crl for crl in kept if in_first is None or crl.der != in_first.der}
+        if not wanted:
+            return 0
+        for_newest, *others = rows
+        candidates = [*filter(None, [for_newest.crl]), *wanted.values()]
+        newest = crl_merge.without_redundant(candidates)[0]
+        stored = {newest.der, *(row.crl.der for row in others if row.crl)}
+        missing = [der for der in wanted if der not in stored]
+        in_use = {crl.der for crl in parts}
+        free = [row for row in others if row.crl is None or row.crl.der not in in_use]
+        for row, der in zip(free, missing, strict=False):
+            await self._table.replace(row.key, row.digest, der)
+        if for_newest.crl is None or for_newest.crl.der != newest.der:
+            await self._table.replace(for_newest.key, for_newest.digest, newest.der)
+        return max(0, len(missing) - len(free))
 
     def _replaces(self, own: RevocationList, there: RevocationList | None) -> bool:
         """Whether the CRL in use belongs into a row that holds `there`."""
@@ -135,14 +166,13 @@ class SharedCrls:
         return True
 
 
-def _row_key(ca: x509.Certificate) -> bytes:
-    """Identify a CA by name and key, which stay when its certificate is issued again."""
+def _row_keys(ca: x509.Certificate) -> list[bytes]:
+    """Identify a CA's rows by its name and key, which stay when its certificate is issued again."""
     key = ca.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    return sha256(ca.subject.public_bytes() + key).digest()
-
-
-def _set_aside_key(ca: x509.Certificate) -> bytes:
-    return sha256(b"postdated" + _row_key(ca)).digest()
+    keys = [sha256(ca.subject.public_bytes() + key).digest()]
+    for _ in range(_FURTHER_ROWS):
+        keys.append(sha256(b"postdated" + keys[-1]).digest())
+    return keys
 
 
 def _verified(der: bytes, cas: Sequence[x509.Certificate]) -> RevocationList | None:

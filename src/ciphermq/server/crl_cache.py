@@ -13,7 +13,7 @@ from typing import Final
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
-from ciphermq.crypto.pki import crl_file, pem
+from ciphermq.crypto.pki import crl_file, crl_merge, pem
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import IdentityError
@@ -95,7 +95,7 @@ def postdated_path(cache: Path) -> Path:
 def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> None:
     """Replace the CRLs in the file `target` with the broker's cached ones, where those are newer.
 
-    CRLs that are set aside go into `postdated_path(target)`.
+    CRLs that are set aside and revoke more go into `postdated_path(target)`.
     Raises `IdentityError` or `OSError`.
     """
     if (cache := crl_cache_path(settings, config, shared=False)) is None:
@@ -106,4 +106,10 @@ def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> Non
     use_cached_crls(verifier, cache, copy_paths(settings, config))
     if verifier.revocation_lists is not before:
         crl_file.write(target, verifier.revocation_lists)
-    write_set_aside(target, (), verifier.revocation_lists)
+    # Earlier releases refuse a backup with this file, so it is there only if it must be.
+    if aside := [
+        each
+        for crl in verifier.revocation_lists
+        for each in crl_merge.revoking_more(crl.parts[0], crl.set_aside)
+    ]:
+        crl_file.write(postdated_path(target), aside)

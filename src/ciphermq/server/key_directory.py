@@ -13,8 +13,9 @@ could not look.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
+from hashlib import sha256
 from typing import Final, NamedTuple
 
 from ciphermq._common import limits
@@ -102,12 +103,16 @@ class KeyDirectory:
         """The newest CRL's number."""
         return self._verifier().crl_number
 
-    def crl(self) -> bytes:
-        """Return the newest CRL (DER); raise `NotFound` if there is none."""
-        newest = max(self._verifier().revocation_lists, key=lambda crl: crl.number, default=None)
-        if newest is None:
+    def crl(self, known: Collection[bytes] = ()) -> bytes:
+        """Return the newest CRL in use (DER); raise `NotFound` if there is none.
+
+        If its SHA-256 is `known`, return another that is in use or set aside, while any is left.
+        """
+        in_use = sorted(self._verifier().revocation_lists, key=lambda crl: -crl.number)
+        if not in_use:
             raise NotFound("this broker has no CRL")
-        return newest.der
+        ders = (der for crl in in_use for der in crl.ders)
+        return next((der for der in ders if sha256(der).digest() not in known), in_use[0].der)
 
     async def put(self, client: str, record: bytes, now_ms: int) -> None:
         """Verify and store `client`'s own record, and create its inbox.

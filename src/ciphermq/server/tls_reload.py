@@ -25,7 +25,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from ciphermq._common import limits
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
 from ciphermq._common.clock import SteadyClock
 from ciphermq._common.telemetry import Counters, get_logger
@@ -89,9 +88,6 @@ class TlsReloader(Reloader):
         self._cache = cache
         self._copies = copies
         self._on_disk: tuple[RevocationList, ...] = ()
-        self._upcoming: list[RevocationList] = []
-        """Adopted CRLs whose date is minutes away. Each run of a CA's timer brings such a CRL
-        while the CA's clock is a little too far ahead, and the next run finds it valid."""
         self._cache_failure: str | None = None
         self._changing = asyncio.Lock()
         if cache is not None:
@@ -134,7 +130,7 @@ class TlsReloader(Reloader):
     async def adopt(
         self, crls: Iterable[RevocationList], *, client: str = "", store: Path | None = None
     ) -> bool:
-        """Merge `crls` with the ones in use; return whether anything has changed.
+        """Merge `crls` with the ones in use; return whether those or the revocations have changed.
 
         `client`: who sent them; empty: another server. `store`: the file that caches them, if there
         is none yet.
@@ -142,21 +138,21 @@ class TlsReloader(Reloader):
         async with self._changing:
             verifier = self.current.verifier
             of_files = verifier.copy() if self._of_files is verifier else self._of_files
-            now_ms, crls = self._now_ms(), [*self._upcoming, *crls]
-            self._upcoming = crl_merge.without_redundant(
-                crl for crl in crls if 0 < crl.this_update_ms - now_ms <= limits.CLOCK_SKEW * 1000
-            )
-            if not verifier.merge(crls, now_ms):
+            before = _in_effect(verifier)
+            if not verifier.merge(crls, self._now_ms()):
                 return False
             self._of_files, self._cache = of_files, self._cache or store
-        number = verifier.crl_number
+        if changed := _in_effect(verifier) != before:
+            self._log_adopted(verifier.crl_number, client)
+        await self.cache_crls()
+        return changed
+
+    def _log_adopted(self, number: int, client: str) -> None:
         if client:
             self._audit.note("new revocation list", revocation_list=number, by=client)
         else:
             _log.info("a newer CRL of another server is in use", number=number)
             self._audit.note("new revocation list", revocation_list=number)
-        await self.cache_crls()
-        return True
 
     async def cache_crls(self) -> None:
         """Put the CRLs in use on the disk and into the context, unless they are there."""
@@ -247,7 +243,9 @@ class TlsReloader(Reloader):
         """Merge the file's CRLs of the present CAs; return whether anything has changed."""
         verifier = self.current.verifier
         found = await asyncio.to_thread(self._crls_in_file, verifier)
-        changed = verifier.merge(found, self._now_ms())
+        before = _in_effect(verifier)
+        verifier.merge(found, self._now_ms())
+        changed = _in_effect(verifier) != before
         await asyncio.to_thread(self._keep_for_restart, verifier, found)
         if changed:
             number = verifier.crl_number
@@ -314,6 +312,11 @@ class TlsReloader(Reloader):
         paths = (files.cert_path, files.key_path, files.ca_cert_path, files.crl_path)
         in_use = certificate_in_use(files, self._renewed)  # changes with the clock too
         return tuple(stamp(path) for path in (*paths, self._renewed, in_use))
+
+
+def _in_effect(verifier: ChainVerifier) -> list[tuple[bytes, frozenset[int]]]:
+    """Return what decides about a client now. A CRL that only waits for its date doesn't."""
+    return [(crl.der, crl.serials) for crl in verifier.revocation_lists]
 
 
 def _waiting(crls: Iterable[RevocationList], verifier: ChainVerifier) -> list[RevocationList]:

@@ -14,39 +14,22 @@ import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from cryptography import x509
 
 from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
-from ciphermq.crypto.pki import crl_merge, names, pem
+from ciphermq.crypto.pki import crl_merge, pem
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import CipherMQError, RevocationListStale
-
-_REVOKED: Final = 23
-"""OpenSSL's X509_V_ERR_CERT_REVOKED."""
+from ciphermq.transport import revoked_peers
 
 _log = get_logger("zmq")
 
 
-class _CheckedSession(ssl.SSLObject):
-    """Also refuses a peer on a CRL that OpenSSL passes over: it chooses one CRL, by its dates."""
-
-    def do_handshake(self) -> None:
-        super().do_handshake()
-        context, peer = self.context, self.getpeercert(True)
-        if peer and isinstance(context, CrlReloadingContext) and context.is_revoked(peer):
-            error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, "certificate revoked")
-            error.library, error.reason = "SSL", "CERTIFICATE_VERIFY_FAILED"
-            error.verify_code, error.verify_message = _REVOKED, "certificate revoked"
-            raise error
-
-
 class CrlReloadingContext(ssl.SSLContext):
     """A context whose CRLs are in a file that may be replaced. See `follow_crls`."""
-
-    sslobject_class = _CheckedSession
 
     _path: Path
     _aside_path: Path | None
@@ -68,6 +51,7 @@ class CrlReloadingContext(ssl.SSLContext):
         self._crls, self._loaded = (), set()
         self._next_warning = time.monotonic() + limits.DAY
         self.look()
+        revoked_peers.refuse_revoked(self, CrlReloadingContext.crls)
 
     def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
         """See `ssl.SSLContext.wrap_bio`. A session begins, so this checks the CRLs first."""
@@ -98,18 +82,9 @@ class CrlReloadingContext(ssl.SSLContext):
             self._next_warning = now + limits.DAY
             self._warn()
 
-    def is_revoked(self, peer: bytes) -> bool:
-        """Whether a CRL whose revocations count lists this peer."""
-        if not (crls := [crl for crl in self._crls if crl.serials]):
-            return False
-        try:
-            certificate = names.load(peer)
-        except CipherMQError:
-            return True
-        return any(
-            certificate.serial_number in crl.serials and names.issued_by(certificate, crl.issuer)
-            for crl in crls
-        )
+    def crls(self) -> tuple[RevocationList, ...]:
+        """Return the CRLs in use, joined with those that are set aside."""
+        return self._crls
 
     def _read(self, path: Path) -> list[RevocationList]:
         """Return the file's CRLs, which are parsed only when it has changed."""

@@ -7,15 +7,17 @@ identity's CAs has signed it, and it is newer than all that the identity has see
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from typing import Final
 
 from ciphermq._common.clock import from_source
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
+from ciphermq.client.connection import broker_crls
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.identity.identity import Identity
+from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import (
     CipherMQError,
     IdentityError,
@@ -55,19 +57,28 @@ class CrlUpdates:
     # --- with the broker ----------------------------------------------------------------------
 
     async def fetch(self, connection: BrokerConnection | None = None) -> bool:
-        """Install the broker's CRL if it is newer, and return whether it was."""
+        """Merge the broker's CRLs with this client's, and return whether any was new."""
         connection = connection or await self._connected()
         try:
-            der = await connection.request(frames.CrlGet)
+            ders = await broker_crls.fetch_all(connection.request)
         except NotFound:
             if self._identity.verifier.dedicated:
                 return False
             raise
+        is_new = False
+        for der in ders:
+            is_new |= await self._install(der, is_newest=der is ders[0])
+        await self._hand_over_same_numbers(connection, ders)
+        return is_new
+
+    async def _install(self, der: bytes, *, is_newest: bool) -> bool:
         before = self._identity.verifier.revocation_lists
         try:
             return await self._update(partial(self._identity.install_crl, der))
         except ReceiverFault as error:
-            _log.warning("the broker's CRL was not accepted", error=str(error))
+            # The others may be of CAs that only the broker trusts.
+            log = _log.warning if is_newest else _log.debug
+            log("the broker's CRL was not accepted", error=str(error))
             return False
         except (IdentityError, StoreError, OSError) as error:
             # A full disk must not stop a client: it uses the CRL all the same.
@@ -101,19 +112,32 @@ class CrlUpdates:
     async def hand_over(self, connection: BrokerConnection) -> None:
         """Give the broker each CRL that is newer than its HELLO said, as after a restore."""
         offered = connection.hello.takes_crls
-        in_use = self._identity.verifier.revocation_lists
-        for crl in [part for each in in_use for part in each.parts]:
-            if crl.number <= offered.get(crl.issuer_id, crl.number):
-                continue
-            try:
-                if await connection.request(frames.CrlPut, crl=crl.der):
-                    _log.info("the broker took this client's newer CRL", number=crl.number)
-            except Refused as error:
-                _log.warning(
-                    "the broker has an older CRL than this client, and refused the newer one",
-                    number=crl.number,
-                    reason=str(error),
-                )
+        for crl in self._parts():
+            if crl.number > offered.get(crl.issuer_id, crl.number):
+                await self._put(connection, crl)
+
+    async def _hand_over_same_numbers(
+        self, connection: BrokerConnection, theirs: Collection[bytes]
+    ) -> None:
+        """A restored CA issues a number twice, and HELLO doesn't show which CRL the broker has."""
+        offered = connection.hello.takes_crls
+        for crl in self._parts():
+            if crl.number == offered.get(crl.issuer_id) and crl.der not in theirs:
+                await self._put(connection, crl)
+
+    def _parts(self) -> list[RevocationList]:
+        return [part for each in self._identity.verifier.revocation_lists for part in each.parts]
+
+    async def _put(self, connection: BrokerConnection, crl: RevocationList) -> None:
+        try:
+            if await connection.request(frames.CrlPut, crl=crl.der):
+                _log.info("the broker took this client's newer CRL", number=crl.number)
+        except Refused as error:
+            _log.warning(
+                "the broker has an older CRL than this client, and refused the newer one",
+                number=crl.number,
+                reason=str(error),
+            )
 
     # --- from senders -------------------------------------------------------------------------
 

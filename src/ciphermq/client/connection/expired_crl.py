@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from contextlib import suppress
 
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
+from ciphermq.client.connection import broker_crls
 from ciphermq.client.connection.short_connection import ShortConnection, short_connection
 from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import CipherMQError, IdentityError, ReceiverFault, StoreError
-from ciphermq.protocol.cmq2.frames import CrlGet
 from ciphermq.transport.options import LinkOptions
 
 _log = get_logger("client")
@@ -61,10 +62,17 @@ async def replace(
 
 
 async def install(identity: Identity, connection: ShortConnection) -> bool:
-    """Use the broker's CRL, and return whether it was new. Raises `ReceiverFault` for a bad one."""
-    der = await connection.request(CrlGet)
-    if not isinstance(der, bytes):
-        raise ReceiverFault("the broker's answer is no CRL")
+    """Use the broker's CRLs, and return whether any was new. Raises `ReceiverFault` if the one
+    that it uses is bad."""
+    newest, *others = await broker_crls.fetch_all(connection.request)
+    is_new = await _install(identity, newest)
+    for der in others:
+        with suppress(ReceiverFault):  # of a CA that only the broker trusts
+            is_new |= await _install(identity, der)
+    return is_new
+
+
+async def _install(identity: Identity, der: bytes) -> bool:
     before = identity.verifier.revocation_lists
     try:
         return await in_thread(identity.install_crl, der)

@@ -438,8 +438,7 @@ def _store(
     stored = files.crls_of(path, crl.issuer)
     known = [each for each in (*stored, *crl.parts) if each.number >= lowest]
     (merged,) = crl_merge.merge((each for each in used if each.number >= lowest), known, now_ms)
-    # A later CRL that revokes nothing more is kept for its date.
-    _set_aside(path, [*merged.set_aside, *(each for each in known if each.number > merged.number)])
+    _set_aside(path, merged.set_aside)
     if merged.der != crl.der and any(merged.der == each.der for each in stored):
         return False
     # In this order: with the number alone, every later start would refuse the CRL on disk as

@@ -47,7 +47,7 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol import ids
 from ciphermq.protocol.suites import Suite
-from ciphermq.transport import tls
+from ciphermq.transport import revoked_peers, tls
 
 if TYPE_CHECKING:
     from ciphermq.client.identity.scheduled_keys import ScheduledKeys
@@ -393,12 +393,10 @@ class Identity:
         def make() -> ssl.SSLContext:
             # With a full disk, the stored CRL expires while a newer one is in use.
             crls = self.verifier.revocation_lists
-            differs = self._outdated or any(crl.set_aside for crl in crls)
-            # OpenSSL can't join two CRLs. With a later one that is not valid it refuses every
-            # server, and without it would accept a revoked one.
-            unstored = [crl.latest.der for crl in crls] if differs else None
+            is_joined = any(crl.set_aside for crl in crls)
+            unstored = [crl.der for crl in crls] if self._outdated or is_joined else None
             with self.directory.crl_file(unstored) as revocations:
-                return tls.client_context(
+                context = tls.client_context(
                     certificate=self.directory.certificate_file(certificate),
                     key=self.path / key,
                     authority=self.path / files.CA_CERTIFICATES,
@@ -407,6 +405,9 @@ class Identity:
                     protocols=offered,
                     tls_1_2=tls_1_2,
                 )
+            if is_joined:
+                revoked_peers.refuse_revoked(context, lambda _: crls)
+            return context
 
         return self.directory.between_swaps(make)
 

@@ -53,9 +53,9 @@ def update(directory: Path, authority: CaDirectory, *, doubts_clock: bool = Fals
         stored = files.read_crls(directory) if found else ()
         before = files.crls_of(directory, authority.certificate)
         # A mount gets one CRL, so the CA's must be all that a client would use.
-        is_new = (
-            found and crl.der not in stored and crl_merge.merge([crl], before, now_ms()) == (crl,)
-        )
+        (merged,) = crl_merge.merge([crl], before, now_ms())
+        is_whole = (merged.der, merged.serials) == (crl.der, crl.serials)
+        is_new = found and crl.der not in stored and is_whole
         if is_new and not (doubts_clock and any(crl.serials <= each.serials for each in before)):
             files.write_crls(directory, crl)
             written.append(directory / files.CRL)

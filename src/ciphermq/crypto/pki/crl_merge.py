@@ -11,6 +11,8 @@ them, calls `merge`, and stores the result. For each CA:
    backup can issue one number twice.
 4. A CRL that is not used, but whose number is at least that of the one in use, is set aside: its
    revocations count too. So only a CRL with a higher number can end a revocation.
+5. The newest postdated CRL is set aside even if it revokes nothing more, so that it is used when
+   its date has come. Nobody may send it again before the one in use expires.
 """
 
 from __future__ import annotations
@@ -44,6 +46,9 @@ def _merge_one(crls: Sequence[RevocationList], lowest: int, now_ms: int) -> Revo
         key=lambda crl: (not crl.is_postdated(now_ms), not crl.has_expired(now_ms), _recency(crl)),
     )
     aside = revoking_more(best, known)
+    upcoming = max((best, *(crl for crl in known if crl.is_postdated(now_ms))), key=_recency)
+    if all(upcoming.der != each.der for each in (best, *aside)):
+        aside = sorted([upcoming, *aside], key=_recency, reverse=True)
     ders = [each.der for each in (best, *aside)]
     return next((crl for crl in crls if crl.ders == ders), None) or best.joined(aside)
 

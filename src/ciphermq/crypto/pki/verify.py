@@ -151,9 +151,10 @@ class ChainVerifier:
                 and certificate.issuer == issuer.subject
                 and names.issued_by(certificate, issuer)
             ):
+                number = max(part.number for part in crl.parts if serial in part.serials)
                 raise CertificateError(
                     f"the certificate (serial {names.format_serial(serial)}) has been revoked, "
-                    f"says CRL {crl.latest.number}"
+                    f"says CRL {number}"
                 )
 
     def check_issued_here(self, certificate: x509.Certificate) -> None:

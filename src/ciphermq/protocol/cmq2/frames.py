@@ -519,6 +519,9 @@ class CrlGet(Packed, frozen=True):
 
     TYPE: ClassVar = FrameType.CRL_GET
     request: int
+    known: tuple[bytes, ...] = ()
+    """The SHA-256 of each CRL that earlier answers had. The answer is then another CRL that the
+    broker uses or has set aside, if there is one. Older brokers ignore this."""
 
 
 class CrlPut(Packed, frozen=True):

@@ -53,9 +53,9 @@ async def key_get(context: ServerContext, client: str, frame: KeyGet) -> bytes:
 
 
 async def crl_get(context: ServerContext, client: str, frame: CrlGet) -> bytes:
-    """Return the newest CRL."""
+    """Return the newest CRL, or another that the client lacks."""
     context.access.require(client, Action.READ, REVOCATION_LIST)
-    return context.keys.crl()
+    return context.keys.crl(frame.known)
 
 
 async def crl_put(context: ServerContext, client: str, frame: CrlPut) -> bool:
