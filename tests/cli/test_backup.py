@@ -55,7 +55,7 @@ def test_a_backup_is_restored_whole(
     del after["data/storage.marker"]
     for name in ("data/catalog.db", "data/journal/bounds"):  # the same in other bytes
         del before[name], after[name]
-    assert after == before
+    assert after == before | {"data/restored-groups.json": b"null\n"}
 
     async def keys() -> list[bytes | None]:
         catalog = SqliteCatalog(
