@@ -172,6 +172,13 @@ def python(words):
     return done.stdout
 
 
+def test_the_guides_test_leaves_no_persistent_connection(project, database):
+    with Path("billing/settings.py").open("a") as settings:
+        settings.write("\nDATABASES['default'] |= {'OPTIONS': {}, 'CONN_MAX_AGE': 600}")
+    words = "pytest -p pytest_django.plugin -p ciphermq.testing.pytest -k an_order"
+    assert "being accessed" not in python(words)
+
+
 def test_pytest_django_tests_a_service(project, database):
     assert "9 passed" in python("pytest -p pytest_django.plugin -p ciphermq.testing.pytest")
     left = "SELECT datname FROM pg_database WHERE starts_with(datname, %s)"

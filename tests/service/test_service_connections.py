@@ -275,3 +275,45 @@ def test_a_send_without_its_db_first_says_how_to_write_it(where):
         for arguments in ([Order(1)], [Order(1), db]):
             with pytest.raises(UsageError, match=r"send\(db, payload"):
                 service.send(*arguments, to="shop")
+
+
+@pytest.mark.parametrize("name", ["sqlite", "url", "session psycopg2", "django"])
+async def test_a_timeout_cancels_the_handlers_statement(name, database, file, broker, shop, caplog):
+    stack, calls = Stack(name), []
+    service = Service("billing", database="unused.db", identity=broker.identity("billing"))
+    counting = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x FROM n) SELECT count(*) FROM n"
+
+    async def slow_at_first(payload, db, message):
+        calls.append(payload)
+        if len(calls) == 1:
+            await stack.execute(db, counting if name == "sqlite" else "SELECT pg_sleep(600)")
+
+    service.handler(senders="shop", timeout=2)(stack.handler(slow_at_first))
+    async with AsyncExitStack() as exits:
+        place_of = await stack.database(file if name == "sqlite" else database, exits)
+        await exits.enter_async_context(service.lifespan(database=place_of))
+        (sent,) = await asyncio.to_thread(place, shop, 1)
+        await asyncio.to_thread(broker.wait_until_idle, service, allow_errors=True)
+    assert shop.state(sent).status == "done"
+    assert "slow_at_first (test_service_connections.py" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["pool psycopg async", "session asyncpg async"])
+async def test_tasks_that_outlive_a_failed_call_get_no_other_messages_connection(
+    name, database, broker, shop
+):
+    stack, connections = Stack(name), []
+    service = Service("billing", database="unused.db", identity=broker.identity("billing"))
+
+    async def handle(payload, db, message):
+        connections.append(await stack.raw(db))
+        assert len(connections) > 1
+
+    service.handler(senders="shop")(stack.handler(handle))
+    async with AsyncExitStack() as exits:
+        pool = await stack.database(database, exits)
+        await exits.enter_async_context(service.lifespan(database=pool))
+        await asyncio.to_thread(place, shop, 1)
+        await asyncio.to_thread(broker.wait_until_idle, service, allow_errors=True)
+        closed = [it.is_closed() if "asyncpg" in name else it.closed for it in connections]
+        assert closed == [True, False]

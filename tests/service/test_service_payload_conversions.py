@@ -212,3 +212,19 @@ def test_unions_without_a_tag_read_a_payload_a_limited_number_of_times():
     assert read(Node, nested(60, 100_000))
     with pytest.raises(ValueError, match="without a tag are nested too deeply"):
         read(Node, nested(70, 100_000))
+
+
+def test_a_subclass_of_str_is_text_and_another_class_is_named():
+    class Safe(str):
+        __slots__ = ()
+
+        def __str__(self):
+            return self
+
+    @dataclass
+    class Mail:
+        body: str
+
+    assert encode(Mail(Safe("<b>")))[0] == b'{"body":"<b>"}'
+    with pytest.raises(UsageError, match="it has a range"):
+        encode({"rows": range(3)})

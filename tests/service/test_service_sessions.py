@@ -201,3 +201,13 @@ def test_a_listener_that_hides_the_services_schema_is_refused(sessions, service,
 
     with pytest.raises(UsageError, match="search_path"):
         broker.run(service, database=sessions)
+
+
+@pytest.mark.parametrize("end", ["commit", "rollback", "close"])
+def test_a_send_that_the_applications_session_drops_is_warned_of(end, sessions, service, caplog):
+    place(service, 1)
+    with sessions() as db:
+        service.send(db, "invoice", to="shop")
+        db.begin_nested().commit()
+        getattr(db, end)()
+    assert caplog.text.count("nothing is sent") == (end == "close")

@@ -134,21 +134,27 @@ class ApplicationPool:
     def lease(self) -> Iterator[Lease]:
         """Borrow a blocking connection."""
         with self._connect() as connection:
+            lease = self._lease(connection)
             try:
-                yield self._lease(connection)
-            except Exception as error:
-                _close_if_read_only(connection, error)
+                yield lease
+            except BaseException as error:
+                if lease.is_spoilt or failures.is_read_only(error):
+                    with suppress(Exception):  # it may be closed already
+                        _discard(connection)
                 raise
 
     @asynccontextmanager
     async def lease_async(self) -> AsyncIterator[Lease]:
         """Borrow an asynchronous connection."""
         async with self._connect() as connection:
+            lease = self._lease(connection)
             try:
-                yield self._lease(connection)
-            except Exception as error:
-                if (closing := _close_if_read_only(connection, error)) is not None:
-                    await closing
+                yield lease
+            except BaseException as error:
+                if lease.is_spoilt or failures.is_read_only(error):
+                    with suppress(Exception):
+                        if (closing := _discard(connection)) is not None:
+                            await closing
                 raise
 
     def _lease(self, connection: object) -> Lease:
@@ -170,15 +176,12 @@ class ApplicationPool:
                 yield
 
 
-def _close_if_read_only(connection: Any, error: Exception) -> Any:
-    """Make the pool replace a connection to a former primary. Returns what is to be awaited."""
-    if failures.is_read_only(error):
-        if getattr(connection, "vendor", None) and connection.connection is not None:
-            connection.connection.close()  # Django's own `close` would return it to its pool
-        for name in ("invalidate", "terminate", "close"):  # SQLAlchemy, asyncpg, the others
-            with suppress(AttributeError):
-                return getattr(connection, name)()
-    return None
+def _discard(connection: Any) -> Any:
+    """Make the pool replace a connection. Returns what is to be awaited."""
+    if getattr(connection, "vendor", None) and connection.connection is not None:
+        connection.connection.close()  # Django's own `close` would return it to its pool
+    names = ("invalidate", "terminate", "close")  # SQLAlchemy, asyncpg, the others
+    return next(getattr(connection, name) for name in names if hasattr(connection, name))()
 
 
 class DjangoConnections(ApplicationPool):

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from typing import Any, ClassVar, TypeVar
 
 from ciphermq.client.database import failures
@@ -32,6 +32,21 @@ class ServiceDatabase(ABC):
         self.identity = identity
         self.receipts = receipts
         self._warned: set[str] = set()
+        self._cancellers: dict[tuple[object, int], Callable[[], None]] = {}
+
+    @contextmanager
+    def cancellable(self, message: Message, cancel: Callable[[], None]) -> Iterator[None]:
+        """The block of a plain handler, in which `cancel_statement` calls `cancel`."""
+        self._cancellers[message.settling, message.index] = cancel
+        try:
+            yield
+        finally:
+            self._cancellers.pop((message.settling, message.index), None)
+
+    def cancel_statement(self, message: Message) -> None:
+        """Make the statement fail for which the message's handler waits. This doesn't block."""
+        if (cancel := self._cancellers.pop((message.settling, message.index), None)) is not None:
+            cancel()
 
     def enclosing(self, lease: object) -> AbstractContextManager[None]:
         """The block of a handler, whose transaction `Service.transaction` joins."""

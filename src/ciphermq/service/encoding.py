@@ -24,7 +24,7 @@ from ciphermq.service.typed.misfits import Ambiguous, Misfit, misfit_of
 from ciphermq.service.typed.reading import reader_for
 from ciphermq.service.typed.shapes import SCALARS, Kind, TypeShape, class_shape
 from ciphermq.service.typed.unions import TAG_REMEDY
-from ciphermq.service.typed.writing import parts_of, write, write_part
+from ciphermq.service.typed.writing import Unwritable, parts_of, write, write_part
 
 _JSON: Final = "application/json"
 _MASK: Final = b'"**********"'
@@ -52,8 +52,10 @@ def encode(value: object) -> tuple[Payload, str | None]:
     except _NotPreserved as error:
         raise UsageError(f"this {name} would not arrive as it is: {error}") from None
     except (TypeError, ValueError, RecursionError, msgspec.EncodeError) as error:
+        is_inside = isinstance(error, Unwritable) and str(error) != name
+        part = f", since it has a {error}" if is_inside else ""
         raise UsageError(
-            f"this {name} can't be sent as JSON: send bytes, text, or a dataclass, "
+            f"this {name} can't be sent as JSON{part}: send bytes, text, or a dataclass, "
             "msgspec or pydantic object whose fields JSON can hold"
         ) from error
     return data, _JSON

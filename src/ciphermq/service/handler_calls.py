@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 import math
 import sys
+import threading
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 
 from ciphermq._common import clock
@@ -83,6 +85,8 @@ class Attempts(Settler):
         self._on_error = on_error
         self._calls: set[Message] = set()
         """Those in `running`, and those that use the database before or after that."""
+        self._threads: dict[tuple[object, int], int] = {}
+        """The thread of each plain call, by its delivery."""
         self._database_failed = False
         """Whether a call has met the database's outage, and no transaction has begun since."""
         self._paused_until = -math.inf
@@ -96,7 +100,7 @@ class Attempts(Settler):
     def call(self, source: CallSource, delivered: Message) -> Settlement:
         """Handle a message with a plain function."""
         message, known = HandlerMessage(delivered, is_async=False), _may_have_history(delivered)
-        with self._calling(message):
+        with self._calling(message, is_async=False):
             if known and (instead := self._begin(source, message)) is not None:
                 return instead
             try:
@@ -123,7 +127,7 @@ class Attempts(Settler):
     async def call_async(self, source: CallSource, delivered: Message) -> Settlement:
         """Handle a message with a coroutine function."""
         message, known = HandlerMessage(delivered, is_async=True), _may_have_history(delivered)
-        with self._calling(message):
+        with self._calling(message, is_async=True):
             if known and (instead := await in_thread(self._begin, source, message)) is not None:
                 return instead
             try:
@@ -159,6 +163,11 @@ class Attempts(Settler):
         if not message.settling.committed & message.bits:  # otherwise only its reply is late
             self._on_error(TimeoutError(f"handler `{self._handler.name}` has timed out"), message)
             self._metrics.count("failed_attempts", self._handler.queue)
+            if (thread := self._threads.get((message.settling, message.index))) is not None:
+                _log.warning(
+                    "a handler is still running", **self._names(message), at=_stack_of(thread)
+                )
+            self._database.cancel_statement(message)
         return settlements.release()
 
     def paused(self, until: float) -> None:
@@ -189,11 +198,14 @@ class Attempts(Settler):
         return handler.function(payload, db)
 
     @contextmanager
-    def _calling(self, message: Message) -> Iterator[None]:
+    def _calling(self, message: Message, *, is_async: bool) -> Iterator[None]:
         self._calls.add(message)
+        if not is_async:
+            self._threads[message.settling, message.index] = threading.get_ident()
         try:
             yield
         finally:
+            self._threads.pop((message.settling, message.index), None)
             self._calls.remove(message)
 
     @contextmanager
@@ -294,6 +306,18 @@ class Attempts(Settler):
     def _names(self, message: Message) -> dict[str, Any]:
         names = handling.names_of(message)
         return {"handler": self._handler.name, "sender": message.sender, **names}
+
+
+def _stack_of(thread: int) -> str:
+    """The calls that a thread is in, from its handler on."""
+    calls: list[str] = []
+    frame = sys._current_frames().get(thread)  # noqa: SLF001 - it is documented
+    while frame is not None and frame.f_globals is not globals():
+        calls.append(
+            f"{frame.f_code.co_name} ({Path(frame.f_code.co_filename).name}:{frame.f_lineno})"
+        )
+        frame = frame.f_back
+    return " > ".join(reversed(calls))
 
 
 def _may_have_history(message: Message) -> bool:

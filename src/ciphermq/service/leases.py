@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -12,8 +12,10 @@ from contextlib import (
 )
 from typing import Any
 
-from ciphermq.client.database import guard
+from ciphermq._common.threads import in_background
+from ciphermq.client.database import failures, guard
 from ciphermq.client.database.application import ApplicationSide
+from ciphermq.client.database.drivers import driver_of
 from ciphermq.client.outbox.postgres_tables import TABLES
 
 APPLICATION = ApplicationSide(TABLES)
@@ -26,6 +28,20 @@ class Lease:
     def __init__(self, connection: Any, *, is_async: bool = False) -> None:
         self.connection = connection
         self.is_async = is_async
+        self.is_spoilt = False
+        """Whether the pool must close the connection, since its state is not known."""
+
+    def canceller(self) -> Callable[[], None]:
+        """A function with which any thread cancels a blocking connection's running statement."""
+        raw = failures.unwrapped(driver_of(self.connection).raw())
+        request = getattr(raw, "cancel_safe", None) or getattr(raw, "cancel", None)
+
+        def cancel() -> None:
+            self.is_spoilt = True  # a late request must not hit the next message's statement
+            if request is not None:
+                in_background(request)
+
+        return cancel
 
     def working(self) -> AbstractContextManager[Any]:
         """A block inside a transaction that was begun on `connection`."""

@@ -128,14 +128,14 @@ class OwnPool:
     def lease(self) -> Iterator[Lease]:
         """Borrow a connection of psycopg."""
         connection = self._take_idle() or self._connect()
-        rows, cursors = connection.row_factory, connection.cursor_factory
+        lease, rows, cursors = Lease(connection), connection.row_factory, connection.cursor_factory
         try:
             with self._lending(connection.ciphermq_session):
-                yield Lease(connection)
+                yield lease
         finally:
             connection.row_factory, connection.cursor_factory = rows, cursors
             is_wanted = self._process == os.getpid() and len(self._idle) < self._most_idle
-            is_idle = connection.info.transaction_status.name == "IDLE"
+            is_idle = connection.info.transaction_status.name == "IDLE" and not lease.is_spoilt
             if is_wanted and is_idle and connection.ciphermq_session.is_reset:
                 self._idle.append(connection)
             else:

@@ -44,6 +44,7 @@ from ciphermq.service.application_session import (
 from ciphermq.service.connections import connections_of
 from ciphermq.service.database import ServiceDatabase, claim_outbox
 from ciphermq.service.leases import APPLICATION, Lease
+from ciphermq.service.uncommitted_sends import note_send
 
 T = TypeVar("T")
 
@@ -93,7 +94,10 @@ class PostgresDatabase(ServiceDatabase):
 
     def open(self) -> OutboxBase:
         if self._pool.is_applications:
-            self._adopt(self._borrowed_session())
+            try:
+                self._adopt(self._borrowed_session())
+            finally:
+                django_connections.close_all()  # this thread ends
         outbox = self._outbox()
         self._inbox.create_tables()
         self._history.create_tables()
@@ -138,10 +142,15 @@ class PostgresDatabase(ServiceDatabase):
                     with _beginning():
                         transaction.enter_context(inbox.transaction(lease.connection, message))
                 except InboxError as error:
+                    lease.is_spoilt = True
                     self._note_read_only(error)
                     raise
                 self._read_only_since = None
-                with self.enclosing(lease), lease.working() as db:
+                with (
+                    self.cancellable(message, lease.canceller()),
+                    self.enclosing(lease),
+                    lease.working() as db,
+                ):
                     yield db
             lease.committed()
 
@@ -158,12 +167,15 @@ class PostgresDatabase(ServiceDatabase):
                         block = inbox.transaction(lease.connection, message)
                         await transaction.enter_async_context(block)
                 except InboxError as error:
+                    lease.is_spoilt = True
                     await in_thread(self._note_read_only, error)
                     raise
                 self._read_only_since = None
+                lease.is_spoilt = True  # after a failure, tasks of the handler may still use it
                 with self.enclosing(lease):
                     async with lease.working_async() as db:
                         yield db
+                lease.is_spoilt = False
             await lease.committed_async()
 
     def _note_read_only(self, error: InboxError) -> None:
@@ -218,7 +230,9 @@ class PostgresDatabase(ServiceDatabase):
     def add(self, db: object, payload: Payload, *, receipts: bool, **options: Any) -> str:
         if not self._is_adopted:
             self._adopt_from_sender(session_on(db))
-        return self._outbox()._add_message(db, payload, receipts=receipts, **options)  # noqa: SLF001
+        added = self._outbox()._add_message(db, payload, receipts=receipts, **options)  # noqa: SLF001
+        note_send(db)
+        return added
 
     async def add_async(
         self, db: object, payload: Payload, *, receipts: bool, **options: Any
@@ -227,7 +241,9 @@ class PostgresDatabase(ServiceDatabase):
             await in_thread(self._adopt_from_sender, await session_on_async(db))
         if (outbox := self._opened_outbox) is None:
             outbox = await in_thread(self._outbox)
-        return await outbox._add_message_async(db, payload, receipts=receipts, **options)  # noqa: SLF001
+        added = await outbox._add_message_async(db, payload, receipts=receipts, **options)  # noqa: SLF001
+        note_send(db)
+        return added
 
     # --- the application's schema and role ------------------------------------------------------
 

@@ -126,6 +126,7 @@ class SqliteDatabase(ServiceDatabase):
                 self._only_writer(),
                 inbox.transaction(message) as db,
                 guarding(db),
+                self.cancellable(message, db.interrupt),
                 self.enclosing(db),
             ):
                 yield db

@@ -156,7 +156,10 @@ def refuse_pipeline(connection: Any) -> None:
 
 
 class _DjangoDriver(BlockingDriver):
-    HOW = "write inside `with transaction.atomic():`, or set ATOMIC_REQUESTS"
+    HOW = (
+        "write inside `with transaction.atomic():`, or set ATOMIC_REQUESTS; "
+        "don't put the call into `on_commit`, since a message leaves only after the commit anyway"
+    )
     LENDS = True
 
     def execute(self, statement: Sql) -> Rows:

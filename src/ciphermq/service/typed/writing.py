@@ -46,9 +46,15 @@ def _by_pydantic(value: Any, *, round_trip: bool = True) -> bytes:
     return bytes(to_json(value, by_alias=True, round_trip=round_trip, warnings=False))
 
 
-def _write_model(value: Any) -> msgspec.Raw:
+class Unwritable(TypeError):
+    """JSON has no value of some class. The text is the class's name."""
+
+
+def _write_model(value: Any) -> msgspec.Raw | str:
+    if isinstance(value, str):  # a subclass, such as Django's `SafeString`
+        return str.__str__(value)
     if not records.is_pydantic(type(value)):
-        raise TypeError(f"JSON has no {type(value).__name__}")
+        raise Unwritable(type(value).__name__)
     return msgspec.Raw(write(value))
 
 

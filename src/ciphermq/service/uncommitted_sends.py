@@ -1,0 +1,49 @@
+"""Warns when an application's own session of SQLAlchemy is closed with a send in it.
+
+A route that calls a function which commits, and sends afterwards, loses the message without any
+error: its dependency closes the session, and that rolls back.
+"""
+
+from __future__ import annotations
+
+import sys
+from functools import cache
+from importlib import import_module
+from typing import Any, Final
+
+from ciphermq._common.telemetry import get_logger
+
+_HAS_SEND: Final = "ciphermq_has_send"
+
+_log = get_logger("client")
+
+
+def note_send(db: Any) -> None:
+    """Watch the transaction of `db`, if that is a session which the application commits itself."""
+    if hasattr(db, "get_bind"):
+        session = db() if hasattr(db, "registry") else db  # a `scoped_session`
+        session = getattr(session, "sync_session", session)
+        if "get_bind" not in vars(session):  # `sessions` has replaced it in a service's own
+            _listen()
+            session.info[_HAS_SEND] = True
+
+
+@cache
+def _listen() -> None:
+    event, sessions = import_module("sqlalchemy.event"), import_module("sqlalchemy.orm").Session
+    event.listen(sessions, "after_commit", _decided)
+    event.listen(sessions, "after_rollback", _decided)
+    event.listen(sessions, "after_transaction_end", _ended)
+
+
+def _decided(session: Any) -> None:
+    if not session.in_nested_transaction():
+        session.info.pop(_HAS_SEND, None)
+
+
+def _ended(session: Any, transaction: Any) -> None:
+    if transaction.parent is None and session.info.pop(_HAS_SEND, False) and not sys.exception():
+        _log.warning(
+            "a session was closed without a commit after `service.send`, so nothing is sent",
+            remedy="send before the commit, or use `with service.transaction() as db:`",
+        )
