@@ -8,6 +8,7 @@ import re
 import socket
 import subprocess
 import sys
+import textwrap
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -140,6 +141,21 @@ async def main():
     return dealer
 dealer = asyncio.run(main())
 """
+
+
+def in_child(program):
+    return (
+        "import multiprocessing\ndef child():\n"
+        + textwrap.indent(program, "    ")
+        + "\nprocess = multiprocessing.get_context('fork').Process(target=child)"
+        + "\nprocess.start(); process.join()"
+    )
+
+
+def in_context(program):
+    return "context = zmq.Context()" + program.replace("(tls,", "(tls, context=context,")
+
+
 PROGRAMS = {
     "blocking": BLOCKING,
     "a daemon thread receives": BLOCKING
@@ -149,6 +165,17 @@ PROGRAMS = {
     + "last_words.append(lambda: dealer.send(messages[0]))",
     "asyncio, collected": ASYNCIO + "dealer = 0; import gc; gc.collect()",
     "asyncio": ASYNCIO,
+    "a child's global": in_child("global dealer" + BLOCKING),
+    "a child's own": in_child(BLOCKING),
+    "a child's asyncio": in_child(ASYNCIO),
+    "a child's thread outlives its function": in_child(
+        BLOCKING.replace("in messages", "in messages[1:]")
+        + "last = lambda: (threading.main_thread().join(), dealer.send(messages[0]))\n"
+        + "threading.Thread(target=last).start()"
+    ),
+    "destroyed": in_context(BLOCKING) + "context.destroy()",
+    "collected, destroyed": in_context(BLOCKING) + "del dealer; context.destroy()",
+    "asyncio, destroyed": in_context(ASYNCIO) + "context.destroy()",
 }
 
 
@@ -181,6 +208,49 @@ def test_a_program_that_ends_without_close_sends_its_messages(certificates, prog
 def test_a_program_logs_how_many_messages_it_drops(certificates, program):
     (line,) = run_to_its_end(program, certificates, nobody(), 50).splitlines()
     assert f"messages={COUNT}" in line
+
+
+def test_a_child_waits_for_the_queue_of_a_closed_socket(certificates):
+    program = BLOCKING.replace("in messages", "in [bytes(500_000)]") + "dealer.close(60)"
+    program = in_child(program) + "\nfor _ in range(9):"
+    program += "\n    (process := type(process)(target=child)).start(); process.join()"
+    with TlsRouter(server(certificates)) as router:
+        router.bind(address := nobody())
+        assert run_to_its_end(program, certificates, address, 60_000) == ""
+        assert [len(router.recv(timeout=SOON)[1]) for _ in range(10)] == [500_000] * 10
+
+
+@pytest.mark.parametrize("program", [BLOCKING, ASYNCIO], ids=["blocking", "asyncio"])
+def test_a_terminated_context_ends_a_dropped_socket_and_is_named(certificates, program):
+    program = "import gc; gc.disable()\n" + in_context(program) + "del dealer; context.term()"
+    (line,) = run_to_its_end(program, certificates, nobody(), 500).splitlines()
+    assert f"messages={COUNT}" in line
+    assert "context was ended first" in line
+
+
+def test_dropped_sockets_share_one_thread(certificates):
+    program = """
+import os, time
+for _ in range(20):
+    dealer = TlsDealer(tls, server_name="localhost")
+    dealer.socket.linger = LINGER
+    dealer.connect(address)
+    dealer.send(b"job")
+del dealer
+while threading.active_count() > 2:
+    time.sleep(0.01)
+os._exit(0)
+"""
+    assert run_to_its_end(program, certificates, nobody(), 600_000) == ""
+
+
+def test_the_warning_says_that_no_server_answered(certificates):
+    assert "no server answered" in run_to_its_end(BLOCKING, certificates, nobody(), 50)
+
+
+def test_an_asyncio_socket_needs_a_coroutine(certificates):
+    with pytest.raises(RuntimeError, match="inside a coroutine"):
+        aio.TlsDealer(client(certificates), server_name="localhost")
 
 
 def test_messages_that_stay_in_zeromqs_queue_are_logged_too(certificates):

@@ -226,7 +226,7 @@ def test_a_send_that_times_out_sends_nothing(certificates, echo, dealer, monkeyp
     alice = dealer(f"tcp://127.0.0.1:{port}")  # where nobody is yet
     alice.send(b"first" + bytes(70_000))
     for _ in range(3):
-        with pytest.raises(WaitTimeout, match="read"):
+        with pytest.raises(WaitTimeout, match="no server answered"):
             alice.send(b"second", timeout=0.02)
     end = echo(at=f"tcp://127.0.0.1:{port}")
     alice.send(b"third", timeout=SOON)

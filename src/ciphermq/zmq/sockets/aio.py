@@ -23,7 +23,12 @@ from ciphermq.zmq.protocol.blocks import Parts
 from ciphermq.zmq.protocol.dealer import Timeouts
 from ciphermq.zmq.protocol.packet import Buffer, PacketKind
 from ciphermq.zmq.protocol.router import OnEnd, Peer, SessionLimits
-from ciphermq.zmq.sockets.at_exit import close_abandoned, close_at_exit, warn_of_unsent
+from ciphermq.zmq.sockets.at_exit import (
+    before_close,
+    close_abandoned,
+    close_at_exit,
+    warn_of_unsent,
+)
 from ciphermq.zmq.sockets.sessions import (
     DealerSessions,
     RouterSessions,
@@ -44,13 +49,25 @@ _MAX_POSTPONED: Final = 20
 a lagging loop postpones them forever."""
 
 
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
 class _LoopSocket:
     """The common part of the three sockets. Only the event loop's thread may use it."""
 
     def __init__(
         self, kind: int, context: zmq.Context[Any] | None, end: Callable[[zmq.Socket[bytes]], End]
     ) -> None:
-        self._loop = asyncio.get_running_loop()  # raises before there is a socket to close
+        loop = _running_loop()
+        if loop is None:
+            raise RuntimeError(
+                "no running event loop for this asyncio socket: make it inside a coroutine"
+            )
+        self._loop = loop
         self.socket = new_socket(kind, context)
         """The ZeroMQ socket, for its options, and to bind and connect."""
         configure(self.socket)
@@ -87,13 +104,13 @@ class _LoopSocket:
     def _is_open(self) -> bool:
         return not self._closed
 
-    def _send_at_exit(self) -> bool:
-        if self._loop.is_running():  # in a daemon thread, which still sends
-            return not self._closed and self._end.pending()
-        self._end.catch_up()
+    def _send_at_exit(self) -> tuple[bool, bool]:
+        if self._loop.is_running() and self._loop is not _running_loop():
+            return False, not self._closed and self._end.pending()  # its thread still sends
+        heard = self._end.catch_up()
         self._end.tick()
         self._end.push()
-        return self._end.pending()
+        return heard, self._end.pending()
 
     def _close_at_exit(self) -> None:
         if self._loop.is_running():
@@ -145,6 +162,7 @@ class _LoopSocket:
             self._end.push()
         messages, reason = self._end.unsent()
         warn_of_unsent(messages, f"{reason}; drain() waits until all is sent")
+        before_close(self)
         with contextlib.suppress(zmq.ZMQError):
             self._end.end_sessions()
         self._shut()
@@ -187,8 +205,10 @@ class _LoopSocket:
 
     def _shut(self) -> None:
         """Release the socket and the loop, and wake all waiting calls."""
-        self._ticker.cancel()
+        if (ticker := self._ticker()) is not None:
+            ticker.cancel()
         self._loop.remove_reader(self._descriptor)
+        self.socket.on_close = None
         self.socket.close()
         self._wake()
 
@@ -268,6 +288,8 @@ class _LoopSocket:
             self._loop.call_soon(self._push)
 
     def _tick(self) -> None:
+        if self._closed:
+            return
         late = self._loop.time() - self._tick_due > zmq_limits.ZMQ_TICK
         self._tick_again()
         try:
@@ -292,7 +314,8 @@ class _LoopSocket:
 
     def _tick_again(self) -> None:
         self._tick_due = self._loop.time() + zmq_limits.ZMQ_TICK
-        self._ticker = self._loop.call_at(self._tick_due, self._tick)
+        # Weak, because a cycle would keep the socket open after its loop, and block `Context.term`.
+        self._ticker = weakref.ref(self._loop.call_at(self._tick_due, self._tick))
 
     # --- waiting --------------------------------------------------------------------------------
 

@@ -1,27 +1,44 @@
-"""Sends the waiting messages of sockets that are still open when the program ends, or when they
-are garbage-collected."""
+"""Sends the waiting messages of sockets that the application does not close: when they are
+garbage-collected, when their context is destroyed, or when the program ends.
+
+One thread, which runs only while there is work, serves all collected sockets.
+"""
 
 from __future__ import annotations
 
 # ruff: noqa: SLF001 - `OpenSocket` is private to the sockets
 import atexit
 import contextlib
+import math
 import os
+import sys
 import threading
 import time
-from collections.abc import Iterable
+import weakref
+from collections.abc import Sequence
+from functools import partial
+from queue import Empty, SimpleQueue
 from typing import Any, Final, Protocol
-from weakref import WeakKeyDictionary
 
 import zmq
 from ciphermq._common import limits
 from ciphermq._common.telemetry.logger import get_logger
-from ciphermq.zmq.sockets.socket_io import End
+from ciphermq.zmq.sockets.socket_io import CONTEXT_ENDED, End
 
 _log = get_logger("net.zmq")
 
 _STEP: Final = 0.002
-"""Seconds between attempts to send."""
+"""Seconds between attempts to send. The interval doubles while nothing comes from the peer."""
+
+_SLOWEST: Final = 0.1
+
+_GRACE: Final = 0.5
+"""Seconds after the linger time in which ZeroMQ reports that it has dropped a queue."""
+
+_LAST: Final = -1000
+"""A priority below those of multiprocessing's own finalisers."""
+
+_NOT_TAKEN: Final = "the peer has neither acknowledged nor taken them in time, so they may be lost"
 
 
 class OpenSocket(Protocol):
@@ -32,34 +49,199 @@ class OpenSocket(Protocol):
 
     def _is_open(self) -> bool: ...
 
-    def _send_at_exit(self) -> bool:
-        """Read and send what is possible at once; return whether more waits to be sent."""
+    def _send_at_exit(self) -> tuple[bool, bool]:
+        """Read and send what is possible at once; return whether anything was read, and whether
+        more waits to be sent."""
 
     def _close_at_exit(self) -> None:
         """Close the socket, and log what it drops."""
 
 
-_sockets: WeakKeyDictionary[OpenSocket, tuple[object, ...]] = WeakKeyDictionary()
+class _Closing:
+    """A socket that sends its messages, is closed, and then waits until ZeroMQ has written its
+    queue, all within its linger time. Any thread may take the next step."""
+
+    def __init__(self, sock: OpenSocket) -> None:
+        self.sock: OpenSocket | None = sock
+        """None once it is closed."""
+        self.due = time.monotonic()
+        """When the next step is worth taking."""
+        self.deadline = self.due + _linger(sock)
+        self._delay = _STEP
+        self._lock = threading.RLock()
+        self._monitor: zmq.Socket[bytes] | None = None
+        self._messages = 0
+
+    def sends(self) -> bool:
+        """Send what is possible at once; return whether to try again."""
+        with self._lock:
+            if self.sock is None or self.sock.socket.closed:
+                return False
+            try:
+                heard, pending = self.sock._send_at_exit()
+            except zmq.ZMQError:  # its context is terminated
+                return False
+            self._back_off(afresh=heard)
+            return pending and time.monotonic() < self.deadline
+
+    def close(self, *, only_zeromq: bool = False) -> None:
+        """`only_zeromq`: the application still has the socket, whose calls now raise `ZMQError`."""
+        with self._lock:
+            if (sock := self.sock) is None:
+                return
+            self.watch(sock)
+            if self._monitor is not None:
+                with contextlib.suppress(zmq.ZMQError):
+                    left = self.deadline - time.monotonic()
+                    sock.socket.linger = max(0, math.ceil(1000 * left)) + 1
+            if only_zeromq:
+                sock.socket.close()
+            else:
+                warn_of_unsent(*sock._end.lost())
+                sock._close_at_exit()
+            self.sock = None
+
+    def watch(self, sock: OpenSocket) -> None:
+        """Prepare to learn when ZeroMQ has written the queue of the socket, which is closed next.
+
+        `Context.term` would wait for that too, but also for the application's own sockets.
+        """
+        sock.socket.on_close = None
+        self._messages = 0 if sock.socket.closed else sock._end.unacknowledged()
+        self._back_off(afresh=True)
+        if self._messages:
+            address = f"inproc://ciphermq-exit-{os.urandom(8).hex()}"
+            try:
+                self._monitor = zmq.Socket(sock.socket.context, zmq.PAIR)
+                self._monitor.connect(address)
+                sock.socket.monitor(address, zmq.EVENT_MONITOR_STOPPED)
+            except zmq.ZMQError as error:
+                self._end_watch(CONTEXT_ENDED if error.errno == zmq.ETERM else str(error))
+
+    def writes(self, until: float = math.inf) -> bool:
+        """Whether ZeroMQ still has the closed socket's queue. Gives up at the time `until`."""
+        with self._lock:
+            if self._monitor is None:
+                return False
+            try:
+                stopped = int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN
+            except zmq.ZMQError:
+                self._end_watch(CONTEXT_ENDED)
+                return False
+            now = time.monotonic()
+            if stopped or now >= until:
+                # After the linger time, the monitor stops because ZeroMQ has dropped the queue.
+                self._end_watch("" if stopped and now < self.deadline else _NOT_TAKEN)
+                return False
+            self._back_off(afresh=False)
+            return True
+
+    def _end_watch(self, failure: str) -> None:
+        monitor, self._monitor = self._monitor, None
+        if failure:
+            warn_of_unsent(self._messages, failure)
+        if monitor is not None:
+            monitor.close(0)
+
+    def _back_off(self, *, afresh: bool) -> None:
+        self._delay = _STEP if afresh else min(2 * self._delay, _SLOWEST)
+        self.due = time.monotonic() + self._delay
+
+
+class _Closer:
+    """The thread for collected sockets. `add` runs in finalisers, so it waits for no lock."""
+
+    def __init__(self) -> None:
+        self.forget()
+
+    def forget(self) -> None:
+        """Begin anew: a forked child has neither its parent's thread nor its sockets."""
+        self.closings: set[_Closing] = set()
+        self.ends_with_child = False
+        self._running = threading.Lock()
+        self._woken: SimpleQueue[None] = SimpleQueue()
+
+    def add(self, closing: _Closing) -> None:
+        self.closings.add(closing)
+        self._woken.put(None)
+        if self._running.acquire(blocking=False):
+            try:
+                # A daemon, because `_close_all` finishes its work.
+                threading.Thread(target=self._run, name="ciphermq zmq closer", daemon=True).start()
+            except RuntimeError:
+                self._running.release()
+                _finish([closing])
+
+    def _run(self) -> None:
+        while True:
+            while self.closings:
+                self._step()
+            self._running.release()
+            if not (self.closings and self._running.acquire(blocking=False)):
+                return
+
+    def _step(self) -> None:
+        for closing in self.closings.copy():
+            if closing.due > time.monotonic():
+                continue
+            try:
+                if closing.sends():
+                    continue
+                closing.close()
+                if closing.writes():
+                    continue
+            except Exception as error:  # noqa: BLE001 - the other sockets still need the thread
+                _log.error("a socket could not be closed", exc_info=error)
+            self.closings.discard(closing)
+        due = min((closing.due for closing in self.closings.copy()), default=0.0)
+        with contextlib.suppress(Empty):
+            self._woken.get(timeout=max(_STEP, due - time.monotonic()))
+
+
+_sockets: weakref.WeakKeyDictionary[OpenSocket, tuple[object, ...]] = weakref.WeakKeyDictionary()
+_closer = _Closer()
+os.register_at_fork(after_in_child=_closer.forget)
 
 
 def close_at_exit(sock: OpenSocket, *parts: object) -> None:
-    """Have `sock` send its messages and close when the program ends, if it is still open.
+    """Have `sock` send its messages when its context is destroyed or the program ends, if it is
+    still open.
 
     `parts` close themselves when they are garbage, so they are kept until `sock` is collected.
     """
     _sockets[sock] = parts
+    sock.socket.on_close = partial(_on_destroy, weakref.ref(sock))
+    if not _closer.ends_with_child and _is_child():
+        import multiprocessing.util
+
+        _closer.ends_with_child = True
+        # Only a spawned child runs the `atexit` handlers: the others end by `os._exit`.
+        if multiprocessing.get_start_method(allow_none=True) != "spawn":
+            multiprocessing.util.Finalize(None, _on_child_exit, exitpriority=_LAST)
+
+
+def before_close(sock: OpenSocket) -> None:
+    """The socket is about to close itself. A child of multiprocessing ends too quickly for ZeroMQ
+    to write the queue, so its end waits for that."""
+    if sock.socket.on_close is not None and _is_child() and _linger(sock):
+        closing = _Closing(sock)
+        closing.watch(sock)
+        closing.sock = None
+        if closing.writes():
+            _closer.add(closing)
+    sock.socket.on_close = None
 
 
 def close_abandoned(sock: OpenSocket) -> None:
     """Send the messages of a socket that is being garbage-collected, and close it."""
-    if not (sock._end.pending() or sock._end.unacknowledged()):
-        warn_of_unsent(*sock._end.lost())
-        sock._close_at_exit()
+    closing = _closing_of(sock)
+    if not (sock._end.pending() or sock._end.unacknowledged()) or sock.socket.closed:
+        closing.close()
     elif threading.main_thread().is_alive():
-        # Not a daemon: the program waits for it, also as a child of multiprocessing.
-        threading.Thread(target=_close, args=([sock],), name="ciphermq zmq", daemon=False).start()
+        sock.socket.on_close = partial(_finish, [closing])
+        _closer.add(closing)
     else:
-        _close([sock])
+        _finish([closing])
 
 
 def warn_of_unsent(messages: int, reason: str) -> None:
@@ -68,31 +250,77 @@ def warn_of_unsent(messages: int, reason: str) -> None:
         _log.warning("a socket was closed before all was sent", messages=messages, reason=reason)
 
 
+def _on_destroy(of: weakref.ref[OpenSocket]) -> None:
+    """The ZeroMQ socket is closed from outside, as `Context.destroy` does."""
+    sock = of()
+    if sock is not None and sock._is_open():
+        closing = _Closing(sock)
+        while sock._end.pending() and closing.sends():
+            _pause([closing])
+        closing.close(only_zeromq=True)
+        _finish([closing])
+
+
+def _is_child() -> bool:
+    module = sys.modules.get("multiprocessing.process")
+    return module is not None and module.parent_process() is not None
+
+
+def _on_child_exit() -> None:
+    if threading.main_thread().is_alive():
+        # Some versions of Python wait for the child's threads only after its finalisers.
+        threading.Thread(target=_close_after_threads, name="ciphermq zmq", daemon=False).start()
+    else:
+        _close_all()
+
+
+def _close_after_threads() -> None:
+    this = threading.current_thread()
+    while others := [
+        each for each in threading.enumerate() if each is not this and not each.daemon
+        if each.is_alive()
+    ]:  # fmt: skip
+        others[0].join()
+    _close_all()
+
+
 class _AfterExitHandlers:
     """Closes the sockets after every `atexit` handler, any of which may still send: logging's does.
     CPython releases the handlers' arguments once all have run, before it finalises anything."""
 
     def __del__(self) -> None:
-        _close(list(_sockets))
+        _close_all()
 
 
 atexit.register(id, _AfterExitHandlers())
 
 
-def _close(sockets: Iterable[OpenSocket]) -> None:
-    began = time.monotonic()
-    deadlines = {sock: began + _linger(sock) for sock in sockets if sock._is_open()}
+def _close_all() -> None:
+    sockets = [sock for ref in _sockets.keyrefs() if (sock := ref()) is not None]
+    closings = {_closing_of(sock) for sock in sockets if sock._is_open()}
+    # Read last, so that it has every socket that the thread has closed meanwhile.
+    _finish(list(closings | _closer.closings))
+
+
+def _closing_of(sock: OpenSocket) -> _Closing:
+    """The socket's only closing: a thread may collect it while another ends the program."""
+    closing: _Closing = vars(sock).setdefault("_closing", _Closing(sock))
+    return closing
+
+
+def _finish(closings: Sequence[_Closing]) -> None:
     # All sockets work until the last is done: one may be another's peer.
-    while any([_sends(sock) and time.monotonic() < end for sock, end in deadlines.items()]):  # noqa: C419
-        time.sleep(_STEP)
-    closed = []
-    for sock, deadline in deadlines.items():
-        warn_of_unsent(*sock._end.lost())
-        closed.append((_monitor(sock.socket), deadline, sock._end.unacknowledged()))
-        sock._close_at_exit()
-    for monitor, deadline, messages in closed:
-        if not _is_written(monitor, deadline):
-            warn_of_unsent(messages, "the peer has neither acknowledged nor taken them in time")
+    while any([closing.sends() for closing in closings]):  # noqa: C419
+        _pause(closings)
+    for closing in closings:
+        closing.close()
+    for closing in closings:
+        while closing.writes(until=closing.deadline + _GRACE):
+            _pause([closing])
+
+
+def _pause(closings: Sequence[_Closing]) -> None:
+    time.sleep(max(_STEP, min(closing.due for closing in closings) - time.monotonic()))
 
 
 def _linger(sock: OpenSocket) -> float:
@@ -102,35 +330,3 @@ def _linger(sock: OpenSocket) -> float:
     except zmq.ZMQError:
         return 0.0
     return milliseconds / 1000 if milliseconds >= 0 else limits.LINGER
-
-
-def _sends(sock: OpenSocket) -> bool:
-    try:
-        return sock._send_at_exit()
-    except zmq.ZMQError:  # its context is terminated
-        return False
-
-
-def _monitor(sock: zmq.Socket[bytes]) -> zmq.Socket[bytes] | None:
-    """A socket that becomes readable when `sock` is closed and ZeroMQ has written its queue.
-
-    `Context.term` would wait for that too, but also for the application's own sockets.
-    """
-    address = f"inproc://ciphermq-exit-{os.urandom(8).hex()}"
-    try:
-        sock.monitor(address, zmq.EVENT_MONITOR_STOPPED)
-        monitor: zmq.Socket[bytes] = zmq.Socket(sock.context, zmq.PAIR)
-        monitor.connect(address)
-    except zmq.ZMQError:  # its context is terminated
-        return None
-    return monitor
-
-
-def _is_written(monitor: zmq.Socket[bytes] | None, deadline: float) -> bool:
-    if monitor is None:
-        return False
-    # Once the linger time is over, the monitor also stops because ZeroMQ has dropped the queue.
-    with monitor, contextlib.suppress(zmq.ZMQError):
-        left = int(1000 * (deadline - time.monotonic()))
-        return left > 0 and bool(monitor.poll(left)) and time.monotonic() < deadline
-    return False

@@ -71,6 +71,8 @@ class BackgroundSocket(ABC):
         self._thread: threading.Thread | None = None
         self._closed = threading.Event()
         self._program_ends = False
+        self._collected = False
+        """Whether `at_exit` has taken over from the thread."""
         self.socket.on_endpoint = weakref.WeakMethod(self._begin)
         leave_to_parent(self)
         close_at_exit(self, self.socket, self._socket_lock)
@@ -82,12 +84,14 @@ class BackgroundSocket(ABC):
         self._lock = self._socket_lock.lock
         self._closed = threading.Event()
         self._closed.set()
+        self.socket.on_close = None
         self._forget_all()
 
     def __del__(self) -> None:
         closed = getattr(self, "_closed", None)
         if closed is None or closed.is_set():
             return
+        self._collected = True
         try:
             warnings.warn(f"unclosed {self!r}", ResourceWarning, stacklevel=2, source=self)
         finally:
@@ -101,12 +105,11 @@ class BackgroundSocket(ABC):
     def _is_open(self) -> bool:
         return not self._closed.is_set()
 
-    def _send_at_exit(self) -> bool:
-        with self._socket_lock:
+    def _send_at_exit(self) -> tuple[bool, bool]:
+        with self._socket_lock, self.socket.guard:
             if self._closed.is_set():
-                return False
-            self._look(time.monotonic())
-            return self._end.pending()
+                return False, False
+            return self._look(time.monotonic()), self._end.pending()
 
     def _close_at_exit(self) -> None:
         self._program_ends = True
@@ -172,7 +175,7 @@ class BackgroundSocket(ABC):
 
     def _run_step(self) -> _Pause | None:
         """Run one step of the thread. Return what it waits for next, or None when it should end."""
-        if self._closed.is_set():
+        if self._closed.is_set() or self._collected:
             return None
         if self._send_due.is_set():
             return self._push_tail()

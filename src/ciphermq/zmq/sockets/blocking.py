@@ -28,7 +28,7 @@ from ciphermq.zmq.protocol.blocks import Parts
 from ciphermq.zmq.protocol.dealer import Timeouts
 from ciphermq.zmq.protocol.packet import Buffer, PacketKind
 from ciphermq.zmq.protocol.router import OnEnd, Peer, SessionLimits
-from ciphermq.zmq.sockets.at_exit import warn_of_unsent
+from ciphermq.zmq.sockets.at_exit import before_close, warn_of_unsent
 from ciphermq.zmq.sockets.background import BackgroundSocket
 from ciphermq.zmq.sockets.sessions import (
     DealerSessions,
@@ -66,6 +66,7 @@ class BlockingSocket(BackgroundSocket):
         """Threads that wait in a call."""
         self._close_within: float | None = None
         """Set by a signal handler: the interrupted thread then closes the socket."""
+        self._released = False
         super().__init__(kind, context, end)
 
     def bind(self, address: str) -> None:
@@ -141,6 +142,11 @@ class BlockingSocket(BackgroundSocket):
         if error is None:
             self._raise_at_end()
 
+    def _send_at_exit(self) -> tuple[bool, bool]:
+        if threading.get_ident() in self._waiting:  # a signal handler, whose thread has the lock
+            return False, False
+        return super()._send_at_exit()
+
     # --- for each kind of socket --------------------------------------------------------------
 
     def _raise_at_end(self) -> None:
@@ -160,8 +166,11 @@ class BlockingSocket(BackgroundSocket):
         warn_of_unsent(*unsent)
 
     def _close_now(self, timeout: float) -> tuple[int, str]:
-        if self.socket.closed:
+        if self._released:
             return 0, ""
+        if self.socket.closed:  # with its context
+            self._released = True
+            return self._end.unsent()
         with contextlib.suppress(zmq.ZMQError):
             deadline = time.monotonic() + timeout
             self._push()
@@ -171,9 +180,11 @@ class BlockingSocket(BackgroundSocket):
             self._push()
         self._forget_all()
         unsent = self._end.unsent()
+        before_close(self)
         with contextlib.suppress(zmq.ZMQError):
             self._end.end_sessions()
         self.socket.close()
+        self._released = True
         return unsent
 
     def _push_on(self) -> None:
@@ -404,13 +415,17 @@ class TlsDealer(DealerSessions, BlockingSocket):
     # --- with the lock held -------------------------------------------------------------------
 
     def _wait_for_capacity(self, timeout: float | None) -> None:
-        machine = self._machine
         self._check_open()
         self._raise_error()
         self._push_on()
-        late = f"the server at {machine.where} did not read what was sent in time"
-        self._wait(self._has_capacity, timeout, lambda: late)
+        self._wait(self._has_capacity, timeout, self._unread)
         self._full = False
+
+    def _unread(self) -> str:
+        machine = self._machine
+        if not machine.established:
+            return f"no server answered at {machine.where} in time"
+        return f"the server at {machine.where} did not read what was sent in time"
 
     def _has_capacity(self) -> bool:
         self._raise_error()

@@ -12,7 +12,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -48,6 +48,10 @@ checks."""
 _UNUSED_LINGER: Final = 100
 """Milliseconds for the close_notify of a session that has carried no message."""
 
+CONTEXT_ENDED: Final = (
+    "its ZeroMQ context was ended first, so they may be lost: close the socket before its context"
+)
+
 _REQ_OPTIONS: Final = frozenset({zmq.REQ_RELAXED, zmq.REQ_CORRELATE})
 
 
@@ -59,10 +63,21 @@ class RawSocket(zmq.Socket[bytes]):
     """Held for the application's calls, and by the background thread."""
     on_endpoint: Callable[[], Callable[[], None] | None] | None = None
     """A weak reference to what is called after each `bind` and `connect`."""
+    on_close: Callable[[], None] | None = None
+    """Called before anybody but the TLS socket closes this one."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         self.guard = threading.RLock()
         super().__init__(*args, **options)
+
+    def close(self, linger: int | None = None) -> None:
+        if (tell := self.on_close) is not None and not self.closed:
+            if linger is not None:
+                with suppress(zmq.ZMQError):
+                    self.set(zmq.LINGER, linger)
+            tell()
+        with self.guard:
+            super().close(linger)
 
     def bind(self, addr: str) -> Any:
         with self._new_endpoint(addr):
@@ -221,6 +236,14 @@ class _SocketIO:
     def begin(self) -> None:
         """The socket has been bound or connected."""
 
+    def _unless_ended(self, reason: str) -> str:
+        """Why messages are unsent: `reason`, unless the socket could not send any more."""
+        try:
+            has_input(self.sock)
+        except zmq.ZMQError:
+            return CONTEXT_ENDED
+        return reason
+
     def take_in(self) -> int:
         """Read up to `ZMQ_TAKE` messages, but none while too many wait for the application;
         returns how many there were."""
@@ -277,7 +300,8 @@ class DealerIO(_SocketIO):
         """How many messages are not sent yet (at least), and why."""
         machine = self.machine
         messages = len(machine.waiting.messages) or int(self.pending())
-        return messages, str(machine.error or "the server did not read it in time")
+        late = "the server did not read it in time" if machine.established else "no server answered"
+        return messages, str(machine.error or self._unless_ended(late))
 
     def unacknowledged(self) -> int:
         """How many sent messages may still be in ZeroMQ's queue."""
@@ -367,7 +391,8 @@ class RouterIO(_SocketIO):
         """How many messages are not sent yet (at least), and why."""
         found = (peer.speaker for peer in self.machine.peers)
         messages = sum(len(speaker.waiting.messages) for speaker in found if speaker is not None)
-        return messages or int(self.pending()), "clients did not read it in time"
+        reason = self._unless_ended("clients did not read it in time")
+        return messages or int(self.pending()), reason
 
     def unacknowledged(self) -> int:
         """How many sent messages may still be in ZeroMQ's queue."""
