@@ -18,6 +18,7 @@ from ciphermq._common.signals import SAME_REQUEST
 from ciphermq.errors import ListenFailed
 from ciphermq.proxy.main import default_control, default_workers
 from ciphermq.proxy.supervisor.process import claim_control, notify, process_now, raise_open_files
+from ciphermq.testing.rabbitmq import descendants
 from support.amqp import Broker, connect
 from support.proxy import Proxy
 from support.terminal import Terminal
@@ -170,6 +171,13 @@ def test_two_signals_at_once_are_one_request() -> None:
         assert proxy.process.wait(60) == 0
 
 
+def has_ended(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("Z")
+    except OSError:
+        return True
+
+
 async def test_asked_twice_it_ends_at_once() -> None:
     async with Broker() as broker:
         with Proxy() as proxy:
@@ -178,10 +186,17 @@ async def test_asked_twice_it_ends_at_once() -> None:
             proxy.process.send_signal(signal.SIGTERM)
             await until(lambda: "drained" in proxy.output)
             assert "is ending" in await said(proxy.socket, "DATACENTER SET elsewhere")
+            assert "is ending" in await said(proxy.socket, "RESTART")
+            workers = descendants(proxy.process.pid)
+            assert workers
+            for worker in workers:  # so only a kill can end it
+                os.kill(worker, signal.SIGSTOP)
             await asyncio.sleep(2 * SAME_REQUEST)
             proxy.process.send_signal(signal.SIGTERM)
             assert await asyncio.to_thread(proxy.process.wait, 60) == 1
             assert "ended at once" in proxy.output
+            assert "continues" not in proxy.output
+            await until(lambda: all(map(has_ended, workers)))
             client.drop()
 
 

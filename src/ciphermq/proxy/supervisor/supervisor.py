@@ -240,6 +240,7 @@ class Supervisor(ControlledProxy):
         if first is not None and now - first <= SAME_REQUEST:
             return
         if first is not None or (self._ending.is_set() and not self._replaced):
+            self._workers.kill()  # they would otherwise finish their drain
             os.write(2, b"ciphermq-proxy: ended at once\n")
             os._exit(1)
         self._end_requested_at = now
@@ -266,6 +267,8 @@ class Supervisor(ControlledProxy):
             self.audit.note("configuration reloaded", by="SIGHUP", path=str(path))
 
     async def _start_new_process(self) -> asyncio.subprocess.Process:
+        if self._ending.is_set():
+            raise ProxyError("The proxy is ending: start it again when it has ended.")
         arguments = [word for word in sys.orig_argv[1:] if word != "--take-over"]
         # Start it in a new POSIX session, so that it outlives this process's terminal or job.
         return await asyncio.create_subprocess_exec(
@@ -455,6 +458,8 @@ class Supervisor(ControlledProxy):
 
     def _on_handover_abort(self) -> None:
         """Resume after the new process has failed, possibly before it sent `TakeOver`."""
+        if not self._ending.is_set():
+            _log.error("the new process has failed, and this proxy continues")
         if self._handing_over:
             self._handing_over = False
             self._changing.release()

@@ -144,7 +144,6 @@ class Handover:
     def _on_lost(self) -> None:
         self._pipe = None
         if not self._closed:
-            _log.error("the new process has failed, and this proxy continues")
             self._on_abort()
 
 

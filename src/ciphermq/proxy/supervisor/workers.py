@@ -87,6 +87,11 @@ class WorkerPool:
         }
         return self._answers(futures, max_wait)
 
+    def kill(self) -> None:
+        """Kill all workers without waiting, because this process ends now."""
+        for member in self._members:
+            self._kill(member)
+
     async def stop(self) -> None:
         """Kill all workers, and wait until they have exited. Idempotent."""
         self._ending.set()
