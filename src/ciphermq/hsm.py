@@ -11,10 +11,9 @@ an event loop, call them with `asyncio.to_thread`.
 
 from __future__ import annotations
 
-import os
-
 from ciphermq._common.installed import needing
-from ciphermq.crypto.keystore.pkcs11.pin import VARIABLE, Pin
+from ciphermq._common.telemetry.logger import get_logger
+from ciphermq.crypto.keystore.pkcs11.pin import VARIABLE, Pin, from_environment
 from ciphermq.errors import PinError, TokenKeyUnclear
 
 with needing("a hardware token"):
@@ -22,6 +21,8 @@ with needing("a hardware token"):
     from ciphermq.crypto.keystore.pkcs11.token import Token
 
 __all__ = ["decrypt", "encrypt"]
+
+_log = get_logger("hsm")
 
 
 def encrypt(
@@ -72,6 +73,13 @@ def encrypt(
                 f"{found} shows no public key of id {key_id} without its PIN: give that with pin=, "
                 f"or in ${VARIABLE} and name the token with token="
             )
+        else:
+            _log.warning(
+                "encrypting for a certificate's key, which the token may no longer have",
+                token=str(found),
+                key=key_id,
+                remedy="give the PIN, and test the key with `ciphermq hsm roundtrip`",
+            )
     public = found.public_key(chosen)
     made = wrapping.seal(
         data, public, found.full_address(), chosen, purpose=wrapping.FILE, pkcs1=pkcs1
@@ -116,5 +124,4 @@ def decrypt(
 
 
 def _pin(given: str | None) -> Pin | None:
-    value = os.environ.get(VARIABLE) if given is None else given
-    return Pin(value) if value is not None else None
+    return from_environment() if given is None else Pin(given)

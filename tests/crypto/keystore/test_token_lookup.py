@@ -270,8 +270,7 @@ def test_files_without_fingerprint_and_serial_number_open(hsm, make_key):
     encrypted = msgspec.structs.replace(plain, sealed=sealed).encode()
     assert functions.decrypt(encrypted) == SECRET
     Identity.load(CAROL).check_token()
-    assert IdentitySettings.read(CAROL) == settings, "the serial number is recorded"
-    msgspec.structs.replace(settings, token=by_label).write(CAROL)
+    (CAROL / "token.json").unlink()
     unplug(hsm)
     plug_in_another(hsm, "personal", "10")
     with pytest.raises(TokenAway):
@@ -284,6 +283,55 @@ def test_files_without_fingerprint_and_serial_number_open(hsm, make_key):
         with pytest.raises(TokenAway, match="no PIN"):
             Identity.load(CAROL).check_token()
     assert not has_counted_a_wrong_pin(hsm)
+
+
+def test_the_serial_number_is_recorded_beside_the_settings(hsm):
+    make_hidden_key(hsm, "10")
+    add_carol("--token", hsm.label, "--key", "10")
+    settings = IdentitySettings.read(CAROL)
+    by_label = msgspec.structs.replace(settings.token, serial="")
+    msgspec.structs.replace(settings, token=by_label).write(CAROL)
+    managed = (CAROL / "identity.toml").rename("managed.toml").absolute()
+    (CAROL / "identity.toml").symlink_to(managed)
+    before = managed.read_bytes()
+    (CAROL / "token.json").write_bytes(b"\xff damaged")
+    Identity.load(CAROL).check_token()
+    assert (CAROL / "identity.toml").is_symlink()
+    assert managed.read_bytes() == before
+    unplug(hsm)
+    plug_in_another(hsm, hsm.label)  # shows nothing, so only the serial number tells them apart
+    with pytest.raises(TokenAway, match="no PIN"):
+        Identity.load(CAROL).check_token()
+    assert not has_counted_a_wrong_pin(hsm)
+
+
+def test_encrypting_for_a_certificate_alone_warns(hsm, monkeypatch, caplog):
+    make_hidden_key(hsm, "31")
+    certify(hsm, ec.generate_private_key(ec.SECP256R1()))
+    functions.encrypt(SECRET, "31")
+    assert "may no longer have" not in caplog.text
+    monkeypatch.delenv("CIPHERMQ_PIN")
+    functions.encrypt(SECRET, "31")
+    assert "may no longer have" in caplog.text
+
+
+def test_mistakes_are_named(hsm, monkeypatch, capsys):
+    hsm.make_ec("10")
+    encrypted = functions.encrypt(SECRET, "10")
+    with pytest.raises(UsageError, match="a PIN is a str, not int"):
+        functions.decrypt(encrypted, pin=123456)
+    with pytest.raises(UsageError, match="id is a str"):
+        functions.encrypt(SECRET, 10)
+    command("hsm", "unwrap", wrapped_file())
+    assert "is now not encrypted" in capsys.readouterr().out
+    monkeypatch.setenv("CIPHERMQ_PIN", "")
+    with pytest.raises(PinError, match="CIPHERMQ_PIN is empty"):
+        functions.decrypt(encrypted)
+    assert run(["hsm", "make-key"])
+    assert "CIPHERMQ_PIN is empty" in capsys.readouterr().err
+    unplug(hsm)
+    assert run(["hsm", "make-key"])
+    assert "initialise it" in capsys.readouterr().err
 
 
 def test_an_earlier_release_reads_what_is_encrypted_now_and_the_reverse(hsm, tmp_path_factory):
@@ -341,7 +389,7 @@ def test_no_module_and_several_modules(hsm, modules):
     with pytest.raises(UsageError, match=r"several PKCS#11 modules.*second\.so.*--module"):
         functions.encrypt(SECRET, "10")
     hsm.init_token("connected later")
-    with pytest.raises(UsageError, match=r"several tokens.*'connected later'.*--token"):
+    with pytest.raises(UsageError, match=r"several tokens.*'connected later'.*--token.*token="):
         functions.encrypt(SECRET, "10")
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -94,8 +93,8 @@ def pin(file: Path | None, what: str) -> Pin:
 
     if file is not None:
         return sources.read_file(file)
-    if (value := os.environ.get(sources.VARIABLE)) is not None:
-        return sources.Pin(value)
+    if (found := sources.from_environment()) is not None:
+        return found
     if not can_ask():
         raise PinError(
             f"the PIN of {what}: there is no terminal; give it with --pin-file or in "

@@ -258,7 +258,7 @@ def unwrap(
     if as_json:
         print_json({"path": str(done), "in_clear": state == "not encrypted"})
         return
-    print(f"{done} is {state}.")
+    print(f"{done} is now {state}.")
 
 
 def _token_of(path: Path, module: Path | None, token: str | None, pin_file: Path | None) -> Token:

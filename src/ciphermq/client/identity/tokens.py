@@ -37,6 +37,10 @@ with needing("an identity with a hardware token"):
 SECRET_PURPOSE: Final = "CipherMQ identity key"  # noqa: S105 - what it is for
 """The purpose of the password that a token opens instead of a passphrase."""
 
+_SERIALS: Final = "token.json"
+"""The token's serial number by its label. ``identity.toml`` is the user's, and with a serial number
+there, earlier releases refuse a spare token."""
+
 
 def open_token(path: Path, settings: TokenSettings, pin: Pin | None = None) -> Token:
     """The token of the identity in directory `path`, not used yet.
@@ -51,21 +55,25 @@ def open_token(path: Path, settings: TokenSettings, pin: Pin | None = None) -> T
             if is_elsewhere(data):
                 decode_reference(data, str(file), token)
     if not settings.serial:
-        token.on_serial = partial(_record_serial, path, settings)
+        token.expect_serial(_recorded_serial(path, settings.label))
+        token.on_serial = partial(_record_serial, path, settings.label)
     return token
 
 
-def _record_serial(path: Path, section: TokenSettings, serial: str) -> None:
-    """Add the token's serial number to ``identity.toml``, if that can be changed now. It tells the
-    token from another of the same label."""
+def _recorded_serial(path: Path, label: str) -> str:
+    """The serial number that the token of this label had when it was first used; or empty."""
+    with suppress(IdentityError, OSError, msgspec.DecodeError, UnicodeDecodeError):
+        data = disk.read_private(path / _SERIALS, limit=limits.MAX_KEY_FILE)
+        return msgspec.json.decode(data, type=dict[str, str]).get(label, "")
+    return ""
+
+
+def _record_serial(path: Path, label: str, serial: str) -> None:
+    """Record the token's serial number, if the directory can be changed now. It tells the token
+    from another of the same label."""
     with suppress(CipherMQError, OSError):
-        if IdentityDirectory(path).mounted:
-            return
-        with disk.locked(path / files.LOCK):
-            settings = IdentitySettings.read(path)
-            if serial and settings.token == section:
-                token = msgspec.structs.replace(section, serial=serial)
-                msgspec.structs.replace(settings, token=token).write(path)
+        if serial and not _recorded_serial(path, label) and not IdentityDirectory(path).mounted:
+            disk.write_file(path / _SERIALS, msgspec.json.encode({label: serial}), replace=True)
 
 
 def open_secret(path: Path, token: Token | None) -> bytes:
@@ -211,6 +219,7 @@ def unwrap_identity(path: Path, token: Token, *, phrase: str | None, cost: Cost 
         settings = IdentitySettings.read(path)
         if not _uses_token(path, settings):
             msgspec.structs.replace(settings, token=None).write(path)
+            (path / _SERIALS).unlink(missing_ok=True)
 
 
 def _uses_token(path: Path, settings: IdentitySettings) -> bool:

@@ -177,6 +177,10 @@ def key_id(text: str) -> bytes:
     """Parse a key id in hexadecimal."""
     try:
         found = bytes.fromhex(text)
+    except TypeError:
+        raise UsageError(
+            f'a key\'s id is a str of hexadecimal digits, such as "10", not {type(text).__name__}'
+        ) from None
     except ValueError:
         found = b""
     if not 0 < len(found) <= limits.MAX_TOKEN_KEY_ID:

@@ -166,7 +166,8 @@ def _not_among(
     else:
         why = (
             "gets no PIN, since it shows none of the keys that are needed. If it has them and "
-            "hides their public halves, name it by its serial number (token.serial, or --token)"
+            "hides their public halves, name it by its serial number (token.serial, --token, "
+            "or token= in Python)"
         )
     return library.away(
         what, f"The token of that name with the serial number {other.address.serial} {why}"
@@ -246,9 +247,14 @@ def _only(found: Sequence[Found]) -> TokenAddress:
     if len(found) == 1:
         return found[0].address
     if len({(each.address.label, each.address.serial) for each in found}) > 1:
-        raise UsageError(f"{_several(found)}: use --token with a label or a serial number")
+        raise UsageError(
+            f"{_several(found)}: give a label or a serial number with --token, or token= in Python"
+        )
     modules = ", ".join(each.address.module for each in found)
-    raise UsageError(f"several PKCS#11 modules show {found[0].address}, {modules}: use --module")
+    raise UsageError(
+        f"several PKCS#11 modules show {found[0].address}, {modules}: use --module, or module= in "
+        "Python"
+    )
 
 
 def _search_modules(
@@ -266,7 +272,8 @@ def _search_modules(
     if not paths:
         raise UsageError(
             "no PKCS#11 module is installed where they usually are: install one (Debian: "
-            "opensc-pkcs11 for smart cards, softhsm2), or name it with --module"
+            "opensc-pkcs11 for smart cards, softhsm2), or name it with --module, or "
+            "module= in Python"
         )
     found: list[Found] = []
     faults: list[Exception] = []
@@ -277,4 +284,16 @@ def _search_modules(
             faults.append(error)
     if sum(isinstance(each, TokenError) for each in faults) == len(paths):
         raise faults[0]
-    return found, [str(each) for each in faults]
+    notes = [str(each) for each in faults]
+    if not found and any(map(_has_blank_token, paths)):
+        notes.append(
+            "a token is not initialised: to use that one, initialise it with its maker's tool "
+            "(SoftHSM: softhsm2-util --init-token --free --label LABEL)"
+        )
+    return found, notes
+
+
+def _has_blank_token(path: str) -> bool:
+    with suppress(Stale, TokenAway, TokenError):
+        return thread_of(path).do(lambda owner: bool(session.tokens(owner, initialised=False)))
+    return False

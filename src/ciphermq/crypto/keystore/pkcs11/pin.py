@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from ciphermq._common import disk, limits, textfile
-from ciphermq.errors import ConfigError, PinError
+from ciphermq.errors import ConfigError, PinError, UsageError
 
 MAX_PIN: Final = 64
 """Bytes of a PIN. Smart cards allow 6 to 16 characters."""
@@ -35,6 +35,8 @@ class Pin:
 
         Raises `PinError` for a value that no token accepts.
         """
+        if not isinstance(value, str):
+            raise UsageError(f"a PIN is a str, not {type(value).__name__}: put it in quotes")
         value = value.removeprefix(textfile.MARK).strip()
         if not 0 < len(value.encode()) <= MAX_PIN or not value.isprintable():
             raise PinError(f"a PIN has 1 to {MAX_PIN} bytes, all of them printable")
@@ -81,11 +83,23 @@ def read(source: str, base: Path) -> Pin:
     if source.startswith(_FILE):
         return read_file(textfile.written_path(source.removeprefix(_FILE), base))
     name = source.removeprefix(_ENVIRONMENT) if source.startswith(_ENVIRONMENT) else VARIABLE
-    value = os.environ.get(name)
-    if value is None:
+    found = from_environment(name)
+    if found is None:
         hint = "" if name != VARIABLE else ", or at the prompt of a command at a terminal"
         raise PinError(f"the token's PIN is missing: give it in ${name}{hint}")
-    return Pin(value)
+    return found
+
+
+def from_environment(name: str = VARIABLE) -> Pin | None:
+    """The PIN in the variable `name`; None if that is not set. Raises `PinError` as `Pin` does."""
+    value = os.environ.get(name)
+    if value is None:
+        return None
+    try:
+        return Pin(value)
+    except PinError as error:
+        state = "holds no PIN" if value.strip() else "is empty"
+        raise PinError(f"${name} {state}: {error}") from None
 
 
 def read_file(path: Path) -> Pin:

@@ -441,8 +441,8 @@ def open_session(
     return TokenSession(address, token, session, owner, pin)
 
 
-def tokens(owner: ModuleThread) -> list[Any]:
-    """Every initialised token that is present."""
+def tokens(owner: ModuleThread, *, initialised: bool = True) -> list[Any]:
+    """Every token that is present and initialised, or else every one that is not initialised."""
     module = owner.module()
     with explained(f"the module {owner.path}"):
         found = []
@@ -451,7 +451,7 @@ def tokens(owner: ModuleThread) -> list[Any]:
                 token = slot.get_token()
             except PKCS11Error:
                 continue  # unplugged since, or not readable
-            if TokenFlag.TOKEN_INITIALIZED in token.flags:
+            if (TokenFlag.TOKEN_INITIALIZED in token.flags) == initialised:
                 found.append(token)
     return found
 

@@ -73,6 +73,10 @@ class Token:
         self._expected |= {key}
         self._serial = self._serial or serial
 
+    def expect_serial(self, serial: str) -> None:
+        """Take the token of this serial number for this one, if it hides its keys."""
+        self._serial = self._serial or serial
+
     def full_address(self) -> TokenAddress:
         """The address to store: with the serial number, which identifies a token that hides its
         public keys."""
