@@ -36,11 +36,6 @@ def mark_restored(directory: Path) -> None:
     _write(directory / RESTORED_GROUPS, None)
 
 
-def note_restore(_catalog: Path, directory: Path) -> None:
-    """See `mark_restored`."""
-    mark_restored(directory)
-
-
 def _write(path: Path, versions: dict[str, int] | None) -> None:
     disk.write_file(path, msgspec.json.encode(versions) + b"\n", mode=disk.PUBLIC, replace=True)
 

@@ -23,7 +23,7 @@ from ciphermq.protocol.envelope import read_header
 from ciphermq.server.catalog.copying import copy_catalog
 from ciphermq.server.crl_cache import CRL_CACHE
 from ciphermq.server.journal import OsFiles, backup
-from ciphermq.server.restored_groups import note_restore
+from ciphermq.server.restored_groups import mark_restored
 from simulation.broker import TappedConnection
 from simulation.checkers import a_confirmed_message_is_not_lost
 from simulation.features import Feature
@@ -125,7 +125,7 @@ class Restore(Feature):
         for path in [*(server / "data").glob(f"{_CATALOG}*"), server / "data" / CRL_CACHE]:
             path.unlink(missing_ok=True)
         shutil.copy(self._backup / _CATALOG, server / "data")
-        note_restore(server / "data" / _CATALOG, server / "data")
+        mark_restored(server / "data")
         drive.repair()
         for path in drive.contents():
             drive.call("unlink", path)
