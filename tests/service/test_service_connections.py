@@ -20,7 +20,7 @@ from ciphermq.errors import StoreError, UsageError
 from support.databases import url_of
 from support.handler_stacks import Stack, result_of
 from support.postgres import PASSWORD, USER, pgbouncer
-from support.services import Order, bill, billing_service, invoices, place
+from support.services import Order, bill, billing_service, invoices, place, until
 
 OWN_POOLS = ("url", "url async", "url pgbouncer", "url pgbouncer async")
 
@@ -317,3 +317,38 @@ async def test_tasks_that_outlive_a_failed_call_get_no_other_messages_connection
         await asyncio.to_thread(broker.wait_until_idle, service, allow_errors=True)
         closed = [it.is_closed() if "asyncpg" in name else it.closed for it in connections]
         assert closed == [True, False]
+
+
+def test_a_timeout_on_sqlite_spares_the_services_own_statements(file, broker, shop):
+    service, cursors = billing_service(), []
+
+    @service.handler(senders="shop", timeout=1)
+    def handle(order: Order, db, message):
+        if not cursors:
+            cursors.append(db.execute("SELECT 1 UNION ALL SELECT 2 UNION ALL SELECT 3"))
+            cursors[0].fetchone()
+            until(lambda: message.settled)
+        bill(order, db)
+
+    broker.run(service, database=file)
+    place(shop, 1)
+    broker.wait_until_idle(allow_errors=True)
+    assert invoices(service) == [1]
+
+
+def test_psycopg2_gets_the_guards_cursor_with_its_first_query(database):
+    database.execute("CREATE TABLE t (x int)")
+    engine = sqlalchemy.create_engine(database.url.replace(":", "+psycopg2:", 1))
+    service = Service("billing", database=engine)
+    with service.transaction() as db:
+        db.exec_driver_sql("-- why\nSET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        db.exec_driver_sql("LOCK t IN ACCESS SHARE MODE")
+        database.execute("INSERT INTO t VALUES (1)")
+        assert db.exec_driver_sql("SELECT x FROM t").all() == [(1,)]
+    with pytest.raises(UsageError), service.transaction() as db:
+        db.exec_driver_sql("SELECT 1")
+        db.connection.rollback()
+        db.exec_driver_sql("INSERT INTO t VALUES (2)")
+        db.connection.commit()
+    engine.dispose()
+    assert database.rows("SELECT x FROM t") == [(1,)]

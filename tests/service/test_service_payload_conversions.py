@@ -2,7 +2,7 @@
 
 import enum
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -228,3 +228,11 @@ def test_a_subclass_of_str_is_text_and_another_class_is_named():
     assert encode(Mail(Safe("<b>")))[0] == b'{"body":"<b>"}'
     with pytest.raises(UsageError, match="it has a range"):
         encode({"rows": range(3)})
+
+
+def test_a_member_of_another_enum_is_refused():
+    paid, refunded = enum.Enum("State", "PAID"), enum.Enum("Other", "REFUNDED")
+    order = make_dataclass("Order", [("state", paid)])
+    assert encode(order(paid.PAID))[0] == b'{"state":1}'
+    with pytest.raises(UsageError, match="state"):
+        encode(order(refunded.REFUNDED))

@@ -211,3 +211,10 @@ def test_a_send_that_the_applications_session_drops_is_warned_of(end, sessions, 
         db.begin_nested().commit()
         getattr(db, end)()
     assert caplog.text.count("nothing is sent") == (end == "close")
+
+
+def test_a_session_on_the_services_connection_is_not_warned_of(engine, broker, caplog):
+    service = Service("billing", database=engine, identity=broker.identity("billing"))
+    with service.transaction() as db, Session(db) as orm:
+        service.send(orm, "invoice", to="shop")
+    assert "nothing is sent" not in caplog.text

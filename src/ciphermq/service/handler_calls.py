@@ -165,7 +165,9 @@ class Attempts(Settler):
             self._metrics.count("failed_attempts", self._handler.queue)
             if (thread := self._threads.get((message.settling, message.index))) is not None:
                 _log.warning(
-                    "a handler is still running", **self._names(message), at=_stack_of(thread)
+                    "a call that has timed out is still running",
+                    **self._names(message),
+                    at=_stack_of(thread),
                 )
             self._database.cancel_statement(message)
         return settlements.release()

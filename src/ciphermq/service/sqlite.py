@@ -125,8 +125,8 @@ class SqliteDatabase(ServiceDatabase):
             with (
                 self._only_writer(),
                 inbox.transaction(message) as db,
-                guarding(db),
-                self.cancellable(message, db.interrupt),
+                guarding(db) as cancel,
+                self.cancellable(message, cancel),
                 self.enclosing(db),
             ):
                 yield db

@@ -8,7 +8,8 @@ write after a rollback, which SQLite also makes by itself: for ``INSERT OR ROLLB
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -26,6 +27,8 @@ _FOREIGN_KEYS: Final = (
     "`PRAGMA foreign_keys` has no effect inside a transaction: execute it in a function with the "
     "decorator `@service.on_connect`"
 )
+_STEPS: Final = 100_000
+"""Instructions of SQLite between two checks for a cancellation: about a millisecond."""
 _OFF: Final = ("0", "false", "no", "off")
 _REFUSALS: Final = (sqlite3.SQLITE_AUTH, sqlite3.SQLITE_INTERRUPT)
 
@@ -64,17 +67,20 @@ class _Guard:
 
 
 @contextmanager
-def guarding(db: Any, *, may_commit: bool = False) -> Iterator[None]:
+def guarding(db: Any, *, may_commit: bool = False) -> Iterator[Callable[[], None]]:
     """The application's block on one of the service's connections, with its row factory.
 
-    Raises `UsageError` if anything was refused, even if the block has caught that error.
+    Yields a function with which any thread makes the block's long statements fail. Raises
+    `UsageError` if anything was refused, even if the block has caught that error.
     """
-    guard = _Guard(db, may_commit)
+    guard, cancelled = _Guard(db, may_commit), threading.Event()
     db.set_authorizer(guard.authorise)
     db.set_trace_callback(guard.trace)
+    # Not `interrupt`: while a cursor is half read, that would hit our own statements too.
+    db.set_progress_handler(cancelled.is_set, _STEPS)
     db.close, db.row_factory = guard.close, db.applications_rows
     try:
-        yield
+        yield cancelled.set
     except sqlite3.DatabaseError as error:
         if guard.refusal and getattr(error, "sqlite_errorcode", None) in _REFUSALS:
             raise UsageError(guard.refusal) from error
@@ -82,6 +88,7 @@ def guarding(db: Any, *, may_commit: bool = False) -> Iterator[None]:
     finally:
         del db.close
         db.row_factory = None
+        db.set_progress_handler(None, 0)
         db.set_trace_callback(None)
         db.set_authorizer(None)
     if guard.refusal or not (may_commit or db.in_transaction):

@@ -23,7 +23,8 @@ def note_send(db: Any) -> None:
     if hasattr(db, "get_bind"):
         session = db() if hasattr(db, "registry") else db  # a `scoped_session`
         session = getattr(session, "sync_session", session)
-        if "get_bind" not in vars(session):  # `sessions` has replaced it in a service's own
+        # A service's own session, or one that is bound to a connection, may not be what commits.
+        if "get_bind" not in vars(session) and not hasattr(session.bind, "in_transaction"):
             _listen()
             session.info[_HAS_SEND] = True
 
@@ -45,5 +46,6 @@ def _ended(session: Any, transaction: Any) -> None:
     if transaction.parent is None and session.info.pop(_HAS_SEND, False) and not sys.exception():
         _log.warning(
             "a session was closed without a commit after `service.send`, so nothing is sent",
-            remedy="send before the commit, or use `with service.transaction() as db:`",
+            remedy="unless an error has ended the session, send before the commit, or use "
+            "`service.transaction()`",
         )

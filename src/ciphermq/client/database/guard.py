@@ -42,6 +42,7 @@ _NOT_CODE: Final = re.compile(
     | (?<![\w$])(\$(?:[^\W\d]\w*)?\$).*?(?:\1|\Z)""",
     re.I | re.S | re.X,
 )
+_NO_SNAPSHOT: Final = re.compile(r"\s*(?:lock|set|show)\b", re.IGNORECASE)
 _FUNCTION_BODY: Final = re.compile(r"\bbegin\s+atomic\b.*?(?:;\s*end\b|\Z)", re.I | re.S)
 _ENDS: Final = re.compile(
     r"""(?:^|;)\s*(?: abort | commit | end | close\s+(?:all|ciphermq_guard) | prepare\s+transaction
@@ -55,6 +56,11 @@ def ends_transaction(sql: str) -> bool:
     if _MAY_END.search(sql) is None:
         return False
     return _ENDS.search(_FUNCTION_BODY.sub(" ", _NOT_CODE.sub(" ", sql))) is not None
+
+
+def takes_snapshot(sql: str) -> bool:
+    """Whether a statement may fix what its transaction sees, as the guard's cursor does."""
+    return _NO_SNAPSHOT.match(_NOT_CODE.sub(" ", sql)) is None
 
 
 def broken() -> UsageError:

@@ -15,7 +15,7 @@ from importlib import import_module
 from typing import Any, Final
 
 from ciphermq.client.database import failures
-from ciphermq.client.database.guard import TransactionGuard
+from ciphermq.client.database.guard import TransactionGuard, takes_snapshot
 
 # ruff: noqa: SLF001 - see above
 
@@ -131,11 +131,12 @@ class _Psycopg2Hooks(_CursorHooks):
 
     def check(self, sql: str) -> None:
         super().check(sql)
-        # Only the cursor can refuse `commit()`, so it follows once `SET TRANSACTION` can't come.
+        # Only the cursor can refuse `commit()`, so it precedes the first query or write.
         is_needed = not (self.guard.opening or self.guard.is_off or self.connection.autocommit)
-        if is_needed and not sql.lstrip().upper().startswith("SET "):
+        if is_needed and takes_snapshot(sql):
             with import_module("psycopg2.extensions").cursor(self.connection) as cursor:
                 cursor.execute(self.guard.add_cursor())
+            self.guard.has_begun = True
 
     def _install(self) -> None:
         default = import_module("psycopg2.extensions").cursor

@@ -158,6 +158,8 @@ class _Comparison:
         found = _other_class(sent, got)
         if self._write is None or got is None or hasattr(got, "get_secret_value"):
             return found
+        if isinstance(sent, Enum) and isinstance(got, Enum) and sent.name != got.name:
+            return found  # another enum has given the same value another meaning
         if shape.kind is not Kind.ANY and (isinstance(sent, BINARY) or isinstance(got, BINARY)):
             # Bytes and their base64 have the same JSON, and are not the same value.
             texts = [each.encode() if isinstance(each, str) else each for each in (sent, got)]
