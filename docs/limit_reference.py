@@ -23,6 +23,7 @@ LIMIT_NAME = re.compile(r"(MAX|AMQP|MOVE|PROXY|ZMQ)_\w+|[A-Z]\w*_TIMEOUT")
 UNITS = {"KIB", "MIB", "DAY"}
 
 SECTIONS = {
+    "ciphermq.service": "Service",
     "ciphermq.proxy.migration": "Migrating a virtual host",
     "ciphermq.proxy": "The AMQP proxy",
     "ciphermq.zmq": "TLS over ZeroMQ",
@@ -99,7 +100,7 @@ def limits_page(notice: str = "") -> str:
         "[The broker's settings](settings.md) lists those that you can change.",
         "Sizes are bytes, times are seconds.",
     ]
-    for title, rows in sections.items():
+    for title, rows in sorted(sections.items(), key=lambda each: each[0] != "Service"):
         page += ["", f"## {title}", "", "| limit | value | why |", "| --- | --- | --- |"]
         page += [f"| `{row.name}` | {row.value:,} | {row.reason} |" for row in rows]
     return "\n".join(page) + "\n"

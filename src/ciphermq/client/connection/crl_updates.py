@@ -134,7 +134,7 @@ class CrlUpdates:
                 _log.info("the broker took this client's newer CRL", number=crl.number)
         except Refused as error:
             _log.warning(
-                "the broker has an older CRL than this client, and refused the newer one",
+                "the broker has an older CRL than this client, and refused to use the newer one",
                 number=crl.number,
                 reason=str(error),
             )

@@ -337,10 +337,12 @@ class Relay:
 
     async def _begin(self) -> None:
         """Become the active relay, unless another is, and go on where the last one has stopped."""
+        resumes = self._database.deposed and isinstance(self._database, SqliteRelayDatabase)
         if (state := await self._in_thread(self._rows.begin)) is not None:
             self._active = ActiveRelay(self._parts, state)
             self._active.closing = self._closing
-            _log.info("this relay is the active one", outbox=self._database.place)
+            log = _log.debug if resumes else _log.info
+            log("this relay is the active one", outbox=self._database.place)
 
     async def _end(self) -> None:
         """Forget all that was read from the tables."""
@@ -395,7 +397,7 @@ class Relay:
             await self._end()
         if self._database.deposed:
             # In SQLite, the application's own migrations have the same effect as a restore.
-            log = _log.info if isinstance(self._database, SqliteRelayDatabase) else _log.warning
+            log = _log.debug if isinstance(self._database, SqliteRelayDatabase) else _log.warning
             log("this relay stops sending for now", reason=str(error))
         elif not self._parts.retries_forever or self._closing:
             raise error
