@@ -191,11 +191,11 @@ def test_a_test_sees_the_handlers_error_and_what_is_stuck(file, broker, shop):
 
     @service.handler(senders="shop")
     def handle(order: Order, db):
-        invoices(service)  # a second transaction
+        db.commit()
 
     broker.run(service, database=file)
     place(shop, 1)
-    with pytest.raises(UsageError, match="`db`"):
+    with pytest.raises(UsageError, match="commit"):
         broker.wait_until_idle()
     broker.wait_until_idle(allow_errors=True)
     place(shop, 2, to="nobody")
