@@ -7,7 +7,7 @@ from psycopg import Connection
 
 import ciphermq
 
-receipts = ciphermq.Receipts(keep_payloads=True, max_attempts=None)  # for a restored receiver
+receipts = ciphermq.Receipts(keep_payloads=True)  # for a restored receiver
 service = ciphermq.Service("billing", database=os.environ["DATABASE_URL"], receipts=receipts)
 
 

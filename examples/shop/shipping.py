@@ -7,7 +7,7 @@ from messages import Invoice, Order, Parcel
 
 import ciphermq
 
-receipts = ciphermq.Receipts(keep_payloads=True, max_attempts=None)  # for a restored receiver
+receipts = ciphermq.Receipts(keep_payloads=True)  # for a restored receiver
 service = ciphermq.Service("shipping", database=os.environ["DATABASE_URL"], receipts=receipts)
 
 

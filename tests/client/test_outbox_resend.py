@@ -7,17 +7,17 @@ import json
 import secrets
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
-from ciphermq import Client, Inbox, PostgresOutbox, Receipts, connect
+from ciphermq import Client, Inbox, PostgresOutbox, Receipts, Service, connect
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
 from ciphermq.client.identity import outbox_holds
-from ciphermq.client.outbox import lost_messages
+from ciphermq.client.outbox import lost_messages, marks
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.protocol import ids
 from support.broker import TIMEOUT, Broker
@@ -135,7 +135,9 @@ async def test_a_late_done_keeps_its_payload_too(
                 (await receiver.next()).reject()
         await until(lambda: stored.outbox.state(sent).status == first)
         assert resend(stored) == (0, 0, 0)
-        async with Worker(bob, inbox, "dead.bob" if first == "rejected" else None):
+        async with AsyncExitStack() as workers:
+            for queue in (None, "dead.bob") if first == "rejected" else (None,):
+                await workers.enter_async_context(Worker(bob, inbox, queue))
             await until(lambda: stored.outbox.state(sent).status == "done")
     assert resend(stored) == (1, 0, 0)
     again = await handled(alice, make_outbox(receipts=KEEP), bob, restored)
@@ -192,8 +194,119 @@ async def test_a_redrive_counts_after_its_row_was_resent(
     await handled(alice, stored, bob, inbox)
     async with alice.relay(stored.outbox), bob.receiver("dead.bob", inbox=inbox) as receiver:
         (await receiver.next()).ack()
-        await until(lambda: stored.outbox.state(bad).status == "done")
+        async with Worker(bob, inbox) as worker:  # it confirms the "done", and handles nothing
+            await until(lambda: stored.outbox.state(bad).status == "done")
+    assert worker.handled == []
     assert resend(stored) == (2, 0, 0)
+
+
+async def unread(broker: Broker, stored: AnyOutbox, count: int) -> None:
+    queue = ids.receipt_queue("alice", stored.sql("SELECT token FROM @relay")[0][0])
+    await broker.reaches(queue, count, 0)
+
+
+@pytest.mark.parametrize("kept", [True, False])
+async def test_an_unread_done_of_a_redrive_from_before_the_restore_is_not_believed(
+    broker: Broker,
+    alice: Client,
+    bob: Client,
+    inbox: Inbox,
+    restored: Inbox,
+    make_outbox: MakeOutbox,
+    kept: bool,
+) -> None:
+    stored = make_outbox(receipts=Receipts(resend_after=3600, keep_payloads=kept))
+    sent = stored.add(b"x")
+    async with alice.relay(stored.outbox), bob.receiver(inbox=inbox) as receiver:
+        (await receiver.next()).reject()
+        await until(lambda: stored.outbox.state(sent).status == "rejected")
+    async with Worker(bob, inbox, "dead.bob"):
+        await unread(broker, stored, 1)
+    assert resend(stored) == (0, 0, 0)
+    async with alice.relay(stored.outbox):
+        await until(lambda: stored.outbox.state(sent).status != "rejected")
+        state = stored.outbox.state(sent)
+        if kept:
+            assert state.status == "sent"
+            async with Worker(bob, restored) as worker:
+                await until(lambda: stored.outbox.state(sent).status == "done")
+            assert worker.handled == [(sent, b"x")]
+        else:
+            assert (state.status, state.code) == ("failed", "no-receipt")
+            assert "may have been handled" in state.detail
+            assert [each.receivers for each in stored.outbox.failed()] == [("bob",)]
+
+
+@pytest.mark.parametrize("after_resend", [False, True])
+async def test_a_handled_message_that_expires_is_not_called_unsent(
+    calendar: Calendar,
+    broker: Broker,
+    alice: Client,
+    bob: Client,
+    inbox: Inbox,
+    make_outbox: MakeOutbox,
+    caplog: pytest.LogCaptureFixture,
+    after_resend: bool,
+) -> None:
+    stored = make_outbox(receipts=KEEP)
+    sent = stored.add(b"x", ttl=3600)
+    async with alice.relay(stored.outbox) as relay:
+        await until(lambda: relay.confirmed)
+    if after_resend:
+        resend(stored)
+        calendar.wait(0.01)
+    async with Worker(bob, inbox):
+        await unread(broker, stored, 1)
+    if not after_resend:
+        resend(stored)
+    calendar.wait(0.1)
+    ending = "done" if after_resend else "failed"
+    async with alice.relay(stored.outbox):
+        await until(lambda: stored.outbox.state(sent).status == ending)
+        await unread(broker, stored, 0)
+    state = stored.outbox.state(sent)
+    assert state.status == ending
+    assert "before they were sent" not in caplog.text
+    if not after_resend:
+        assert "sent, and may have been handled" in state.detail
+        assert state.detail in caplog.text
+
+
+async def test_the_command_shows_mistakes(
+    alice: Client,
+    bob: Client,
+    inbox: Inbox,
+    make_outbox: MakeOutbox,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    async def command(to: str, since: str) -> tuple[int, str, str]:
+        words = ["outbox", "resend", str(stored.where), "--to", to, "--since", since]
+        return await asyncio.to_thread(run, words), *capsys.readouterr()
+
+    stored = make_outbox(receipts=KEEP)
+    done = stored.add(b"done")
+    await handled(alice, stored, bob, inbox)
+    assert stored.outbox.state(done).receipts
+    assert len(repr(stored.outbox.state(done))) < 200
+    stored.add_many([b"owed", b"owed"])
+    async with alice.relay(stored.outbox) as relay:
+        await until(lambda: relay.confirmed)
+        await until(lambda: stored.sql("SELECT 1 FROM @source WHERE source = ?", marks.PRUNED))
+    code, _, err = await command("bobb", "1h ago")
+    assert (code != 0, "receivers: bob" in err) == (True, True)
+    code, out, err = await command("bob", "1h ago")
+    assert (code, out.startswith("3 messages"), "keep" in err) == (0, True, False)
+    code, out, err = await command("bob", "2020-01-01T03:00+02:00")
+    assert '3 messages to be sent again to bob: 1 "done" since 2020-01-01 01:00 UTC, 2 with' in out
+    assert (code, "older than the relay's `keep`" in err) == (0, True)
+
+
+def test_a_service_gives_up_only_if_it_is_told_to() -> None:
+    def attempts(receipts: Receipts | None) -> int | None:
+        return Service("shop", database="unused.db", receipts=receipts)._receipts.max_attempts
+
+    assert KEEP.max_attempts == 30
+    assert [attempts(it) for it in (None, KEEP, Receipts(max_attempts=30))] == [None, None, 30]
 
 
 async def test_payloads_are_not_kept_by_default_and_the_command_says_so(
@@ -210,7 +323,8 @@ async def test_payloads_are_not_kept_by_default_and_the_command_says_so(
         await handled(alice, box, bob, inbox)
         assert await asyncio.to_thread(run, words) != 0
         said = capsys.readouterr()
-        assert json.loads(said.out) == {"messages": kept, "expired": 0, "missing": 2}
+        assert json.loads(said.out).items() >= {"messages": kept, "missing": 2, "owed": 0}.items()
+        assert "add those again" in said.err
         assert "keep_payloads" in said.err
 
 

@@ -35,7 +35,7 @@ class Installation:
         # `ciphermq service install --now` must not reach the real systemd.
         (self._programs / "systemctl").write_text("#!/bin/sh\n")
         (self._programs / "systemctl").chmod(0o755)
-        for name in ("pg_dump", "pg_restore"):
+        for name in ("pg_dump", "dropdb", "createdb", "pg_restore"):
             (self._programs / name).symlink_to(required_binaries() / name)
 
     def start(

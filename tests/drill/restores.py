@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections import Counter
 from datetime import UTC, datetime
@@ -22,20 +23,23 @@ async def restore_database(service: str, shop: Shop, random: Random) -> None:
 
     Each service of the shop receives and sends, so both parts of the page apply.
     """
-    _, *resending = runbooks.commands(_PAGE, without="The sender's database")
+    receivers = runbooks.commands(_PAGE, without="The sender's database")
+    resending = [each for each in receivers if each.startswith("ciphermq ")]
     other = "The receiver's database" if service == "shop" else "The sender's database"
-    restore = runbooks.commands(_PAGE, without=other)[0]
+    dump, *restore = (it for it in runbooks.commands(_PAGE, without=other) if it not in resending)
+
+    def on_primary(command: str) -> str:
+        return re.sub(rf"{_PAGE_URL}(\w+)", lambda it: shop.database.primary.url(it[1]), command)
+
     async with shop.locks["operator"]:
         since = datetime.fromtimestamp(time.time() + shop.clocks.skipped - MINUTE, UTC)
         async with shop.locks["schema"]:
             async with shop.locks["database"]:
-                url = shop.database.primary.url(service)
-                await shop.operate(f"pg_dump --format=custom --file {service}.dump {url}")
+                await shop.operate(on_primary(dump.replace("billing", service)))
             await shop.clocks.sleep(random.choice((15, 40)))
             await shop.orders_in_flight(random)
             async with shop.locks["database"], shop.locks[service]:
-                url = shop.database.primary.url(service)
-                await _restore(shop, service, restore.replace(_PAGE_URL + service, url))
+                await _restore(shop, service, [on_primary(each) for each in restore])
 
         # Another event may have kept a sender from reading its last receipts.
         for _ in range(1 if len(shop.events) == 1 else 2):
@@ -50,12 +54,13 @@ async def restore_database(service: str, shop: Shop, random: Random) -> None:
             await shop.clocks.sleep(15)
 
 
-async def _restore(shop: Shop, service: str, command: str) -> None:
+async def _restore(shop: Shop, service: str, commands: list[str]) -> None:
     with shop.held(*shop.units[service]):
         for unit in shop.units[service]:
             await unit.stop()
         before = await _sent(shop, service)
-        await shop.operate(command)
+        for command in commands:
+            await shop.operate(command)
         lost = before - await _sent(shop, service)
         shop.site.note(f"{service} has lost its rows of the orders {sorted(lost)}")
         shop.lost_rows[service] += lost

@@ -49,6 +49,7 @@ class Services:
         self._broker, self._folder, self._server = broker, folder, server
         self._running: dict[str, ExitStack] = {}
         self.where = {name: str(folder / f"{name}.db") for name in NAMES}
+        self.where["postgres"] = server.url() if server else ""
         if server is not None:
             for name in NAMES:
                 server.sql(f"CREATE DATABASE {name}")
@@ -57,7 +58,7 @@ class Services:
         self.shop = self._service("shop")
 
     def _service(self, name: str) -> Service:
-        receipts = Receipts(keep_payloads=True, max_attempts=None)
+        receipts = Receipts(keep_payloads=True)
         identity = self._broker.identity(name)
         service = Service(name, database=self.where[name], identity=identity, receipts=receipts)
 
@@ -99,10 +100,22 @@ class Services:
     def back_up(self, name: str) -> None:
         self.time = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
         if self._server is not None:
-            shutil.copy(self._server.dump(name), self._folder / f"{name}.dump")
+            dump = runbooks.commands(PAGE, without="The sender's database")[0]
+            self.do(dump.replace("billing", name))
             return
         with closing(sqlite3.connect(self.where[name])) as db:
             db.execute("VACUUM INTO ?", [str(self._folder / f"{name}.dump")])
+
+    def restore(self, name: str) -> None:
+        """Run the page's commands, which must also remove a table that is newer than the dump."""
+        connect = sqlite3.connect if self._server is None else psycopg.connect
+        other = "The receiver's database" if name == "shop" else "The sender's database"
+        for commands in (runbooks.commands(PAGE, without=other)[1:4], []):
+            with closing(connect(self.where[name])) as db:
+                db.execute("CREATE TABLE newer (what text)")
+                db.commit()
+            for command in commands:
+                self.do(command)
 
     def do(self, command: str) -> None:
         command = re.sub(
@@ -115,8 +128,10 @@ class Services:
                 for suffix in ("-wal", "-shm", ".relay"):
                     Path(file + suffix).unlink(missing_ok=True)
                 shutil.copy(self._folder / copy, file)
-            case ["pg_restore", *words]:
-                program = required_binaries() / "pg_restore"
+            case ["dropdb" | "createdb", *_] if self._server is None:
+                pass
+            case ["pg_dump" | "dropdb" | "createdb" | "pg_restore" as name, *words]:
+                program = required_binaries() / name
                 subprocess.run([program, *words], cwd=self._folder, check=True)
             case _:
                 pytest.fail(command)
@@ -154,7 +169,7 @@ def services(
 def test_both_databases_are_restored(
     services: Services, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    restore, resend, status = runbooks.commands(PAGE, without="The sender's database")
+    *_, resend, status = runbooks.commands(PAGE, without="The sender's database")
     sent = services.send("a")
     services.done(sent)
     services.back_up("billing")
@@ -163,7 +178,7 @@ def test_both_databases_are_restored(
     until(lambda: services.effects("stock") == "abc")
 
     services.stop("billing")
-    services.do(restore)
+    services.restore("billing")
     services.start("billing")
     assert services.effects("billing") == "a"
     services.do(resend)
@@ -179,8 +194,7 @@ def test_both_databases_are_restored(
     later = services.send("e")
     services.done(waiting + later)
     services.stop("shop")
-    (restore,) = runbooks.commands(PAGE, without="The receiver's database")
-    services.do(restore)
+    services.restore("shop")
     services.start("shop")
     services.done(waiting + services.send("f"))
     assert services.effects("billing") == "abcdef"
@@ -190,7 +204,7 @@ def test_both_databases_are_restored(
 def test_a_message_that_was_redriven_after_the_backup_is_redriven_again(
     services: Services, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    restore, resend, status = runbooks.commands(PAGE, without="The sender's database")
+    *_, resend, status = runbooks.commands(PAGE, without="The sender's database")
     page = (DOCS / f"runbooks/{PAGE}.md").read_text()
     listing, redrive = re.findall(r"`(ciphermq dead .*?)`", page)
 
@@ -213,7 +227,7 @@ def test_a_message_that_was_redriven_after_the_backup_is_redriven_again(
     services.rejected.clear()
     put_back()
     services.stop("billing")
-    services.do(restore)
+    services.restore("billing")
     services.start("billing")
     services.do(resend)
     capsys.readouterr()

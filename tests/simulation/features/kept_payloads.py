@@ -68,7 +68,12 @@ class KeptPayloads(Feature):
     def _resend(self) -> None:
         identity = self.world.deployment.identity(SHOP)
         with ciphermq.Outbox(self._services.shop.file, identity=identity, receipts=True) as outbox:
-            resent = outbox.resend(to=BILLING, since=self._since)
+            try:
+                resent = outbox.resend(to=BILLING, since=self._since)
+            except ciphermq.errors.UsageError as error:
+                if "has had no message" not in str(error):
+                    raise
+                return  # the restore came before the first order
         self.world.happened("sends lost orders again", str(resent))
         self.world.timeline.counts["orders sent again"] += resent.messages
         self.world.ledger.record(AfterTheRestore).not_kept += resent.missing

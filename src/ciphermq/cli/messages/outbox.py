@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from datetime import datetime
@@ -226,25 +227,39 @@ def resend(
 
     These are all whose receipt "done" has come since TIME. They keep their ids and go oldest first,
     and the receiver's Inbox drops those that it knows. Only a relay with `keep_payloads` keeps
-    their payloads. It ends with an error if some were not kept.
+    their payloads. It ends with an error if some were not kept. Messages that were sent and have
+    no receipt yet go again too.
 
     If the receiver's Inbox has `remember`, TIME must lie within that. Older messages get no
     receipt, and are sent until `outbox cancel`.
     """
     import msgspec
 
+    from ciphermq.crypto.pki import dates
+
     with _open(database) as outbox:
         found = outbox.resend(to=to, since=since)
-    said = f"{counted(found.messages, 'message')} to be sent again to {to}"
+    since_ms = int(since.timestamp() * 1000)
+    said = (
+        f"{counted(found.messages + found.owed, 'message')} to be sent again to {to}: "
+        f'{found.messages:,} "done" since {dates.to_text(since_ms)}, '
+        f"{found.owed:,} without a receipt"
+    )
     if found.expired:
         said += f"; {found.expired:,} left out as expired"
-    elif not (found.messages or found.missing):
-        said += f': the outbox has no receipt "done" of that name since {since.isoformat()}'
-    report(said, msgspec.to_builtins(found), as_json=as_json)
+    report(said, msgspec.to_builtins(found) | {"since_ms": since_ms}, as_json=as_json)
+    if since_ms < found.kept_since_ms:
+        print(
+            "warning: --since is older than the relay's `keep`. Messages that were done before "
+            f"{dates.to_text(found.kept_since_ms)} are neither sent nor counted",
+            file=sys.stderr,
+        )
     if found.missing:
         raise Unfinished(
-            f"{counted(found.missing, 'message')} can't be sent again: only a relay with "
-            "`Receipts(keep_payloads=True)` or --keep-payloads keeps a payload after its receipt"
+            f"{counted(found.missing, 'message')} can't be sent again, because no payload was "
+            f"kept. Find out from the sender's own data which ones {to} lacks, and add those "
+            "again. Before the next restore, give every relay `Receipts(keep_payloads=True)` or "
+            "--keep-payloads"
         )
 
 

@@ -17,6 +17,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.outbox import kept_payloads
 from ciphermq.client.outbox.data_keys import hold_sealing_keys
+from ciphermq.client.outbox.outcomes import EXPIRED_AFTER_SENDING
 from ciphermq.client.outbox.overdue import reset_future_times
 from ciphermq.client.outbox.paused_routes import PausedRoutes
 from ciphermq.client.outbox.polling import PollSchedule
@@ -73,6 +74,10 @@ _HOPELESS: Final = (BadRequest, ConflictingDuplicate, ResourceLimit, *_UNSEALABL
 _ROUNDS_WITHOUT_RETRIES: Final = 16
 _EXPIRE_INTERVAL: Final = 1.0
 _EXPIRED: Final = "the time to live of these messages expired before they were sent"
+_EXPIRED_HELD: Final = (
+    "the time to live of these messages expired while they were held; any that were sent before "
+    "may have been handled"
+)
 
 _BATCHES_PER_COMMIT: Final = 8
 """Every commit costs one disk sync, whatever its size."""
@@ -285,7 +290,7 @@ class ActiveRelay:
         held = {*self.paused.until, *filter(self._is_held, {row.route for row in self.in_flight})}
         if held and self._parts.client.confirmed_now_ms():
             await self.save_results()  # what has arrived must not expire
-            error = BatchExpired(_EXPIRED)
+            error = BatchExpired(_EXPIRED_HELD)
             if count := await self._in_thread(self._rows.expire, held, error):
                 self._written_at = self._loop.time()
                 self._fail(None, error, pause=False, messages=count)
@@ -374,7 +379,9 @@ class ActiveRelay:
                     stopped.add(each.route)
             except _UNSEALABLE as error:
                 lost.append(FailedRows([row.seq for row in each.rows], error))
-                self._fail(each.route, error, pause=False)
+                sent = isinstance(error, BatchExpired) and any(row.attempts for row in each.rows)
+                logged = BatchExpired(EXPIRED_AFTER_SENDING) if sent else error
+                self._fail(each.route, logged, pause=False)
             except CipherMQError as error:
                 if isinstance(error, StoreError) and not self._rows.database.active:
                     raise

@@ -372,7 +372,7 @@ class OutboxBase(ABC):
             How many messages wait again, and how many were left out.
 
         Raises:
-            UsageError: `to` is no name, or `since` is no time in the past.
+            UsageError: The Outbox has had no message for `to`, or `since` is no time in the past.
             StoreError: The Outbox can't be written. Some messages may wait again already, and
                 another call adds the rest.
         """

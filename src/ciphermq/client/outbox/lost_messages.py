@@ -16,7 +16,7 @@ import msgspec
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import kept_payloads, marks
 from ciphermq.client.outbox.outcomes import LOCK, numbers
-from ciphermq.errors import ReceiptInvalid
+from ciphermq.errors import ReceiptInvalid, UsageError
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.receipt import parse as parse_receipt
 
@@ -40,11 +40,16 @@ class ResentMessages(msgspec.Struct, frozen=True):
         messages: How many wait to be sent again.
         expired: How many were left out, because their time to live is over.
         missing: How many can't be sent again, because their payloads were not kept.
+        owed: How many others go again too, because they were sent and have no receipt yet.
+        kept_since_ms: Receipts from before this time are deleted, after `Receipts.keep`. If `since`
+            is earlier, their messages are neither sent nor counted. In milliseconds since 1970.
     """
 
     messages: int
     expired: int
     missing: int
+    owed: int = 0
+    kept_since_ms: int = 0
 
 
 class _KeptRow(NamedTuple):
@@ -62,7 +67,7 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
     """See `Outbox.resend`. Each call of `write` is one transaction."""
     done: _Done = defaultdict(int)
     # First, so that no "done" from before the restore is stored behind those that are read below.
-    latest_ms = write(_distrust_earlier_receipts(to, now_ms))
+    latest_ms, owed = write(_distrust_earlier_receipts(to, now_ms))
     while since_ms <= latest_ms:
         since_ms = read(_add_done(done, to, since_ms))
     total = sum(bits.bit_count() for bits in done.values())
@@ -75,20 +80,25 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
     rows.sort()
     resent = 0
     for at in range(0, len(rows), _RESENT_TOGETHER):
-        resent += write(_restore(rows[at : at + _RESENT_TOGETHER], now_ms))
-    return ResentMessages(resent, expired, total - resent - expired)
+        count, waited = write(_restore(rows[at : at + _RESENT_TOGETHER], now_ms))
+        resent, owed = resent + count, max(0, owed - waited)
+    kept_since_ms = read(marks.read(marks.PRUNED)) or 0
+    return ResentMessages(resent, expired, total - resent - expired, owed, kept_since_ms)
 
 
-def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[int]:
+def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int]]:
     """Let only a receipt for a later batch settle a message of `to`, and have those sent again that
-    await one. Returns a time after all batches and receipts so far.
+    await one. Returns a time after all batches and receipts so far, and how many await one.
 
     That time comes from the tables, so it is by the relay's clock, like a receipt's `reached_ms`.
     """
     yield Sql(LOCK)
     found = yield Sql("SELECT id, receivers FROM ciphermq_outbox_route")
     if not (routes := {number for number, names in found if to in names.split(",")}):
-        return -_END_OF_TIME
+        known = sorted({name for _, names in found for name in names.split(",") if name})
+        raise UsageError(
+            f"the outbox has had no message for {to!r}. Its receivers: {', '.join(known) or 'none'}"
+        )
     owed = f"route IN ({numbers(routes)}) AND receipts = 1"
     (times,) = yield Sql(
         "SELECT max(sent_ms), (SELECT max(at_ms) FROM ciphermq_outbox_outcome)"
@@ -98,8 +108,13 @@ def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[int]:
     )
     latest_ms: int = 1 + max(each or 0 for each in times)
     yield from marks.store(marks.RESENT + to, latest_ms)
+    yield from marks.store(marks.RESENT_AT.format(to), max(latest_ms, now_ms))
     yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE {owed} AND again_ms > 0")
-    return latest_ms
+    ((count,),) = yield Sql(
+        "SELECT sum(count - settled)::bigint FROM ciphermq_outbox_waiting"
+        f" WHERE {owed} AND attempts > 0"
+    )
+    return latest_ms, count or 0
 
 
 def _add_done(done: _Done, to: str, since_ms: int) -> Operation[int]:
@@ -149,8 +164,8 @@ def _add_kept(
     return expired
 
 
-def _restore(rows: Sequence[_KeptRow], now_ms: int) -> Operation[int]:
-    """Make these rows wait, and return how many of their messages do."""
+def _restore(rows: Sequence[_KeptRow], now_ms: int) -> Operation[tuple[int, int]]:
+    """Make these rows wait. Returns how many of their messages do, and how many did before."""
     yield Sql(LOCK)
     yield from kept_payloads.restore_keys(now_ms)
     found = yield Sql(
@@ -161,9 +176,10 @@ def _restore(rows: Sequence[_KeptRow], now_ms: int) -> Operation[int]:
     waiting: defaultdict[tuple[bytes, int], Bitmap] = defaultdict(int)
     for base, route, unsettled in found:
         waiting[base, route] |= int.from_bytes(unsettled, "little")
-    count = 0
+    count = waited = 0
     for row in rows:
         bits = row.bits & ~waiting[row.base, row.route]
+        waited += (row.bits ^ bits).bit_count()
         if not bits or (yield from kept_payloads.restore(row.seq, bits)):
             count += row.bits.bit_count()
-    return count
+    return count, waited

@@ -17,7 +17,14 @@ RESTORED: Final = "ciphermq: restored at"
 """When a relay last found that the database may have gone back in time."""
 
 RESENT: Final = "ciphermq: resent to "
-"""With a receiver's name: its receipts that reach less far are from before the last `resend`."""
+"""With a receiver's name: its receipts that reach less far are for batches from before the last
+`resend`."""
+
+RESENT_AT: Final = RESENT + "{} at"
+"""With a receiver's name: when the last `resend` ran."""
+
+PRUNED: Final = "ciphermq: pruned until"
+"""Receipts from before this time are deleted."""
 
 
 def read(name: str) -> Operation[int | None]:

@@ -13,6 +13,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Rows, Sql, for_any, for_rows, together
 from ciphermq.client.outbox import failed_payloads, kept_payloads, marks, revoked_readers
 from ciphermq.client.outbox.resending import (
@@ -28,7 +30,19 @@ from ciphermq.protocol.receipt import parse as parse_receipt
 
 # ruff: noqa: S608 - only numbers and placeholders are put into statements
 
+_log = get_logger("client")
+
 _PRUNED_TOGETHER: Final = 10_000
+_CLOCKS_APART_MS: Final = 2 * limits.CLOCK_SKEW * 1000
+"""How far two clients' clocks can differ if the broker accepts both."""
+_MAY_BE_HANDLED: Final = "these messages were sent, and may have been handled"
+EXPIRED_AFTER_SENDING: Final = (
+    f"{_MAY_BE_HANDLED}: their time to live ended without a valid receipt"
+)
+_DONE_IN_DOUBT: Final = (
+    f'{_MAY_BE_HANDLED}: their "done" may be from before the receiver\'s restore, and their '
+    "payloads were not kept"
+)
 _CANCELLED: Final = "the application cancelled it"
 _CANCELLED_LATE: Final = f"{_CANCELLED} after it was sent, so the broker may still deliver it"
 LOCK: Final = "UPDATE ciphermq_outbox_relay SET token = token"
@@ -75,6 +89,7 @@ class MessageState(msgspec.Struct, frozen=True):
         owing: The clients and groups whose receipt is missing.
         receipts: The signed receipts that have come, for `verify_receipt`.
         code: Why it has failed, as in `FailedMessages`; otherwise empty.
+        detail: The text of that error. A message that was sent may have been handled all the same.
     """
 
     message_id: str
@@ -83,6 +98,11 @@ class MessageState(msgspec.Struct, frozen=True):
     owing: tuple[str, ...] = ()
     receipts: tuple[bytes, ...] = ()
     code: str = ""
+    detail: str = ""
+
+    def __repr__(self) -> str:
+        shown = (name for name in self.__struct_fields__ if name != "receipts")  # kilobytes each
+        return f"MessageState({', '.join(f'{name}={getattr(self, name)!r}' for name in shown)})"
 
 
 def numbers(values: Iterable[int]) -> str:
@@ -173,14 +193,17 @@ def fail_where(condition: str, error: CipherMQError, now_ms: int) -> Operation[i
     )
     if count is None:
         return 0
+    detail = str(error).replace("\0", " ")  # it may quote the broker, and PostgreSQL takes no NUL
     yield Sql(
         "INSERT INTO ciphermq_outbox_failed (route, count, code, detail, at_ms, id, bits)"
-        " SELECT route, sum(count - settled), $1::text, $2::text, $3::bigint, id, unsettled"
+        " SELECT route, sum(count - settled), $1::text,"
+        " CASE WHEN max(attempts) > 0 THEN $4::text ELSE $2::text END, $3::bigint, id, unsettled"
         f" FROM ciphermq_outbox_waiting WHERE {condition}"
         " GROUP BY route, id, unsettled ORDER BY min(seq)",
         error.code,
-        str(error).replace("\0", " "),  # it may quote the broker, and PostgreSQL takes no NUL
+        detail,
         now_ms,
+        EXPIRED_AFTER_SENDING if isinstance(error, BatchExpired) else detail,
     )
     # With any other error, nothing has confirmed this clock, so expiry is left to `sweep`.
     yield from failed_payloads.retain(condition, now_ms if isinstance(error, BatchExpired) else 0)
@@ -341,11 +364,13 @@ def settle(
         f" NULL::bytea FROM ciphermq_outbox_failed WHERE {among}"
         " UNION ALL SELECT 'rejected', 0, 0, id, 0, bits, receipt FROM ciphermq_outbox_outcome"
         f" WHERE {among} AND done = 0"
-        " UNION ALL SELECT 'resent', position, 0, NULL, 0, NULL, NULL FROM ciphermq_outbox_source"
-        " WHERE source = $2::text",
-        *(list(named), marks.RESENT + said.receiver),
+        " UNION ALL SELECT source, position, 0, NULL, 0, NULL, NULL FROM ciphermq_outbox_source"
+        " WHERE source IN ($2::text, $3::text)",
+        *(list(named), marks.RESENT + said.receiver, marks.RESENT_AT.format(said.receiver)),
     )
-    rows = _since_resend(rows, receipt)
+    trusted = _is_after_restore(receipt, rows)
+    kinds = ("owed", "failed", "rejected") if trusted else ("rejected",)
+    rows = [row for row in rows if row[0] in kinds]
     receipt_id = hashlib.sha256(receipt.data).digest()[:16]
     outcomes: list[tuple[bytes, bytes, int, bytes, int]] = []
     replaced: list[tuple[bytes, bytes, bytes, bytes]] = []
@@ -359,8 +384,11 @@ def settle(
             bits = _bits(unsettled) & done
             if bits and earlier in replaceable:
                 replaced.append((_explicit(_bits(unsettled) & ~bits), base, earlier, unsettled))
-                outcomes.append((base, _explicit(bits), 1, receipt_id, now_ms))
-                settled += bits.bit_count()
+                if trusted:
+                    outcomes.append((base, _explicit(bits), 1, receipt_id, now_ms))
+                    settled += bits.bit_count()
+                else:
+                    yield from _owe_again(base, bits, where, now_ms)
             continue
         bits, route = _bits(unsettled) & (rejected | done), routes.get(number)
         # A receipt for another queue shows only that the broker has misrouted the message.
@@ -384,6 +412,8 @@ def settle(
             for_rows(_INSERT_OUTCOMES, outcomes),
             Sql(_INSERT_RECEIPT, receipt_id, receipt.data, now_ms),
         )
+    elif replaced:
+        yield from together(for_rows(_REPLACE_REJECTIONS, replaced))
     return settled
 
 
@@ -395,16 +425,52 @@ def _named(receipt: VerifiedReceipt) -> dict[bytes, list[Bitmap]]:
     return named
 
 
-def _since_resend(rows: Rows, receipt: VerifiedReceipt) -> Rows:
-    """The rows of `settle` that a receipt may change.
+def _is_after_restore(receipt: VerifiedReceipt, rows: Rows) -> bool:
+    """Whether a receipt is certainly from after its receiver's last `resend`, if there was one.
 
-    A receipt from before a `resend` is from before its receiver's restore: it was on its way, or a
-    broker replays it. It settles no message, since each has been sent again. The "done" of a
-    redriven dead letter counts, though it reaches only as far as the old batch.
+    Any other may tell of an effect that the restore has undone: it was on its way, or a broker
+    replays it. So it settles nothing, and its messages are sent again for a new receipt.
     """
-    if any(kind == "resent" and receipt.said.reached_ms < at_ms for kind, at_ms, *_ in rows):
-        return [row for row in rows if row[0] == "rejected"]
-    return [row for row in rows if row[0] != "resent"]
+    said, found = receipt.said, {row[0]: row[1] for row in rows}
+    cut_off_ms = found.get(marks.RESENT + said.receiver)
+    if cut_off_ms is None or said.reached_ms >= cut_off_ms:
+        return True
+    resent_ms: int | None = found.get(marks.RESENT_AT.format(said.receiver))
+    return resent_ms is not None and said.at_ms > resent_ms + _CLOCKS_APART_MS
+
+
+def _owe_again(base: bytes, bits: Bitmap, where: Destination, now_ms: int) -> Operation[None]:
+    """Send rejected messages again whose "done" can't be trusted. The redrive has used up their
+    dead letters, so without a kept payload they fail: nothing else would show them."""
+    queue, receiver = where
+    found = yield Sql("SELECT id, receivers, routing_key FROM ciphermq_outbox_route ORDER BY id")
+    routes = [
+        route
+        for route, to, key in found
+        if receiver in to.split(",") and (key or receiver) == queue
+    ]
+    if routes and (yield from kept_payloads.has_table()):
+        kept = yield Sql(
+            f"SELECT seq FROM {kept_payloads.TABLE}"
+            f" WHERE id = $1::bytea AND route IN ({numbers(routes)})",
+            base,
+        )
+        if kept and (yield from kept_payloads.restore(kept[0][0], bits)):
+            yield from kept_payloads.restore_keys(now_ms)
+            return
+    yield Sql(
+        "INSERT INTO ciphermq_outbox_failed (route, count, code, detail, at_ms, id, bits) VALUES"
+        " ($1::bigint, $2::bigint, $3::text, $4::text, $5::bigint, $6::bytea, $7::bytea)",
+        *(min(routes, default=0), bits.bit_count(), NoReceipt.code, _DONE_IN_DOUBT, now_ms),
+        *(base, _explicit(bits)),
+    )
+    _log.warning(
+        "the outbox moved messages to `failed`",
+        receivers=[receiver],
+        code=NoReceipt.code,
+        reason=_DONE_IN_DOUBT,
+        messages=bits.bit_count(),
+    )
 
 
 def _replaceable(
@@ -442,8 +508,8 @@ def state(message_id: str) -> Operation[MessageState]:
     rows = yield Sql(
         "SELECT 'owed', unsettled, attempts, receivers, NULL::bytea FROM ciphermq_outbox_waiting w"
         " JOIN ciphermq_outbox_route r ON r.id = w.route WHERE w.id = $1::bytea"
-        " UNION SELECT 'failed', bits, 0, code, NULL::bytea FROM ciphermq_outbox_failed"
-        " WHERE id = $1::bytea"
+        " UNION SELECT 'failed', bits, 0, code || ' ' || detail, NULL::bytea"
+        " FROM ciphermq_outbox_failed WHERE id = $1::bytea"
         " UNION SELECT 'settled', bits, done, '', data FROM ciphermq_outbox_outcome o"
         " JOIN ciphermq_outbox_receipt r ON r.id = o.receipt WHERE o.id = $1::bytea",
         base,
@@ -461,7 +527,8 @@ def state(message_id: str) -> Operation[MessageState]:
             message_id, "sent" if attempts else "waiting", attempts, owing, receipts
         )
     if found["failed"]:
-        return MessageState(message_id, "failed", receipts=receipts, code=found["failed"][0][1])
+        code, _, detail = found["failed"][0][1].partition(" ")
+        return MessageState(message_id, "failed", receipts=receipts, code=code, detail=detail)
     if not receipts:
         return MessageState(message_id, "unknown")
     all_done = all(done for done, _, _ in found["settled"])
@@ -483,4 +550,6 @@ def prune(before_ms: int) -> Operation[bool]:
         yield Sql(
             f"DELETE FROM {table} WHERE at_ms < $1::bigint", rows[0][0] + 1 if rows else before_ms
         )
+    if before_ms > ((yield from marks.read(marks.PRUNED)) or 0):
+        yield from marks.store(marks.PRUNED, before_ms)
     return not rows

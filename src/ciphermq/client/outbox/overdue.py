@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from ciphermq._common import limits
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import kept_payloads, marks
-from ciphermq.client.outbox.outcomes import fail_where, numbers
+from ciphermq.client.outbox.outcomes import EXPIRED_AFTER_SENDING, fail_where, numbers
 from ciphermq.client.outbox.resending import Evidence, Receipts, all_attempts_ms
 from ciphermq.errors import BatchExpired, CipherMQError, NoReceipt
 
@@ -45,7 +45,7 @@ def review(
     sent = f"route = {route:d} AND again_ms > 0"
     reached_ms = max(1, evidence.reached_ms)  # rows of a lost store count as sent at 0
     lost = f"{sent} AND sent_ms < {reached_ms:d} AND again_ms <= {now_ms:d}"
-    expired: CipherMQError = BatchExpired("the time to live ended before a receipt came")
+    expired: CipherMQError = BatchExpired(EXPIRED_AFTER_SENDING)
     exhausted = NoReceipt(f"no receipt came after {policy.max_attempts} attempts")
     endings = [
         (f"{sent} AND expires_ms > 0 AND expires_ms <= {now_ms:d}", expired),

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from ciphermq._common import arguments, limits
@@ -46,6 +46,13 @@ Destination = tuple[str, str]
 """A queue, and the client or group that signs receipts for it."""
 
 
+class _Default(int):
+    """A number that the caller has not chosen."""
+
+
+_DEFAULT_ATTEMPTS: Final = _Default(RESEND_ATTEMPTS)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Receipts:
     """The settings of an Outbox that keeps each message until its receiver returns a receipt.
@@ -54,7 +61,8 @@ class Receipts:
         resend_after: How long to wait for a receipt at least. The wait doubles with each attempt,
             up to 64 times this.
         max_attempts: How often a message is sent at most. Then it is in `Outbox.failed`, until
-            `Outbox.retry` sends it again. None: never stop trying.
+            `Outbox.retry` sends it again. None: never stop trying. If it is not given, an Outbox
+            stops after 30 attempts, and a `Service` never does.
         max_messages: How many messages for one destination may lack a receipt. Then `add` raises
             `OutboxFull`.
         keep: How long receipts are kept for `Outbox.state`.
@@ -67,7 +75,7 @@ class Receipts:
     """
 
     resend_after: Seconds = RESEND_AFTER
-    max_attempts: int | None = RESEND_ATTEMPTS
+    max_attempts: int | None = _DEFAULT_ATTEMPTS
     max_messages: int = OUTBOX_MESSAGES
     keep: Seconds = RECEIPTS_KEPT
     keep_payloads: bool = False
@@ -84,8 +92,13 @@ class Receipts:
         for name in ("max_attempts", "max_messages"):
             if name == "max_attempts" and self.max_attempts is None:
                 continue
-            if type(count := getattr(self, name)) is not int or not 0 < count < 1 << 31:
+            if type(count := getattr(self, name)) not in (int, _Default) or not 0 < count < 1 << 31:
                 raise UsageError(f"{name} is a whole number above 0, not {count!r}")
+
+
+def unlimited_by_default(policy: Receipts) -> Receipts:
+    """These settings, with no limit on attempts unless the caller has given one."""
+    return replace(policy, max_attempts=None) if type(policy.max_attempts) is _Default else policy
 
 
 def backoff_ms(policy: Receipts, attempt: int) -> int:
