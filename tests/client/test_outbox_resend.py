@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack, ExitStack
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from ciphermq import Client, Inbox, PostgresOutbox, Receipts, Service, connect
@@ -184,6 +185,22 @@ async def test_an_unread_receipt_from_before_the_restore_settles_nothing(
     assert (await handled(alice, stored, bob, restored)).handled == [(sent, b"x")]
 
 
+async def test_an_unread_receipt_from_before_the_restore_settles_no_cancelled_message(
+    broker: Broker, alice: Client, bob: Client, inbox: Inbox, make_outbox: MakeOutbox
+) -> None:
+    stored = make_outbox(receipts=KEEP)
+    sent = stored.add(b"x")
+    async with alice.relay(stored.outbox) as relay:
+        await until(lambda: relay.confirmed)
+    stored.outbox.cancel(sent)
+    async with Worker(bob, inbox):
+        await unread(broker, stored, 1)
+    resend(stored)
+    async with alice.relay(stored.outbox):
+        await unread(broker, stored, 0)
+    assert stored.outbox.state(sent).status == "failed"
+
+
 async def test_a_redrive_counts_after_its_row_was_resent(
     alice: Client, bob: Client, inbox: Inbox, make_outbox: MakeOutbox
 ) -> None:
@@ -301,12 +318,16 @@ async def test_the_command_shows_mistakes(
     assert (code, "older than the relay's `keep`" in err) == (0, True)
 
 
-def test_a_service_gives_up_only_if_it_is_told_to() -> None:
+def test_keeping_payloads_sets_no_limit_on_a_services_attempts() -> None:
     def attempts(receipts: Receipts | None) -> int | None:
         return Service("shop", database="unused.db", receipts=receipts)._receipts.max_attempts
 
-    assert KEEP.max_attempts == 30
-    assert [attempts(it) for it in (None, KEEP, Receipts(max_attempts=30))] == [None, None, 30]
+    assert msgspec.to_builtins(KEEP)["max_attempts"] == attempts(Receipts(keep=60)) == 30
+    assert [attempts(it) for it in (None, KEEP, Receipts(max_attempts=30, keep_payloads=True))] == [
+        None,
+        None,
+        30,
+    ]
 
 
 async def test_payloads_are_not_kept_by_default_and_the_command_says_so(

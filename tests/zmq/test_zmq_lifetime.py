@@ -210,8 +210,10 @@ def test_a_program_logs_how_many_messages_it_drops(certificates, program):
     assert f"messages={COUNT}" in line
 
 
-def test_a_child_waits_for_the_queue_of_a_closed_socket(certificates):
-    program = BLOCKING.replace("in messages", "in [bytes(500_000)]") + "dealer.close(60)"
+@pytest.mark.parametrize("end", ["", "; context.term()"])
+def test_a_child_waits_for_the_queue_of_a_closed_socket(certificates, end):
+    program = BLOCKING.replace("in messages", "in [bytes(500_000)]") + "dealer.close(60)" + end
+    program = "\n" + in_context(program) if end else program
     program = in_child(program) + "\nfor _ in range(9):"
     program += "\n    (process := type(process)(target=child)).start(); process.join()"
     with TlsRouter(server(certificates)) as router:

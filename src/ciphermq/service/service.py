@@ -28,7 +28,7 @@ from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import outcomes
 from ciphermq.client.outbox.outcomes import MessageState
-from ciphermq.client.outbox.resending import Receipts, unlimited_by_default
+from ciphermq.client.outbox.resending import Receipts, for_service
 from ciphermq.client.receiving.acceptance import Senders
 from ciphermq.client.receiving.handling import check_result
 from ciphermq.errors import UsageError
@@ -67,8 +67,8 @@ class Service:
         identity: The `Identity` of `name`, or its directory. By default it is found by `name`, as
             in `connect`.
         url: The broker's address. The default is `$CIPHERMQ_URL`, else the identity's URL.
-        receipts: When to send a message again. A service never stops trying, unless this gives
-            `max_attempts`.
+        receipts: When to send a message again. The default never stops trying. A `Receipts` of your
+            own has its `max_attempts`.
 
     Attributes:
         name: The service's client id.
@@ -91,7 +91,7 @@ class Service:
             raise arguments.wrong("name", "a client id, such as 'billing'", name, quote=True)
         if not isinstance(cast("object", receipts), Receipts | None):
             raise arguments.wrong("receipts", "a `ciphermq.Receipts`", receipts)
-        self._receipts = unlimited_by_default(receipts or Receipts())
+        self._receipts = for_service(receipts)
         self._where = database
         self._identity = identity
         self._url = None if url is None else arguments.text("url", url)

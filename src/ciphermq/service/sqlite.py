@@ -26,7 +26,7 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.message import Payload
 from ciphermq.service import attempt_counts
 from ciphermq.service.database import ServiceDatabase, claim_outbox
-from ciphermq.service.sqlite_guard import guarding
+from ciphermq.service.sqlite_guard import cancelling, guarding
 from ciphermq.service.sqlite_writers import WriterQueue
 
 T = TypeVar("T")
@@ -125,7 +125,8 @@ class SqliteDatabase(ServiceDatabase):
             with (
                 self._only_writer(),
                 inbox.transaction(message) as db,
-                guarding(db) as cancel,
+                guarding(db),
+                cancelling(db) as cancel,
                 self.cancellable(message, cancel),
                 self.enclosing(db),
             ):

@@ -67,20 +67,17 @@ class _Guard:
 
 
 @contextmanager
-def guarding(db: Any, *, may_commit: bool = False) -> Iterator[Callable[[], None]]:
+def guarding(db: Any, *, may_commit: bool = False) -> Iterator[None]:
     """The application's block on one of the service's connections, with its row factory.
 
-    Yields a function with which any thread makes the block's long statements fail. Raises
-    `UsageError` if anything was refused, even if the block has caught that error.
+    Raises `UsageError` if anything was refused, even if the block has caught that error.
     """
-    guard, cancelled = _Guard(db, may_commit), threading.Event()
+    guard = _Guard(db, may_commit)
     db.set_authorizer(guard.authorise)
     db.set_trace_callback(guard.trace)
-    # Not `interrupt`: while a cursor is half read, that would hit our own statements too.
-    db.set_progress_handler(cancelled.is_set, _STEPS)
     db.close, db.row_factory = guard.close, db.applications_rows
     try:
-        yield cancelled.set
+        yield
     except sqlite3.DatabaseError as error:
         if guard.refusal and getattr(error, "sqlite_errorcode", None) in _REFUSALS:
             raise UsageError(guard.refusal) from error
@@ -88,8 +85,22 @@ def guarding(db: Any, *, may_commit: bool = False) -> Iterator[Callable[[], None
     finally:
         del db.close
         db.row_factory = None
-        db.set_progress_handler(None, 0)
         db.set_trace_callback(None)
         db.set_authorizer(None)
     if guard.refusal or not (may_commit or db.in_transaction):
         raise UsageError(guard.refusal or _ENDED)
+
+
+@contextmanager
+def cancelling(db: sqlite3.Connection) -> Iterator[Callable[[], None]]:
+    """Yields a function with which any thread makes the block's long statements fail.
+
+    Not for the main thread: sqlite3 would swallow what a signal handler raises during a check.
+    """
+    # Not `interrupt`: while a cursor is half read, that would hit our own statements too.
+    cancelled = threading.Event()
+    db.set_progress_handler(cancelled.is_set, _STEPS)
+    try:
+        yield cancelled.set
+    finally:
+        db.set_progress_handler(None, 0)

@@ -25,7 +25,14 @@ from ciphermq.crypto.keystore.pkcs11 import library, objects, wrapping
 from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
 from ciphermq.crypto.keystore.pkcs11.pin import Pin
 from ciphermq.crypto.keystore.pkcs11.token import Token
-from ciphermq.errors import PinError, TokenAway, TokenError, TokenKeyUnclear, UsageError
+from ciphermq.errors import (
+    IdentityError,
+    PinError,
+    TokenAway,
+    TokenError,
+    TokenKeyUnclear,
+    UsageError,
+)
 from crypto.keystore.test_token import opens
 from crypto.keystore.test_token_of_others import certify
 from support.faulty import put_between
@@ -295,7 +302,11 @@ def test_the_serial_number_is_recorded_beside_the_settings(hsm):
     (CAROL / "identity.toml").symlink_to(managed)
     before = managed.read_bytes()
     (CAROL / "token.json").write_bytes(b"\xff damaged")
+    with pytest.raises(IdentityError, match=r"token\.json"):
+        Identity.load(CAROL).check_token()
+    (CAROL / "token.json").unlink()
     Identity.load(CAROL).check_token()
+    (CAROL / "token.json").chmod(0o644)
     assert (CAROL / "identity.toml").is_symlink()
     assert managed.read_bytes() == before
     unplug(hsm)

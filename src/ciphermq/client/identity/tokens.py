@@ -62,10 +62,19 @@ def open_token(path: Path, settings: TokenSettings, pin: Pin | None = None) -> T
 
 def _recorded_serial(path: Path, label: str) -> str:
     """The serial number that the token of this label had when it was first used; or empty."""
-    with suppress(IdentityError, OSError, msgspec.DecodeError, UnicodeDecodeError):
-        data = disk.read_private(path / _SERIALS, limit=limits.MAX_KEY_FILE)
+    file = path / _SERIALS
+    try:
+        with file.open("rb") as opened:  # it is no secret, so a copy's mode doesn't matter
+            data = opened.read(limits.MAX_KEY_FILE)
         return msgspec.json.decode(data, type=dict[str, str]).get(label, "")
-    return ""
+    except FileNotFoundError:
+        return ""
+    except (OSError, ValueError, msgspec.DecodeError) as error:
+        # Without the serial number, another token of the same label could get the PIN.
+        raise IdentityError(
+            f"{file} can't be read ({error}): connect only the identity's own token, and delete "
+            "that file"
+        ) from error
 
 
 def _record_serial(path: Path, label: str, serial: str) -> None:

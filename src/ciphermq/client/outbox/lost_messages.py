@@ -101,7 +101,8 @@ def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int
         )
     owed = f"route IN ({numbers(routes)}) AND receipts = 1"
     (times,) = yield Sql(
-        "SELECT max(sent_ms), (SELECT max(at_ms) FROM ciphermq_outbox_outcome)"
+        "SELECT max(sent_ms), (SELECT max(at_ms) FROM ciphermq_outbox_outcome),"
+        " (SELECT max(at_ms) FROM ciphermq_outbox_failed)"  # a late receipt settles those too
         # The `sent_ms` of a delayed message is when it is due.
         f" FROM ciphermq_outbox_waiting WHERE {owed} AND due_ms <= $1::bigint",
         now_ms,

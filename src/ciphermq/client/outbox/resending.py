@@ -61,8 +61,8 @@ class Receipts:
         resend_after: How long to wait for a receipt at least. The wait doubles with each attempt,
             up to 64 times this.
         max_attempts: How often a message is sent at most. Then it is in `Outbox.failed`, until
-            `Outbox.retry` sends it again. None: never stop trying. If it is not given, an Outbox
-            stops after 30 attempts, and a `Service` never does.
+            `Outbox.retry` sends it again. None: never stop trying. If it is not given, it is 30,
+            except that a `Service` with `keep_payloads` never stops.
         max_messages: How many messages for one destination may lack a receipt. Then `add` raises
             `OutboxFull`.
         keep: How long receipts are kept for `Outbox.state`.
@@ -82,6 +82,9 @@ class Receipts:
 
     def __post_init__(self) -> None:
         arguments.flag("keep_payloads", self.keep_payloads)
+        if self.max_attempts is _DEFAULT_ATTEMPTS:
+            object.__setattr__(self, "max_attempts", RESEND_ATTEMPTS)
+            object.__setattr__(self, "_has_default_attempts", True)
         for name in ("resend_after", "keep"):
             seconds = to_seconds(getattr(self, name))
             if type(seconds) not in (int, float) or not 0 < seconds <= limits.CA_LIFETIME:
@@ -92,13 +95,16 @@ class Receipts:
         for name in ("max_attempts", "max_messages"):
             if name == "max_attempts" and self.max_attempts is None:
                 continue
-            if type(count := getattr(self, name)) not in (int, _Default) or not 0 < count < 1 << 31:
+            if type(count := getattr(self, name)) is not int or not 0 < count < 1 << 31:
                 raise UsageError(f"{name} is a whole number above 0, not {count!r}")
 
 
-def unlimited_by_default(policy: Receipts) -> Receipts:
-    """These settings, with no limit on attempts unless the caller has given one."""
-    return replace(policy, max_attempts=None) if type(policy.max_attempts) is _Default else policy
+def for_service(policy: Receipts | None) -> Receipts:
+    """A service never stops trying by default, and asking it to keep payloads doesn't end that."""
+    if policy is None:
+        return Receipts(max_attempts=None)
+    is_unlimited = policy.keep_payloads and hasattr(policy, "_has_default_attempts")
+    return replace(policy, max_attempts=None) if is_unlimited else policy
 
 
 def backoff_ms(policy: Receipts, attempt: int) -> int:

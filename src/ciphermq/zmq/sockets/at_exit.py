@@ -67,6 +67,8 @@ class _Closing:
         self.due = time.monotonic()
         """When the next step is worth taking."""
         self.deadline = self.due + _linger(sock)
+        self.was_closed_first = False
+        """Whether the application has closed it, so that `Context.term` waits for its queue."""
         self._delay = _STEP
         self._lock = threading.RLock()
         self._monitor: zmq.Socket[bytes] | None = None
@@ -126,7 +128,7 @@ class _Closing:
             try:
                 stopped = int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN
             except zmq.ZMQError:
-                self._end_watch(CONTEXT_ENDED)
+                self._end_watch("" if self.was_closed_first else CONTEXT_ENDED)
                 return False
             now = time.monotonic()
             if stopped or now >= until:
@@ -226,7 +228,7 @@ def before_close(sock: OpenSocket) -> None:
     if sock.socket.on_close is not None and _is_child() and _linger(sock):
         closing = _Closing(sock)
         closing.watch(sock)
-        closing.sock = None
+        closing.sock, closing.was_closed_first = None, True
         if closing.writes():
             _closer.add(closing)
     sock.socket.on_close = None
