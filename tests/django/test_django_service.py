@@ -208,8 +208,9 @@ def test_both_commands_run_the_service_on_migrated_tables(project, database):
             shop.sender("billing").send('{"item": "tea"}')
             with subprocess.Popen([*command, "billing.messages"], env=environment) as service:
                 try:
-                    texts = [each.text for each in shop.receiver(limit=1, timeout=120)]
+                    with shop.receiver(limit=1, timeout=120) as answers:
+                        texts = [each.text for each in answers]
                 finally:
                     service.terminate()
-            assert (len(texts), service.returncode) == (1, 0)
+            assert (texts, service.returncode) == ([f'{{"invoice":{number}}}'], 0)
             assert len(database.rows("SELECT FROM billing_invoice")) == number
