@@ -17,6 +17,7 @@ from ciphermq import PostgresInbox, PostgresOutbox, Service
 from ciphermq.client.database.guard import ends_transaction
 from ciphermq.client.database.login import PASSWORD_COMMAND
 from ciphermq.errors import StoreError, UsageError
+from ciphermq.protocol import ids
 from support.databases import url_of
 from support.handler_stacks import Stack, result_of
 from support.postgres import PASSWORD, USER, pgbouncer
@@ -352,3 +353,21 @@ def test_psycopg2_gets_the_guards_cursor_with_its_first_query(database):
         db.connection.commit()
     engine.dispose()
     assert database.rows("SELECT x FROM t") == [(1,)]
+
+
+async def test_state_does_not_wait_for_its_own_event_loop_during_the_start(database, broker):
+    asked, may_connect = asyncio.Event(), asyncio.Event()
+
+    async def slowly(_connection):
+        asked.set()
+        await may_connect.wait()
+
+    service = Service("billing", database="unused.db", identity=broker.identity("billing"))
+    async with asyncpg.create_pool(database.url, min_size=0, setup=slowly) as pool:
+        running = asyncio.create_task(service.run(database=pool))
+        await asked.wait()
+        assert service.state(ids.message_id(ids.new_batch_id(1), 0)).status == "unknown"
+        may_connect.set()
+        await asyncio.to_thread(until, lambda: service.why_not_ready() is None)
+        service.stop()
+        await running

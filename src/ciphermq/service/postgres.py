@@ -118,8 +118,9 @@ class PostgresDatabase(ServiceDatabase):
                 self._opened_outbox.close()
 
     def read(self, operation: Operation[T]) -> T:
-        if not self._is_adopted:
-            with suppress(CipherMQError):  # the pool may be closed, or belong to an event loop
+        # The caller may be blocking the event loop that an asynchronous pool needs.
+        if not (self._is_adopted or getattr(self._pool, "is_async", False)):
+            with suppress(CipherMQError):  # the pool may be closed
                 self._adopt(self._borrowed_session())
         return self._outbox()._read(operation)  # noqa: SLF001
 
