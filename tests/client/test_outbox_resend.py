@@ -135,7 +135,8 @@ async def test_a_late_done_keeps_its_payload_too(
             async with bob.receiver(inbox=inbox) as receiver:
                 (await receiver.next()).reject()
         await until(lambda: stored.outbox.state(sent).status == first)
-        assert resend(stored) == (0, 0, 0)
+        if first == "rejected":  # a failed message's late receipt counts only without a `resend`
+            assert resend(stored) == (0, 0, 0)
         async with AsyncExitStack() as workers:
             for queue in (None, "dead.bob") if first == "rejected" else (None,):
                 await workers.enter_async_context(Worker(bob, inbox, queue))
@@ -195,7 +196,7 @@ async def test_an_unread_receipt_from_before_the_restore_settles_no_cancelled_me
     stored.outbox.cancel(sent)
     async with Worker(bob, inbox):
         await unread(broker, stored, 1)
-    resend(stored)
+    assert resend(stored) == (0, 0, 0)
     async with alice.relay(stored.outbox):
         await unread(broker, stored, 0)
     assert stored.outbox.state(sent).status == "failed"

@@ -8,11 +8,11 @@ write after a rollback, which SQLite also makes by itself: for ``INSERT OR ROLLB
 from __future__ import annotations
 
 import sqlite3
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
+from ciphermq._common import threads
 from ciphermq.errors import UsageError
 
 _ENDS: Final = (
@@ -98,7 +98,7 @@ def cancelling(db: sqlite3.Connection) -> Iterator[Callable[[], None]]:
     Not for the main thread: sqlite3 would swallow what a signal handler raises during a check.
     """
     # Not `interrupt`: while a cursor is half read, that would hit our own statements too.
-    cancelled = threading.Event()
+    cancelled = threads.Event()
     db.set_progress_handler(cancelled.is_set, _STEPS)
     try:
         yield cancelled.set
