@@ -110,6 +110,8 @@ class _LogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         event, fields = getattr(record, RECORD_FIELDS)
         text = " ".join([event, *(f"{name}={value}" for name, value in fields.items())])
-        self._timeline.note(f"{record.levelname.lower()}:", text)
-        if record.levelno >= logging.ERROR and record.exc_info and record.exc_info[1]:
-            self._on_traceback(record.exc_info[1])
+        error = record.exc_info[1] if record.exc_info else None
+        self._timeline.note(f"{record.levelname.lower()}:", f"{text} {error!r}" if error else text)
+        # A method that a stand-in lacks would otherwise pass for a handler's own failure.
+        if error and (record.levelno >= logging.ERROR or isinstance(error, AttributeError)):
+            self._on_traceback(error)

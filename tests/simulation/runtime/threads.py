@@ -170,6 +170,9 @@ class SimulatedEvent:
         self._set = True
         self._changed.notify()
 
+    def is_set(self) -> bool:
+        return self._set
+
     def clear(self) -> None:
         self._set = False
 
