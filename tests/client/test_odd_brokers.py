@@ -341,6 +341,38 @@ async def test_a_broker_that_answers_with_the_wrong_type(
     assert codes == [{RemoteProtocolError.code}] * 2
 
 
+async def test_a_connection_that_comes_together_with_the_timeout_is_used(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with odd_broker(deployment) as (odd, alice):
+        connection = alice._context.connection
+        opener, waits = connection._opener, []
+
+        async def open_at_the_timeout() -> object:
+            opened = await opener()
+            waits.append(asyncio.create_task(connection.wait_connected(0)))
+            await asyncio.sleep(0)
+            return opened
+
+        monkeypatch.setattr(connection, "_opener", open_at_the_timeout)
+        odd.links[0].abort()
+        while not waits:
+            await asyncio.sleep(0.01)
+        assert await waits[0] is connection.current
+
+
+async def test_a_request_that_outlasts_its_timeout_names_it_and_its_last_failure(
+    deployment: Deployment,
+) -> None:
+    def answer(link: FrameConnection, frame: Frame) -> None:
+        if isinstance(frame, frames.KeyGet) and frame.client == "bob":
+            link.send(frames.Ok(request=frame.request, result="text"))
+
+    async with odd_broker(deployment, answer) as (_, alice):
+        with pytest.raises(WaitTimeout, match=r"1e-09 s.*KEYGET"):
+            await alice._context.request(frames.KeyGet, again=True, limit=1e-9, client="bob")
+
+
 def _consuming(then: Callable[[FrameConnection], None]) -> Answer:
     """Answers what a receiver asks at its start, and goes on with `then`."""
 

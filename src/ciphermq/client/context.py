@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -158,12 +158,15 @@ class ClientContext:
         async def attempt() -> T:
             while not self.connection.closed:
                 connection = await self.connection.wait_connected(max(0.0, deadline - loop.time()))
-                with suppress(ConnectionLost):
+                try:
                     return await work(connection)
-                # A broker that replaces each connection before it ends could otherwise hold up a
-                # request for ever, and with it the deletion of old keys.
-                if loop.time() > deadline and self.connection.current is not None:
-                    raise WaitTimeout(f"the broker has not answered a request within {limit:g} s")
+                except ConnectionLost as lost:
+                    # A broker that replaces each connection before it ends could otherwise hold up
+                    # a request for ever, and with it the deletion of old keys.
+                    if loop.time() > deadline and not self.connection.closed:
+                        raise WaitTimeout(
+                            f"the broker has not answered a request within {limit:g} s: {lost}"
+                        ) from None
             raise ConnectionLost("the client was closed before the answer came")
 
         return await while_unavailable(attempt, limit if retry else 0.0)

@@ -137,6 +137,8 @@ class ReconnectingConnection:
             async with asyncio.timeout(limit):
                 return await waiting
         except TimeoutError:
+            if (connection := self.current) is not None:  # it came together with the timeout
+                return connection
             raise WaitTimeout(f"waited {limit:.3g} s for a connection: {self.describe()}") from None
         finally:
             self._waiting.pop(waiting, None)
