@@ -20,11 +20,19 @@ def test_each_checker_of_durability_fails_without_the_sync() -> None:
         "a_receipt_follows_only_a_durable_commit",
         "a_relay_publishes_only_durable_rows",
     }
-    for first in range(0, 60, 4):
-        words = ["--seeds", f"{first}-{first + 3}", "--with", "unflushed-commits", "--jobs", "1"]
-        with started(*words, first=UNSYNCED) as process:
-            output, errors = process.communicate()
-        assert not errors
-        if not (unbroken := {each for each in unbroken if each not in output}):
-            break
+    # A third or more of the seeds that aim at a checker break it, so the first few are enough.
+    words = ["--seeds", "0-119", "--with", "unflushed-commits", "--jobs", "1"]
+    with started(*words, first=UNSYNCED) as process:
+        assert process.stdout is not None
+        assert process.stderr is not None
+        for line in process.stdout:
+            promise = line.strip().partition(":")[0]
+            if promise in ("only_documented_errors_are_raised", "the_run_ends"):
+                process.terminate()
+                pytest.fail(line + process.stdout.read())
+            unbroken.discard(promise)
+            if not unbroken:
+                process.terminate()
+                break
+        assert not process.stderr.read()
     assert not unbroken

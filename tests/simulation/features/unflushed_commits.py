@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Final
 
 from ciphermq.protocol.cmq2.frames import AckFrame, Frame, PublishFrame
 from ciphermq.protocol.envelope import read_header
@@ -20,6 +21,12 @@ from simulation.promises import breach_of, with_an_honest_broker
 from simulation.runtime import databases
 from simulation.runtime.databases import LosingDatabase
 from simulation.runtime.process import Process
+
+_SHARES: Final = {"ack": 0.15, "receipt": 0.4, "batch": 0.06}
+"""After which share of such frames the power fails."""
+_TARGETS: Final = ((SHOP, "ack"), (BILLING, "receipt"), (SHOP, "batch"), None, None, None)
+"""In half of the seeds the power fails only after one machine's frames of one kind. Otherwise both
+machines often lose a message, which hides the loss, or it never gets as far as its ack."""
 
 
 @dataclass
@@ -42,6 +49,7 @@ class UnflushedCommits(Feature):
         world, services = self.world, services_of(self.world)
         services.synchronous, services.invoices_have_receipts = "NORMAL", False
         self._databases = {name: LosingDatabase(services.file(name)) for name in (SHOP, BILLING)}
+        self._target = _TARGETS[world.plan.seed % len(_TARGETS)]
         self._watched: set[Process] = set()
         world.operator.on_dispose.append(databases.install(world.scheduler, self._databases))
 
@@ -52,10 +60,15 @@ class UnflushedCommits(Feature):
             if process.alive and process not in self._watched:
                 self._watched.add(process)
                 process.on_kill.append(partial(self._killed, name))
-            if self.chance(_share_of_power_cuts(frame)):
+            if self.chance(self._share_of_power_cuts(name, _kind_of(frame))):
                 delay = self.choices.choice((0, 0, 0.01, 0.1))
                 self.world.scheduler.after(delay, partial(self._cut_power, process))
         return (frame,)
+
+    def _share_of_power_cuts(self, name: str, kind: str) -> float:
+        if self._target is None:
+            return _SHARES.get(kind, 0)
+        return 0.5 if (name, kind) == self._target else 0
 
     def _cut_power(self, process: Process) -> None:
         if process.alive and self.world.busy:
@@ -76,10 +89,10 @@ class UnflushedCommits(Feature):
             lost.published += sorted({*(billed.keys() - books.states.keys()), *(invoiced - billed)})
 
 
-def _share_of_power_cuts(frame: Frame) -> float:
+def _kind_of(frame: Frame) -> str:
     if isinstance(frame, PublishFrame):
-        return 0.4 if "/receipts" in read_header(frame.sealed).routing_key else 0.06
-    return 0.15 if isinstance(frame, AckFrame) else 0
+        return "receipt" if "/receipts" in read_header(frame.sealed).routing_key else "batch"
+    return "ack" if isinstance(frame, AckFrame) else ""
 
 
 @with_an_honest_broker
