@@ -83,7 +83,10 @@ TOPICS: Final = {
     "cluster": Topic(cluster, "two minutes"),
     "catalogs": Topic(catalogs, "a minute or two"),
     "transactions": Topic(
-        transactions, "seven minutes", ("messages", "rounds", "parts", "stored"), transactions.table
+        transactions,
+        "four minutes",
+        ("messages", "rounds", "parts", "systems", "stored"),
+        transactions.table,
     ),
     "logging": Topic(logs, "some minutes"),
     "hsm": Topic(hsm, "a minute", ("messages",)),

@@ -1,196 +1,294 @@
-"""Outbox and Inbox in PostgreSQL, beside Procrastinate and beside transactions without them.
+"""A `Service` on PostgreSQL and on SQLite, beside PGQueuer.
 
-The first table follows orders to their invoices, with psycopg, receipts and one worker. A round has
-a 1000th of --messages for each rate.
+A sender commits orders, and one worker process inserts an invoice for each. The databases sync each
+commit, receipts are on, and all processes share two cores. --systems selects the columns, and
+--parts the rows:
 
-In the second, "drivers", one connection of psycopg, and one of asyncpg, inserts a row of 1 KiB for
-each message: one a transaction, and a hundred. With the Outbox it also adds the messages; a relay
-then sends them. With the Inbox it receives, verifies and opens them too. A round has a 250th of
---messages transactions of one message, and a 25th of --messages in transactions of a hundred.
+tuning    finds PGQueuer's fastest settings for a backlog, which the other parts then use
+backlog   a 500th of --messages wait at the broker when the worker starts; for PGQueuer a 200th
+batch     a backlog of a 200th of --messages, for a handler with batch=64
+stream    one sender commits a 4000th of --messages one by one, while the worker runs
+latency   from before the sender's COMMIT to the worker's INSERT; 7 messages for each of --rounds
+replicas  the latency from a second replica of the sender, whose relay is on standby
+idle      the CPU time of the worker's process, without PostgreSQL's
+counts    the commits and round trips of a lone message
 
-PostgreSQL syncs each commit, and shares the cores with the clients and the broker.
+The systems take turns, and a rate is the median of --rounds. Two parts run only when named:
+
+level     works off --stored messages with batch=64, and shows rate and memory for each fifth.
+          A million take about five minutes for each system
+drivers   transactions of 1 and of 100 messages, with and without Outbox and Inbox: four minutes
 """
 
 from __future__ import annotations
 
 import argparse
-import asyncio
-import os
+import random
 import statistics
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, closing
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import quote
 
-import asyncpg
-import uvloop
+from bench import drivers, machine, shop_counts, shops
+from bench.shop_ends import MESSAGES_A_ROW, PAYLOAD, PEER
+from bench.shops import SYSTEMS, Shop
 
-import ciphermq
-from bench import machine, orders, queue, v1
-from bench.postgres import PASSWORD, USER
-from ciphermq.testing.processes import TemporaryDeployment, free_port
-
-DRIVERS: Final = ("psycopg", "asyncpg")
-MANY: Final = 100
-_RATES: Final = ("without", "with_outbox", "relay", "with_inbox")
-_PARTS: Final = (*orders.SYSTEMS, "drivers")
-_SETTINGS: Final = {"shared_preload_libraries": "pg_stat_statements", "max_connections": "100"}
-"""Each of eight services has several connections."""
+BATCH: Final = 64
+_USUAL: Final = ("tuning", "backlog", "batch", "stream", "latency", "replicas", "idle", "counts")
+PARTS: Final = (*_USUAL, "level", "drivers")
+_PEER_SETTINGS: Final = {
+    "batch_size": (1000, 100, 10),
+    "connections": (32, 8, 64),
+    "max_batches": (0, 4),
+}
+"""The values that tuning tries. Without tuning, the first ones apply. `connections` is the size of
+the handler's pool, and `max_batches` is `max_concurrent_tasks` in batches, with 0 for no limit."""
+_FEWEST: Final = 10
+_ROWS: Final = {
+    "backlog": "working off a backlog, a second",
+    "batch": f"backlog with batch={BATCH}, a second",
+    "stream": "one busy sender, end to end, a second",
+    "latency": "commit to effect at 1/s, p50, ms",
+    "replicas": "from a standby replica, p50, ms",
+    "idle": "CPU of an idle worker, %",
+    "commits": "a lone message's commits",
+    "round_trips": "  round trips, without polls",
+    "polls": "  polls in the next 0.7 s",
+}
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Add this topic's own options."""
     parser.add_argument(
         "--parts",
-        type=_parts,
-        default=_PARTS,
+        type=partial(_chosen, PARTS),
+        default=_USUAL,
         metavar="NAME,…",
-        help=f"of transactions: which of {', '.join(_PARTS)} (all)",
+        help=f"of transactions: which of {', '.join(PARTS)} (all but the last two)",
+    )
+    parser.add_argument(
+        "--systems",
+        type=partial(_chosen, tuple(SYSTEMS)),
+        default=tuple(SYSTEMS),
+        metavar="NAME,…",
+        help=f"of transactions: which of {', '.join(SYSTEMS)} (all)",
     )
     parser.add_argument(
         "--stored",
         type=int,
         default=1_000_000,
-        help="of transactions: rows in each filled table (%(default)s)",
+        help="of transactions: the backlog of the part level (%(default)s)",
     )
 
 
-def _parts(text: str) -> tuple[str, ...]:
-    found = tuple(dict.fromkeys(text.split(",")))
-    if unknown := set(found) - set(_PARTS):
-        choices = ", ".join(_PARTS)
-        raise argparse.ArgumentTypeError(f"no part {min(unknown)!r}: choose from {choices}")
-    return found
+def _chosen(known: Sequence[str], text: str) -> tuple[str, ...]:
+    named = set(text.split(","))
+    if unknown := named - set(known):
+        raise argparse.ArgumentTypeError(f"no {min(unknown)!r}: choose from {', '.join(known)}")
+    return tuple(each for each in known if each in named)
+
+
+class _Comparison:
+    """Measures the systems, and collects the table's rows."""
+
+    def __init__(self, systems: Sequence[Shop], rounds: int) -> None:
+        self._shops, self._rounds = systems, rounds
+        self.rows: dict[str, dict[str, float]] = defaultdict(dict)
+        self.peer = {name: values[0] for name, values in _PEER_SETTINGS.items()}
+        self.tried: list[tuple[dict[str, int], float]] = []
+
+    def tune(self, shop: Shop, count: int) -> None:
+        """Vary one of the peer's settings at a time, and keep the fastest value of each."""
+        for name, values in _PEER_SETTINGS.items():
+            for value in values:
+                self.peer = self.peer | {name: value}
+                if all(settings != self.peer for settings, _ in self.tried):
+                    self.tried.append((self.peer, self.backlog(shop, count)))
+            self.peer, _ = max(self.tried, key=lambda each: each[1])
+
+    def in_turns(self, row: str, once: Callable[[Shop], float], times: int = 1) -> None:
+        """Fill a row with medians. A change in the machine's speed affects all systems alike."""
+        rounds = [[once(shop) for shop in self._shops] for _ in range(self._rounds * times)]
+        for shop, values in zip(self._shops, zip(*rounds, strict=True), strict=True):
+            self.rows[row][shop.system] = statistics.median(values)
+
+    def backlog(self, shop: Shop, count: int, **handler: int) -> float:
+        """Messages a second, while the sender only takes the receipts."""
+        with shop.measurement():
+            shop["sender"].ask("start_sender")
+            shop["sender"].ask("store", orders := shop.new_orders(count))
+            shop.wait_until_sent()
+            self._start_worker(shop, **handler)
+            return shops.rate(shop.invoiced(orders))
+
+    def stream(self, shop: Shop, count: int) -> float:
+        """Messages a second, from the first order to the last invoice."""
+        with self._running(shop):
+            began = time.time()
+            shop["sender"].ask("produce", orders := shop.new_orders(count))
+            return count / (max(shop.invoiced(orders)) - began)
+
+    def quiet(self, parts: set[str], messages: int) -> None:
+        """Measure the parts that mostly wait. All systems run, but send at different times."""
+        with ExitStack() as stack:
+            for shop in self._shops:
+                stack.enter_context(self._running(shop))
+            if "latency" in parts:
+                self.in_turns("latency", partial(self._latency, "sender"), messages)
+            if "idle" in parts:
+                self._idle(min(10, messages * self._rounds))  # PGQueuer has a timer of 10 s
+            if "replicas" in parts:
+                for shop in self._shops:
+                    # The first sender has sent messages, so its relay is the active one.
+                    shop["replica"].ask("start_sender")
+                    _warm_up(shop, "replica")
+                self.in_turns("replicas", partial(self._latency, "replica"), messages)
+
+    def _latency(self, sender: str, shop: Shop) -> float:
+        share = 1 / len(self._shops)
+        time.sleep(jitter := random.uniform(0, 0.1))  # so that no poll can keep step
+        committed: float = shop[sender].ask("commit", orders := shop.new_orders(1))
+        time.sleep(share - jitter)
+        return (shop.invoiced(orders)[0] - committed) * 1000
+
+    def _idle(self, seconds: float) -> None:
+        time.sleep(1)
+        before = [machine.cpu_seconds(shop["worker"].pid) for shop in self._shops]
+        time.sleep(seconds)
+        for shop, earlier in zip(self._shops, before, strict=True):
+            used = machine.cpu_seconds(shop["worker"].pid) - earlier
+            self.rows["idle"][shop.system] = 100 * used / seconds
+
+    def counts(self) -> None:
+        """Fill the rows of `shop_counts`."""
+        for shop in self._shops:
+            with shop_counts.logging_statements(shop), self._running(shop):
+                for row, value in shop_counts.count(shop, self._rounds + 1).items():
+                    self.rows[row][shop.system] = value
+
+    @contextmanager
+    def _running(self, shop: Shop) -> Iterator[None]:
+        with shop.measurement():
+            shop["sender"].ask("start_sender")
+            self._start_worker(shop)
+            _warm_up(shop, "sender")
+            yield
+
+    def _start_worker(self, shop: Shop, **handler: int) -> None:
+        shop["worker"].ask("start_worker", self.peer if shop.system == PEER else handler)
+
+
+def _warm_up(shop: Shop, sender: str) -> None:
+    """The first messages open keys and connections, and prepare statements."""
+    shop[sender].ask("produce", shop.new_orders(_FEWEST))
+    shop.wait_until_settled()
+
+
+def _level(shop: Shop, count: int) -> list[dict[str, float]]:
+    """The rate in each fifth of a backlog, and the memory at its end."""
+    with shop.measurement():
+        shop["filler"].ask("fill", orders := shop.new_orders(count))
+        shop.analyse()
+        shop["sender"].ask("start_sender")
+        shop.wait_until_sent()
+        shop["worker"].ask("start_worker", {"batch": BATCH})
+        pids = {name: shop[name].pid for name in ("sender", "worker")}
+        pids["broker"] = shop.servers.broker_pid
+        fifth, memory = count // 5, {}
+        for done in range(0, 5 * fifth, fifth):
+            shop.wait_for_calls(done + fifth)
+            memory[done] = {f"{name}_mb": machine.anonymous_mb(pid) for name, pid in pids.items()}
+        times = sorted(shop.invoiced(orders))
+    return [
+        {"waiting": count - done, "per_second": shops.rate(times[done : done + fifth]), **used}
+        for done, used in memory.items()
+    ]
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Return the measurements of `orders`, and rates for each driver and size of a transaction."""
-    cores = machine.two_cores()
-    counts = {1: max(1, options.messages // 250), MANY: max(1, options.messages // 25 // MANY)}
-    rounds: dict[tuple[str, int], list[dict[str, float]]] = {}
-    with (
-        v1.database(**_SETTINGS) as postgres,
-        TemporaryDeployment(directory / "stage", ["alice", "bob"], port=free_port()) as stage,
-    ):
-        stage.broker()
-        login = f"{USER}:{quote(PASSWORD, safe='')}"
-        server = f"postgresql://{login}@127.0.0.1:{postgres.port}"
-        url = f"{server}/postgres"
-        systems = orders.measure(postgres, server, stage, options)
-        for _ in range(options.rounds if "drivers" in options.parts else 0):
-            for driver in DRIVERS:
-                for size, count in counts.items():
-                    asyncio.run(postgres.execute(_EMPTY))
-                    found = uvloop.run(_round(stage, url, driver, size, count))
-                    rounds.setdefault((driver, size), []).append(found)
-        on = {"filesystem": machine.filesystem(postgres.directory), "version": postgres.version}
-    return {
-        "measured": "messages a second on one connection: transactions that insert a row for each, "
-        "the same with an Outbox, its relay, and the same with a receiver and its Inbox",
-        "payload_bytes": queue.PAYLOAD,
-        "cores_used": cores,
-        "fdatasync_of_4096_bytes": machine.percentiles(machine.sync_times(directory)),
-        "postgresql_on": on,
-        "orders": systems,
-        "results": [
-            {
-                "driver": driver,
-                "messages_a_transaction": size,
-                "messages": size * counts[size],
-                **{name: round(statistics.median(each[name] for each in found)) for name in _RATES},
-            }
-            for (driver, size), found in rounds.items()
-        ],
-    }
+    """Measure the chosen parts of the chosen systems."""
+
+    def size(divisor: int) -> int:
+        return int(max(_FEWEST, options.messages // divisor))
+
+    cores, parts = machine.two_cores(), set(options.parts)
+    with shops.opened(directory, options.systems) as (servers, systems):
+        run = _Comparison(systems, options.rounds)
+        for shop in systems:
+            if shop.system == PEER and "tuning" in parts:
+                run.tune(shop, size(200))
+        rates: dict[str, Callable[[Shop], float]] = {
+            # The peer fetches its first batches before the time starts, so it needs several.
+            "backlog": lambda shop: run.backlog(shop, size(200 if shop.system == PEER else 500)),
+            "batch": partial(run.backlog, count=size(200), batch=BATCH),
+            "stream": partial(run.stream, count=size(4000)),
+        }
+        for row, once in rates.items():
+            if row in parts:
+                run.in_turns(row, once)
+        if parts & {"latency", "replicas", "idle"}:
+            run.quiet(parts, min(7, options.messages))
+        if "counts" in parts:
+            run.counts()
+        postgres = servers.postgres
+        return {
+            "payload_bytes": PAYLOAD,
+            "cores_used": cores,
+            "systems": options.systems,
+            "rows": run.rows,
+            "peer_settings": run.peer,
+            "peer_tuning": run.tried,
+            "level": {
+                shop.system: _level(shop, max(_FEWEST, options.stored))
+                for shop in systems
+                if shop.system != PEER and "level" in parts
+            },
+            "drivers": drivers.measure(servers, options) if "drivers" in parts else [],
+            "fdatasync_of_4096_bytes": machine.percentiles(machine.sync_times(directory)),
+            "postgresql_on": {
+                "filesystem": machine.filesystem(postgres.directory),
+                "version": postgres.version,
+            },
+        }
 
 
 def table(result: dict[str, Any]) -> str:
     """Format the measurements for people."""
-    lines = orders.lines(result["orders"]) if result["orders"] else []
-    if result["results"]:
-        lines.append(f"{'1 KiB, messages a second':38}" + "".join(f"{n:>14}" for n in _RATES))
-    for each in result["results"]:
-        title = f"{each['driver']}, {each['messages_a_transaction']} a transaction"
-        lines.append(f"{title:38}" + "".join(f"{each[name]:14,}" for name in _RATES))
+    lines, systems, rows = [], result["systems"], result["rows"]
+    if rows:
+        lines.append(_line(f"{PAYLOAD} bytes (times the peer)", systems))
+        for name in filter(rows.__contains__, _ROWS):
+            lines += [_line(_ROWS[name], [_cell(rows[name], each) for each in systems])]
+        lines += ["", *(f"{each}: {SYSTEMS[each]}" for each in systems)]
+    if PEER in systems and (rows or result["peer_tuning"]):
+        lines.append(f"{PEER} has {_settings(result['peer_settings'])}")
+        lines += [f"  {rate:7,.0f}/s with {_settings(s)}" for s, rate in result["peer_tuning"]]
+    for system, fifths in result["level"].items():
+        lines += ["", _line(f"{system}, {MESSAGES_A_ROW} messages an Outbox row", list(fifths[0]))]
+        lines += [_line("", [*map(_number, each.values())]) for each in fifths]
+    lines += drivers.lines(result["drivers"])
     version, sync = result["postgresql_on"]["version"], result["fdatasync_of_4096_bytes"]
     return "\n".join([*lines, f"{version}; a sync of this disk takes {sync['p50_ms']} ms."])
 
 
-_EMPTY: Final = """
-    DROP SCHEMA public CASCADE; CREATE SCHEMA public;
-    CREATE TABLE orders (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, what bytea NOT NULL);
-    CHECKPOINT
-"""
+def _line(title: str, cells: Sequence[str]) -> str:
+    return f"{title:38}" + "".join(f" {cell:>15}" for cell in cells)
 
 
-async def _round(
-    stage: TemporaryDeployment, url: str, driver: str, size: int, count: int
-) -> dict[str, float]:
-    alice, bob = (stage.deployment.identity(name) for name in ("alice", "bob"))
-    payloads = [os.urandom(queue.PAYLOAD) for _ in range(size)]
-    connection, insert = await _connect(driver, url)
-    transaction: Callable[[], AbstractAsyncContextManager[object]] = connection.transaction
-
-    async def rate(work: Awaitable[object]) -> float:
-        began = time.perf_counter()
-        await work
-        return size * count / (time.perf_counter() - began)
-
-    async def write(outbox: ciphermq.PostgresOutbox | None) -> None:
-        for _ in range(count):
-            async with transaction():
-                await insert(payloads)
-                if outbox is not None:
-                    await outbox.add_many_async(connection, payloads, to="bob")
-
-    async def receive(client: ciphermq.Client, inbox: ciphermq.PostgresInbox) -> None:
-        async with client.receiver(inbox=inbox, limit=size * count) as receiver:
-            async for batch in receiver.batches():
-                # What one call has added arrives as one batch.
-                async with inbox.transaction(connection, batch):
-                    await insert(batch.payloads)
-
-    with (
-        closing(ciphermq.PostgresOutbox(url, identity=alice)) as outbox,
-        closing(ciphermq.PostgresInbox(url)) as inbox,
-    ):
-        outbox.create_tables()
-        inbox.create_tables()
-        async with (
-            ciphermq.connect(identity=alice) as sender,
-            ciphermq.connect(identity=bob) as receiver,
-        ):
-            await receiver.register_key()
-            found = {
-                "without": await rate(write(None)),
-                "with_outbox": await rate(write(outbox)),
-                "relay": await rate(sender.drain(outbox)),
-                "with_inbox": await rate(receive(receiver, inbox)),
-            }
-    await connection.close()
-    await _check_rows(url, 3 * size * count)
-    return found
+def _cell(row: dict[str, float], system: str) -> str:
+    if system not in row:
+        return "-"
+    has_ratio = system != PEER and row.get(PEER)
+    return _number(row[system]) + (f" ({row[system] / row[PEER]:.2f})" if has_ratio else "")
 
 
-async def _connect(
-    driver: str, url: str
-) -> tuple[Any, Callable[[Sequence[bytes]], Awaitable[object]]]:
-    """A connection, and the function that inserts rows with it."""
-    insert = "INSERT INTO orders (what) SELECT unnest({}::bytea[])"
-    if driver == "asyncpg":
-        raw = await asyncpg.connect(url)
-        return raw, lambda payloads: raw.execute(insert.format("$1"), payloads)
-    import psycopg  # no other benchmark needs it
-
-    connection = await psycopg.AsyncConnection.connect(url, autocommit=True)
-    return connection, lambda payloads: connection.execute(insert.format("%b"), [list(payloads)])
+def _number(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
-async def _check_rows(url: str, expected: int) -> None:
-    connection = await asyncpg.connect(url)
-    found = await connection.fetchval("SELECT count(*) FROM orders")
-    await connection.close()
-    if found != expected:
-        raise AssertionError(f"{found} rows were inserted, not {expected}")
+def _settings(settings: dict[str, int]) -> str:
+    return ", ".join(f"{name}={value}" for name, value in settings.items())

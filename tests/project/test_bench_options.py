@@ -7,10 +7,10 @@ import re
 
 import pytest
 
-from bench import orders
+from bench import drivers
 from bench.__main__ import TOPICS, explained
 
-PARTS = {"transactions": [orders]}
+PARTS = {"transactions": [drivers]}
 """The other modules to which a topic passes its options."""
 
 

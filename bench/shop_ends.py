@@ -1,0 +1,228 @@
+"""The processes of `bench.shops`: a sender and a worker, with `Service` and with PGQueuer."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sqlite3
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, closing, suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import asyncpg
+import uvloop
+
+import ciphermq
+from ciphermq._common.threads import in_daemon_thread
+
+PAYLOAD: Final = 200
+PEER: Final = "pgqueuer"
+MESSAGES_A_ROW: Final = 10
+"""Messages in each of the Outbox's rows, in a backlog that `fill` makes."""
+_MESSAGES_A_COMMIT: Final = 500
+_ORDER: Final = "INSERT INTO orders (id) VALUES ({})"
+_INVOICE: Final = "INSERT INTO invoices (id) VALUES ({})"
+
+
+class Party(NamedTuple):
+    """A sender's or a worker's identity, and its URL of PostgreSQL or its SQLite file."""
+
+    name: str
+    identity: Path
+    database: str
+
+
+def _payload(order: int) -> bytes:
+    return str(order).ljust(PAYLOAD).encode()
+
+
+def _slices(orders: range, size: int) -> Iterator[range]:
+    return (orders[at : at + size] for at in range(0, len(orders), size))
+
+
+class _End(ABC):
+    """The commands of a process, which is either a sender or a worker."""
+
+    def __init__(self, system: str, sender: Party, worker: Party) -> None:
+        self._system, self._sender, self._worker = system, sender, worker
+        self._stack = AsyncExitStack()
+        self._calls = 0
+
+    @abstractmethod
+    async def start_sender(self) -> None:
+        """Begin to pass committed messages on."""
+
+    @abstractmethod
+    async def start_worker(self, settings: dict[str, int]) -> None:
+        """Begin to insert an invoice for each message."""
+
+    @abstractmethod
+    async def commit(self, orders: range, keys: int = 0) -> float:
+        """Commit one row, and a message for each order. Return the time before the commit."""
+
+    async def produce(self, orders: range) -> None:
+        """Commit each order by itself."""
+        for each in _slices(orders, 1):
+            await self.commit(each)
+
+    async def store(self, orders: range, keys: int = 0) -> None:
+        """Commit many orders at a time, which share `keys` keys."""
+        for each in _slices(orders, _MESSAGES_A_COMMIT):
+            await self.commit(each, keys)
+
+    async def calls(self) -> int:
+        """Return how often the handler was called, which is cheaper than to count invoices."""
+        return self._calls
+
+    async def stop(self) -> None:
+        """End what was started."""
+        await self._stack.aclose()
+
+
+class _ServiceEnd(_End):
+    """Has the defaults of `Service`, with its own pool."""
+
+    def __init__(self, system: str, sender: Party, worker: Party) -> None:
+        super().__init__(system, sender, worker)
+        self._shop, self._billing = (
+            ciphermq.Service(each.name, database=each.database, identity=each.identity)
+            for each in (sender, worker)
+        )
+
+    async def start_sender(self) -> None:
+        await self._start(self._shop)
+
+    async def start_worker(self, settings: dict[str, Any]) -> None:
+        def plain(order: bytes, db: Any) -> None:
+            db.execute(_INVOICE.format("%s"), [int(order)])
+            self._calls += 1
+
+        async def awaiting(order: bytes, db: Any) -> None:
+            await db.execute(_INVOICE.format("$1"), int(order))
+            self._calls += 1
+
+        def sqlite(order: bytes, db: Any) -> None:
+            db.execute("INSERT INTO invoices VALUES (?, ?)", [int(order), time.time()])
+            self._calls += 1
+
+        handlers: dict[str, Any] = {"plain": plain, "async": awaiting, "sqlite": sqlite}
+        self._billing.handler(senders=[self._sender.name], **settings)(handlers[self._system])
+        await self._start(self._billing)
+
+    async def _start(self, service: ciphermq.Service) -> None:
+        await self._stack.enter_async_context(service.lifespan())
+        async with asyncio.timeout(60):
+            while service.why_not_ready():
+                await asyncio.sleep(0.01)
+
+    async def commit(self, orders: range, keys: int = 0) -> float:
+        if self._system != "async":
+            return await asyncio.to_thread(self._commit, orders, keys)
+        async with self._shop.transaction() as db:
+            await db.execute(_ORDER.format("$1"), orders[0])
+            for order in orders:
+                await self._shop.send_async(db, _payload(order), **self._address(order, keys))
+            return time.time()
+
+    def _commit(self, orders: range, keys: int = 0) -> float:
+        with self._shop.transaction() as db:
+            db.execute(_ORDER.format("?" if self._system == "sqlite" else "%s"), [orders[0]])
+            for order in orders:
+                self._shop.send(db, _payload(order), **self._address(order, keys))
+            return time.time()
+
+    def _address(self, order: int, keys: int) -> dict[str, Any]:
+        return {"to": self._worker.name} | ({"key": order % keys} if keys else {})
+
+    async def produce(self, orders: range) -> None:
+        if self._system == "async":
+            await super().produce(orders)
+        else:  # a plain application doesn't change threads between its transactions
+            await asyncio.to_thread(lambda: [self._commit(each) for each in _slices(orders, 1)])
+
+    async def fill(self, orders: range) -> None:
+        """Store a large backlog faster than `store` does, before the sender starts."""
+        _, identity, database = self._sender
+        to, receipts = self._worker.name, ciphermq.Receipts(max_messages=len(orders))
+        if self._system == "sqlite":
+            with (
+                closing(sqlite3.connect(database)) as file,
+                ciphermq.Outbox(file, identity=identity, receipts=receipts) as local,
+                file,
+            ):
+                file.execute("BEGIN")
+                for each in _slices(orders, MESSAGES_A_ROW):
+                    local.add_many(map(_payload, each), to=to)
+            return
+        db = await asyncpg.connect(database)
+        with ciphermq.PostgresOutbox(database, identity=identity, receipts=receipts) as outbox:
+            outbox.create_tables()
+            for many in _slices(orders, _MESSAGES_A_COMMIT):
+                async with db.transaction():
+                    for each in _slices(many, MESSAGES_A_ROW):
+                        await outbox.add_many_async(db, map(_payload, each), to=to)
+        await db.close()
+
+
+class _PeerEnd(_End):
+    """PGQueuer on asyncpg, without any work that it can leave out and still lose no job."""
+
+    async def _connect(self) -> None:
+        os.environ["PGQUEUER_DURABILITY"] = "balanced"  # syncs the jobs, but not their log
+        import pgqueuer  # no other benchmark needs it
+
+        self._db = await asyncpg.connect(self._sender.database)
+        self._stack.push_async_callback(self._db.close)
+        self._queries = pgqueuer.Queries(pgqueuer.AsyncpgDriver(self._db))
+
+    async def start_sender(self) -> None:
+        await self._connect()
+        if not await self._queries.has_table("pgqueuer"):
+            await self._queries.install()
+
+    async def start_worker(self, settings: dict[str, int]) -> None:
+        async def no_reset(_: object) -> None:
+            """Saves a round trip for each job."""
+
+        async def bill(job: Any) -> None:
+            await pool.execute(_INVOICE.format("$1"), int(job.payload))
+            self._calls += 1
+
+        await self._connect()
+        import pgqueuer
+
+        size, batch = settings["connections"], settings["batch_size"]
+        pool = await self._stack.enter_async_context(
+            asyncpg.create_pool(self._worker.database, min_size=size, max_size=size, reset=no_reset)
+        )
+        manager = pgqueuer.QueueManager(self._queries)
+        manager.entrypoint("bill")(bill)
+        tasks = await self._stack.enter_async_context(asyncio.TaskGroup())
+        most = batch * settings["max_batches"]
+        tasks.create_task(manager.run(batch_size=batch, max_concurrent_tasks=most))
+        self._stack.callback(manager.shutdown.set)
+
+    async def commit(self, orders: range, keys: int = 0) -> float:
+        count = len(orders)
+        async with self._db.transaction():
+            await self._db.execute(_ORDER.format("$1"), orders[0])
+            await self._queries.enqueue(["bill"] * count, [*map(_payload, orders)], [0] * count)
+            return time.time()
+
+
+def serve(pipe: Connection, system: str, sender: Party, worker: Party) -> None:
+    """Perform the commands from `pipe`. After ``stop``, the process begins anew."""
+
+    async def main() -> None:
+        end, command = (_PeerEnd if system == PEER else _ServiceEnd)(system, sender, worker), ""
+        while command != "stop":
+            command, *arguments = await in_daemon_thread(pipe.recv)
+            pipe.send(await getattr(end, command)(*arguments))
+
+    with suppress(EOFError):
+        while True:
+            uvloop.run(main())
