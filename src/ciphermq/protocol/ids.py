@@ -104,10 +104,30 @@ def receipt_queue_owner(queue: str) -> str | None:
 
 def new_batch_id(now_ms: int) -> bytes:
     """Generate a batch id: 16 bytes, the last ten bits zero. It never looks like a manifest's id
-    (see `payload`)."""
+    (see `payload`), nor like one of `new_keyed_id`."""
     high = low = 0
-    while high == low % PAYLOAD_DIVISOR:
+    while 0 <= high - low % PAYLOAD_DIVISOR <= 1:
         high, low = divmod(chance.ids.getrandbits(64), 1 << 52)
+    return _batch_id(now_ms, high, low)
+
+
+def new_keyed_id(now_ms: int) -> bytes:
+    """Generate the id of an Outbox's message that has a key.
+
+    Its first 12 free bits are one more than a manifest's. That tells a receiver not to let the
+    receipt linger, and needs no field that an older receiver would refuse or show.
+    """
+    low = chance.ids.getrandbits(52)
+    return _batch_id(now_ms, low % PAYLOAD_DIVISOR + 1, low)
+
+
+def is_keyed(batch_id: bytes) -> bool:
+    """Whether an id may be from `new_keyed_id`. One in 4,096 ids of older senders looks so too."""
+    value = int.from_bytes(batch_id, "big")
+    return value >> 64 & 0xFFF == (value >> INDEX_BITS & (1 << 52) - 1) % PAYLOAD_DIVISOR + 1
+
+
+def _batch_id(now_ms: int, high: int, low: int) -> bytes:
     value = (now_ms & (1 << 48) - 1) << 80 | 0x7 << 76 | high << 64 | 0b10 << 62 | low << INDEX_BITS
     return value.to_bytes(16, "big")
 

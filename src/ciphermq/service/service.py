@@ -27,6 +27,7 @@ from ciphermq.client.connecting import connect
 from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import outcomes
+from ciphermq.client.outbox.key_order import OrderKey
 from ciphermq.client.outbox.outcomes import MessageState
 from ciphermq.client.outbox.resending import Receipts, for_service
 from ciphermq.client.receiving.acceptance import Senders
@@ -262,6 +263,7 @@ class Service:
         delay: Seconds | None = None,
         at: datetime | None = None,
         receipts: bool = True,
+        key: OrderKey | None = None,
     ) -> str:
         """Store a message, encrypted, in the transaction of `db`. This needs no broker.
 
@@ -282,6 +284,8 @@ class Service:
             at: When the broker delivers, instead of `delay`.
             receipts: Whether to send it again until its receiver returns a receipt. Give False
                 for a receiver without an Inbox, which would handle each attempt anew.
+            key: Messages with the same key, receiver and queue take effect in order: each leaves
+                the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
 
         Returns:
             The `Message.id` that its receivers will see.
@@ -307,7 +311,8 @@ class Service:
             ttl=ttl,
             delay=delay,
             at=at,
-            receipts=_asks_for_receipt(receipts, exchange),
+            receipts=_asks_for_receipt(receipts, exchange, key),
+            key=key,
         )
 
     @db_first
@@ -327,6 +332,7 @@ class Service:
         delay: Seconds | None = None,
         at: datetime | None = None,
         receipts: bool = True,
+        key: OrderKey | None = None,
     ) -> str:
         """Store a message as `send` does, in the transaction of an asynchronous connection.
 
@@ -345,6 +351,8 @@ class Service:
             at: When the broker delivers, instead of `delay`.
             receipts: Whether to send it again until its receiver returns a receipt. Give False
                 for a receiver without an Inbox, which would handle each attempt anew.
+            key: Messages with the same key, receiver and queue take effect in order: each leaves
+                the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
 
         Returns:
             The `Message.id` that its receivers will see.
@@ -373,7 +381,8 @@ class Service:
             ttl=ttl,
             delay=delay,
             at=at,
-            receipts=_asks_for_receipt(receipts, exchange),
+            receipts=_asks_for_receipt(receipts, exchange, key),
+            key=key,
         )
 
     def state(self, message_id: str) -> MessageState:
@@ -567,8 +576,9 @@ def _identity_of(name: str, who: Identity | str | Path | None) -> Identity:
     return identity
 
 
-def _asks_for_receipt(receipts: object, exchange: object) -> bool:
-    if (asks := arguments.flag("receipts", receipts)) and exchange:
+def _asks_for_receipt(receipts: object, exchange: object, key: object) -> bool:
+    # With a key, `receipts=False` is no remedy, and the Outbox says so.
+    if (asks := arguments.flag("receipts", receipts)) and exchange and key is None:
         raise UsageError(
             "nobody owes a receipt for a message through an `exchange`, so it is lost if the "
             "broker loses it: give `receipts=False` to accept that, or name each receiver in `to`"

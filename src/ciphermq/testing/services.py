@@ -12,6 +12,7 @@ from typing import Final
 from ciphermq import sync
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import query
+from ciphermq.client.outbox import key_order
 from ciphermq.client.receiving.handling import names_of
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import UsageError, WaitTimeout
@@ -27,6 +28,7 @@ _POLL: Final = 0.02
 _UNSETTLED: Final = (
     "SELECT DISTINCT receivers, routing_key, again_ms = 0 FROM ciphermq_outbox_waiting"
     " JOIN ciphermq_outbox_route r ON r.id = route WHERE due_ms <= $1::bigint"
+    " AND again_ms >= -1"  # a held message waits for one of these, or for one that is not due
     " UNION SELECT receivers, routing_key, 1 = 1 FROM ciphermq_outbox_sealed"
     " JOIN ciphermq_outbox_route r ON r.id = route"
 )
@@ -131,6 +133,8 @@ def _work_left(runners: dict[str, ServiceRunner], admin: sync.Client) -> Iterato
     """Looks in the direction in which messages move, so that none is missed on its way."""
     queues = [queue for runner in runners.values() for queue in runner.queues]
     for name, runner in runners.items():
+        if runner.database.read(key_order.has_new()):
+            yield f"the relay of {name} has not seen all messages with a key"
         for to, queue, unsent in runner.database.read(query(_UNSETTLED, now_ms())):
             if unsent:
                 yield f"{name} has not sent all to {to}: has the test named that identity?"

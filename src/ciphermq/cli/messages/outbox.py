@@ -123,20 +123,32 @@ def status(database: DatabaseArgument, as_json: JsonOption = False) -> None:
     """Count the messages that wait, that lack a receipt, and that have failed.
 
     It also lists each destination that has messages, with the oldest one's id, and each revoked
-    reader that was left out.
+    reader that was left out. For the ten keys that have waited longest, it names the message that
+    the others are held behind.
     """
     import msgspec
 
-    from ciphermq.client.outbox.status import read_backlogs
+    from ciphermq.client.outbox import outcomes
+    from ciphermq.client.outbox.status import read_backlogs, read_key_backlogs
 
     with _open(database) as outbox:
         found, backlogs = outbox.status(), outbox._read(read_backlogs())  # noqa: SLF001
+        keys = outbox._read(read_key_backlogs()) if found.held else []  # noqa: SLF001
+        firsts = [outbox._read(outcomes.state(each.first_id)) for each in keys]  # noqa: SLF001
     said = f"{found.waiting:,} waiting, {found.owed:,} without a receipt, {found.failed:,} failed"
     if found.waiting or found.owed:
         said += f"; the oldest has waited for {found.oldest_age:,.0f} s"
+    if found.held:
+        said += (
+            f"\n{found.held:,} held for their keys, the oldest for {found.oldest_held_age:,.0f} s"
+        )
+    for key, first in zip(keys, firsts, strict=True):
+        said += f"\n  {key.held:,} behind {key.first_id} ({first.status})"
     for reader, count in found.left_out.items():
         said += f"\n{reader} was left out of {counted(count, 'message')}, because it was revoked"
-    data = msgspec.to_builtins(found) | {"destinations": msgspec.to_builtins(backlogs)}
+    data = msgspec.to_builtins(found) | msgspec.to_builtins(
+        {"destinations": backlogs, "keys": keys}
+    )
     report(said, data, as_json=as_json)
     if backlogs and not as_json:
         print_table(

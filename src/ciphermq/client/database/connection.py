@@ -279,6 +279,7 @@ class _DatabaseSession:
         begin = (
             "BEGIN ISOLATION LEVEL READ COMMITTED;"
             f" SELECT set_config('statement_timeout', '{most}', true),"
+            " set_config('jit', 'off', true),"  # compiling takes longer than any of our statements
             f" set_config('idle_in_transaction_session_timeout', '{most}', true), {DURABLE}"
         )
         if self._connection is not None:

@@ -196,6 +196,8 @@ class ActiveRelay:
                 await self._review()
                 while self.tracker.is_reviewing:  # no route's new messages may go first
                     await self._review()
+            if self.tracker.awaited_by_keys:
+                await self.save_results()
             await self._expire_held()
             await self._admit_retries()
         worked = await self._send_sealed()
@@ -205,6 +207,7 @@ class ActiveRelay:
                 await self._in_thread(self._rows.database.renew)
             else:
                 worked = await self._seal_waiting() or worked
+                worked |= self._rows.keys.has_work
         if self.polls.is_busy(self._loop.time()) and not (awaited or self.closing or self._failed):
             return worked
         return worked or await self.save_results()
@@ -253,6 +256,7 @@ class ActiveRelay:
                 while seq is not None:
                     seq = await self._in_thread(reader.rewrite, key_id, seq, table)
         await self._hold_keys()
+        await self._in_thread(self._rows.keys.warn_if_unusable)
         self._upkeep = self._loop.time() + OUTBOX_UPKEEP, keys
         unsent = (row for rows in self._unsent.values() for row in rows)
         return any(row.is_stale for row in (*self.in_flight, *unsent))

@@ -14,9 +14,10 @@ from ciphermq._common import arguments, clock, limits
 from ciphermq._common.quantities import Seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import lost_messages, marks, outcomes
+from ciphermq.client.outbox import key_order, lost_messages, marks, outcomes
 from ciphermq.client.outbox.capacity import IF_SENT, IF_WAITING, OutboxCapacity
 from ciphermq.client.outbox.data_keys import AddingKey, hold_sealing_keys
+from ciphermq.client.outbox.key_order import HELD, OrderKey
 from ciphermq.client.outbox.lost_messages import ResentMessages
 from ciphermq.client.outbox.outcomes import FailedMessages, MessageState
 from ciphermq.client.outbox.resending import Receipts
@@ -36,9 +37,9 @@ STATE_POLL: Final = 0.5  # limit
 
 INSERT_ROW: Final = (
     "INSERT INTO ciphermq_outbox_waiting"
-    " (route, count, expires_ms, due_ms, body, id, data_key, receipts, unsettled)"
+    " (route, count, expires_ms, due_ms, body, id, data_key, receipts, unsettled, again_ms)"
     " SELECT $1::bigint, $2::int, $3::bigint, $4::bigint, $5::bytea, $6::bytea, $7::bytea,"
-    " $8::int, $9::bytea"
+    f" $8::int, $9::bytea, CASE WHEN $8::int = {HELD} THEN -{HELD} ELSE 0 END"
 )
 
 _PENDING: Final = ("waiting", "sent")
@@ -100,6 +101,7 @@ class Addition(NamedTuple):
     due_ms: int
     receipts: Receipts | None
     """None: the messages ask for no receipts, and the broker's confirmation settles them."""
+    order_key: bytes | None = None
 
 
 class OutboxBase(ABC):
@@ -140,9 +142,13 @@ class OutboxBase(ABC):
         """The route's number. This or `_insert` stores the route and the key unless they are
         there. Nothing of that may be cached: the transaction may be rolled back."""
 
-    def _insert(self, row: tuple[object, ...], route: Route, key: RowKey) -> Operation[None]:
-        """Store a row, which has the values for `INSERT_ROW`."""
-        yield Sql(INSERT_ROW, *row)
+    @abstractmethod
+    def _insert(self, row: tuple[object, ...], route: Route, key: RowKey) -> Operation[int]:
+        """Store a row, which has the values for `INSERT_ROW`, and return its `seq`."""
+
+    @abstractmethod
+    def _require_order_table(self) -> Operation[None]:
+        """Create the table of `key_order`, or raise `StoreError`, unless it is there."""
 
     @abstractmethod
     def _relay_database(self, *, standby: bool) -> RelayDatabase: ...
@@ -169,10 +175,13 @@ class OutboxBase(ABC):
         at: datetime | None,
         *,
         receipts: bool = True,
+        key: OrderKey | None = None,
     ) -> Addition:
         """Check the arguments. Without `receipts`, even an Outbox with receipts asks for none."""
         asked = self._receipts if receipts else None
         route = Route.of(to, queue=queue, exchange=exchange, routing_key=routing_key)
+        if key is not None:
+            key = key_order.checked(key, route, receipts=bool(asked), expires=ttl is not None)
         if asked and route.exchange:
             raise UsageError(
                 "a sender can't know who owes a receipt for a message through an exchange: send "
@@ -183,12 +192,12 @@ class OutboxBase(ABC):
         # Each inbox gets a row of its own, so that one receiver's absence concerns no other.
         apart = asked and not route.routing_key
         routes = [Route(name) for name in route.to] if apart else [route]
-        return Addition(routes, expires_ms, due_ms(now, delay, at, expires_ms), asked)
+        return Addition(routes, expires_ms, due_ms(now, delay, at, expires_ms), asked, key)
 
     def _add_one(
         self,
         payload: Payload,
-        key: RowKey,
+        data_key: RowKey,
         *,
         receipts: bool,
         to: str | Iterable[str],
@@ -200,13 +209,14 @@ class OutboxBase(ABC):
         ttl: Seconds | None = None,
         delay: Seconds | None = None,
         at: datetime | None = None,
+        key: OrderKey | None = None,
     ) -> Operation[list[tuple[bytes, int]]]:
         """The operation of `add`, for callers that decide on `receipts` for each message."""
         message = outgoing_message(payload, headers, content_type)
         addition = self._addition(
-            to, queue, exchange, routing_key, ttl, delay, at, receipts=receipts
+            to, queue, exchange, routing_key, ttl, delay, at, receipts=receipts, key=key
         )
-        return self._add([message], addition, key)
+        return self._add([message], addition, data_key)
 
     def _add(
         self,
@@ -217,28 +227,32 @@ class OutboxBase(ABC):
         position: int = 0,
     ) -> Operation[list[tuple[bytes, int]]]:
         """Store encrypted rows. Returns each row's id and its number of messages."""
-        routes, expires_ms, due, receipts = addition
+        routes, expires_ms, due, receipts, order_key = addition
+        if keyed := order_key is not None:
+            yield from self._require_order_table()
         numbers = []
         for route in routes:
             numbers.append((yield from self._route_number(route, key)))
             if receipts is not None:
                 most, now = receipts.max_messages, int(self._clock() * 1000)
-                yield from self._capacity.check(numbers[-1], route, most, now)
+                yield from self._capacity.check(numbers[-1], route, most, now, keyed=keyed)
         yield from self._hold_keys()
-        added = []
+        added, new_id = [], ids.new_keyed_id if keyed else ids.new_batch_id
         # Any broker takes it: a message that is refused later would hold up those behind it.
         for body in bodies(messages, most=limits.COMMON_PLAINTEXT):
-            base_id, asks = ids.new_batch_id(int(self._clock() * 1000)), receipts is not None
+            base_id, asks = new_id(int(self._clock() * 1000)), receipts is not None
             everything = bitmap.full(body.count).to_bytes((body.count + 7) // 8, "little")
             for number, route in zip(numbers, routes, strict=True):
                 where = route.to, route.exchange, route.routing_key
                 claims = RowClaims(base_id, body.count, expires_ms, due, asks, *where)
                 row = (
                     *(number, body.count, expires_ms, due, key.encrypt(body.data, claims)),
-                    *(base_id, key.id, int(asks), everything),
+                    *(base_id, key.id, HELD if keyed else int(asks), everything),
                 )
-                yield from self._insert(row, route, key)
-                self._capacity.use(route, body.count)
+                seq = yield from self._insert(row, route, key)
+                if order_key is not None:
+                    yield from key_order.enter((base_id, number), seq, route, order_key)
+                self._capacity.use(route, body.count, keyed=keyed)
             added.append((base_id, body.count))
         if source is not None:
             yield from marks.store(source, position)
@@ -335,6 +349,7 @@ class OutboxBase(ABC):
         An Outbox with an `identity` keeps a failed message's encrypted payload until its time to
         live is over, or until `cancel` or `forget_failed`. A forged or revoked row is never sent.
         An Outbox without an `identity` keeps no failed payloads, so nothing can be retried.
+        A message with a `key` keeps its place in that key.
 
         Args:
             *message_ids: What `add` has returned, or `FailedMessages.message_ids`.
@@ -357,7 +372,8 @@ class OutboxBase(ABC):
 
         The messages keep their ids, so the receiver's Inbox drops those that it knows. They go
         oldest first, behind those that wait now. This needs their payloads, which only a relay with
-        `Receipts(keep_payloads=True)` keeps, for `Receipts.keep`.
+        `Receipts(keep_payloads=True)` keeps, for `Receipts.keep`. Messages with a `key` return to
+        their places in that key.
 
         The messages that lack the receiver's receipt go again too, since a receipt from before the
         restore may still be on its way. So call this after the restore.
@@ -389,7 +405,7 @@ class OutboxBase(ABC):
         return lost_messages.resend(to, since_ms, now, self._read, self._write)
 
     def forget_failed(self, until_ms: int) -> None:
-        """Remove entries from `failed`, and delete their payloads.
+        """Remove entries from `failed`, and delete their payloads. Their keys go on.
 
         Args:
             until_ms: The `at_ms` of the last one to remove. All that failed until then go.
@@ -465,7 +481,8 @@ class OutboxBase(ABC):
 
         This recalls nothing: an attempt that was made or has begun may still be delivered. The
         relay sends a delayed message at once, and the broker delivers it when it is due. For a
-        message that was sent, this logs a warning, and its `FailedMessages.detail` says so.
+        message that was sent, this logs a warning, and its `FailedMessages.detail` says so. A
+        cancelled message's `key` goes on.
 
         Args:
             *message_ids: What `add` has returned.
@@ -508,7 +525,7 @@ def _next_pause(pauses: Iterator[float], found: MessageState) -> float:
         sent = (
             f"it was sent {found.attempts} times. {IF_SENT}"
             if found.attempts
-            else f"no relay has sent it. {IF_WAITING}"
+            else f"{found.detail or 'no relay has sent it'}. {IF_WAITING}"
         )
         raise WaitTimeout(
             f"message {found.message_id} has no receipt of {', '.join(found.owing)} yet: {sent}"

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.outbox import key_order
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.pki import dates
 from ciphermq.errors import OutboxFull
@@ -43,9 +44,12 @@ class OutboxCapacity:
         self._counts: dict[object, _RouteCount] = {}
         """By the route's names: SQLite reuses its number after a rollback or a restore."""
 
-    def check(self, number: int, route: Route, most: int, now_ms: int) -> Operation[None]:
-        """Raise `OutboxFull` if `most` messages of this route lack a receipt."""
-        known = self._counts.get(_names(route))
+    def check(
+        self, number: int, route: Route, most: int, now_ms: int, *, keyed: bool = False
+    ) -> Operation[None]:
+        """Raise `OutboxFull` if `most` messages of this route lack a receipt. Those with a key have
+        a count of their own, so that a stuck key refuses no message without one."""
+        known = self._counts.get(names := _names(route, keyed))
         if (
             known is None
             or not 0 <= now_ms - known.at_ms < known.lasts_ms
@@ -53,18 +57,38 @@ class OutboxCapacity:
         ):
             if len(self._counts) >= _MOST_ROUTES:
                 self._counts = {}
-            known = self._counts[_names(route)] = yield from _count(number, route, most, now_ms)
+            count = _count_keyed if keyed else _count
+            known = self._counts[names] = yield from count(number, route, most, now_ms)
         if known.refusal:
             raise OutboxFull(known.refusal)
 
-    def use(self, route: Route, messages: int) -> None:
+    def use(self, route: Route, messages: int, *, keyed: bool = False) -> None:
         """Messages were added to this route."""
-        if (known := self._counts.get(_names(route))) is not None:
+        if (known := self._counts.get(_names(route, keyed))) is not None:
             known.allowed -= messages
 
 
-def _names(route: Route) -> object:
-    return route.to, route.exchange, route.routing_key
+def _names(route: Route, keyed: bool) -> object:
+    return route.to, route.exchange, route.routing_key, keyed
+
+
+def _allowing(left: int, rows: int, now_ms: int) -> _RouteCount:
+    allowed = max(left // _COUNT_PARTS, rows // _ROWS_PER_MESSAGE)
+    return _RouteCount(now_ms, _COUNT_AFTER_MS, allowed)
+
+
+def _refusing(refusal: str, rows: int, now_ms: int) -> _RouteCount:
+    return _RouteCount(now_ms, min(_COUNT_AFTER_MS, rows // _ROWS_PER_MS), refusal=refusal)
+
+
+def _count_keyed(number: int, route: Route, most: int, now_ms: int) -> Operation[_RouteCount]:
+    if (count := (yield from key_order.count(number))) < most:
+        return _allowing(most - count, count, now_ms)
+    refusal = (
+        f"the outbox holds {count} messages with a key for {route.routing_key or route.to[0]!r}; "
+        f"max_messages is {most}. `ciphermq outbox status` names the messages that they wait for"
+    )
+    return _refusing(refusal, count, now_ms)
 
 
 def _count(number: int, route: Route, most: int, now_ms: int) -> Operation[_RouteCount]:
@@ -77,18 +101,16 @@ def _count(number: int, route: Route, most: int, now_ms: int) -> Operation[_Rout
         number,
     )
     if count < most:
-        allowed = max((most - count) // _COUNT_PARTS, rows // _ROWS_PER_MESSAGE)
-        return _RouteCount(now_ms, _COUNT_AFTER_MS, allowed)
+        return _allowing(most - count, rows, now_ms)
     why = (
         f"{sent} of them were sent, up to {attempts} times. {IF_SENT}"
         if sent
         else f"None of them was sent. {IF_WAITING}"
     )
     since = dates.to_text(min(now_ms, int.from_bytes((oldest or b"")[:6], "big")))
-    return _RouteCount(
-        now_ms,
-        min(_COUNT_AFTER_MS, rows // _ROWS_PER_MS),
-        refusal=f"the outbox holds {count} messages without a receipt for "
+    refusal = (
+        f"the outbox holds {count} messages without a receipt for "
         f"{route.routing_key or route.to[0]!r}, the oldest of {since}; max_messages is {most}. "
-        f"{why}",
+        f"{why}"
     )
+    return _refusing(refusal, rows, now_ms)

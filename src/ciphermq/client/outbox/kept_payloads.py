@@ -12,10 +12,10 @@ that has no waiting or failed rows, so `ciphermq_outbox_kept_key` has a copy of 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
-from ciphermq.client.database.operations import Operation, Sql, together
+from ciphermq.client.database.operations import Operation, Sql, for_rows, together
 from ciphermq.client.outbox import failed_payloads
 from ciphermq.protocol.bitmap import Bitmap
 
@@ -33,7 +33,7 @@ NOT_MIGRATED: Final = (
     "migration, and grant SELECT, INSERT, UPDATE and DELETE on both"
 )
 
-_COLUMNS: Final = "route, count, expires_ms, due_ms, receipts, first_number, id, data_key, body"
+_COLUMNS: Final = "route, count, expires_ms, due_ms, first_number, id, data_key, body"
 _HAS_ROWS: Final = f"EXISTS (SELECT 1 FROM {TABLE} r WHERE r.data_key = k.id)"
 
 USED_KEYS: Final = f"SELECT id, sealed FROM {KEY_TABLE} k WHERE {_HAS_ROWS}"
@@ -70,8 +70,9 @@ def keep(
 def _copy(added: str, rows: str, seqs: Sequence[int], now_ms: int) -> Operation[None]:
     yield from together(
         Sql(
-            f"INSERT INTO {TABLE} (added, at_ms, {_COLUMNS}) SELECT {added}, $2::bigint, {_COLUMNS}"
-            f" {rows} ON CONFLICT (id, route) DO UPDATE SET at_ms = excluded.at_ms",
+            f"INSERT INTO {TABLE} (added, at_ms, receipts, {_COLUMNS})"
+            f" SELECT {added}, $2::bigint, 1, {_COLUMNS} {rows}"
+            " ON CONFLICT (id, route) DO UPDATE SET at_ms = excluded.at_ms",
             *(list(seqs), now_ms),
         ),
         Sql(
@@ -82,18 +83,23 @@ def _copy(added: str, rows: str, seqs: Sequence[int], now_ms: int) -> Operation[
     )
 
 
-def restore(seq: int, bits: Bitmap) -> Operation[bool]:
-    """Make these messages of a kept row wait again. The relay verifies it like any other. Returns
-    False if the row was deleted meanwhile."""
-    if not (yield Sql(f"SELECT 1 FROM {TABLE} WHERE seq = $1::bigint", seq)):
-        return False
-    # With one attempt counted, the row keeps its numbers and is marked as a repeat.
-    yield Sql(
-        f"INSERT INTO ciphermq_outbox_waiting (attempts, settled, unsettled, {_COLUMNS})"
-        f" SELECT 1, count - $1::bigint, $2::bytea, {_COLUMNS} FROM {TABLE} WHERE seq = $3::bigint",
-        *(bits.bit_count(), bits.to_bytes((bits.bit_length() + 7) // 8, "little"), seq),
+def restore(rows: Mapping[int, Bitmap]) -> Operation[set[int]]:
+    """Make these messages of kept rows wait again, in this order. The relay verifies each like any
+    other. Returns the `seq` of the rows that were not deleted meanwhile."""
+    found = yield Sql(f"SELECT seq FROM {TABLE} WHERE seq = ANY ($1::bigint[])", list(rows))
+    # With one attempt counted, a row keeps its numbers and is marked as a repeat.
+    insert = (
+        f"INSERT INTO ciphermq_outbox_waiting (attempts, receipts, settled, unsettled, {_COLUMNS})"
+        f" SELECT 1, 1, count - messages, bits, {_COLUMNS} FROM unnest($1::bigint[], $2::bigint[],"
+        " $3::bigint[], $4::bytea[]) AS t (number, its_seq, messages, bits)"
+        f" JOIN {TABLE} ON seq = its_seq ORDER BY number"
     )
-    return True
+    values = [
+        (number, seq, bits.bit_count(), bits.to_bytes((bits.bit_length() + 7) // 8, "little"))
+        for number, (seq, bits) in enumerate(rows.items())
+    ]
+    yield from together(for_rows(insert, values))
+    return {row[0] for row in found}
 
 
 def restore_keys(now_ms: int) -> Operation[None]:

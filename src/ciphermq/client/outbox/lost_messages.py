@@ -7,14 +7,14 @@ rows. Both may be many, so each statement reads or writes only some.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import kept_payloads, marks
+from ciphermq.client.outbox import kept_payloads, key_order, marks
 from ciphermq.client.outbox.outcomes import LOCK, numbers
 from ciphermq.errors import ReceiptInvalid, UsageError
 from ciphermq.protocol.bitmap import Bitmap
@@ -67,7 +67,7 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
     """See `Outbox.resend`. Each call of `write` is one transaction."""
     done: _Done = defaultdict(int)
     # First, so that no "done" from before the restore is stored behind those that are read below.
-    latest_ms, owed = write(_distrust_earlier_receipts(to, now_ms))
+    latest_ms, owed, send_again = write(_distrust_earlier_receipts(to, now_ms))
     while since_ms <= latest_ms:
         since_ms = read(_add_done(done, to, since_ms))
     total = sum(bits.bit_count() for bits in done.values())
@@ -79,16 +79,41 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
             expired += read(_add_kept(rows, bases[at : at + _READ_TOGETHER], done, to, now_ms))
     rows.sort()
     resent = 0
-    for at in range(0, len(rows), _RESENT_TOGETHER):
-        count, waited = write(_restore(rows[at : at + _RESENT_TOGETHER], now_ms))
+    for some in _transactions(rows, read(key_order.digests([row.base for row in rows]))):
+        count, waited = write(_restore(some, now_ms))
         resent, owed = resent + count, max(0, owed - waited)
+    if send_again is not None:
+        write(_locked(send_again))
     kept_since_ms = read(marks.read(marks.PRUNED)) or 0
     return ResentMessages(resent, expired, total - resent - expired, owed, kept_since_ms)
 
 
-def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int]]:
+def _transactions(
+    rows: Sequence[_KeptRow], digests: Mapping[key_order.Entry, bytes]
+) -> Iterator[list[_KeptRow]]:
+    """Divide rows among transactions. A key's rows share one, or it could go on without some."""
+    by_key: defaultdict[object, list[_KeptRow]] = defaultdict(list)
+    for row in rows:
+        by_key[digests.get((row.base, row.route), row.seq)].append(row)
+    some: list[_KeptRow] = []
+    for group in by_key.values():
+        some += group
+        if len(some) >= _RESENT_TOGETHER:
+            yield some
+            some = []
+    if some:
+        yield some
+
+
+def _locked(write: Sql) -> Operation[None]:
+    yield Sql(LOCK)
+    yield write
+
+
+def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int, Sql | None]]:
     """Let only a receipt for a later batch settle a message of `to`, and have those sent again that
-    await one. Returns a time after all batches and receipts so far, and how many await one.
+    await one. Returns a time after all batches and receipts so far, how many await one, and the
+    write that sends those with a key again, once their keys' lost messages are before them.
 
     That time comes from the tables, so it is by the relay's clock, like a receipt's `reached_ms`.
     """
@@ -99,7 +124,7 @@ def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int
         raise UsageError(
             f"the outbox has had no message for {to!r}. Its receivers: {', '.join(known) or 'none'}"
         )
-    owed = f"route IN ({numbers(routes)}) AND receipts = 1"
+    owed = f"route IN ({numbers(routes)}) AND receipts > 0"
     (times,) = yield Sql(
         "SELECT max(sent_ms), (SELECT max(at_ms) FROM ciphermq_outbox_outcome),"
         " (SELECT max(at_ms) FROM ciphermq_outbox_failed)"  # a late receipt settles those too
@@ -110,12 +135,18 @@ def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int
     latest_ms: int = 1 + max(each or 0 for each in times)
     yield from marks.store(marks.RESENT + to, latest_ms)
     yield from marks.store(marks.RESENT_AT.format(to), max(latest_ms, now_ms))
-    yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE {owed} AND again_ms > 0")
+    again = f"UPDATE ciphermq_outbox_waiting AS w SET again_ms = 0 WHERE {owed} AND again_ms > 0"
+    later = None
+    if (yield from key_order.has_table()):
+        has_key = f"EXISTS (SELECT 1 FROM {key_order.TABLE} o WHERE o.id = w.id)"
+        later = Sql(f"{again} AND {has_key} AND sent_ms < {latest_ms:d}")
+        again += f" AND NOT {has_key}"
+    yield Sql(again)
     ((count,),) = yield Sql(
         "SELECT sum(count - settled)::bigint FROM ciphermq_outbox_waiting"
         f" WHERE {owed} AND attempts > 0"
     )
-    return latest_ms, count or 0
+    return latest_ms, count or 0, later
 
 
 def _add_done(done: _Done, to: str, since_ms: int) -> Operation[int]:
@@ -169,6 +200,15 @@ def _restore(rows: Sequence[_KeptRow], now_ms: int) -> Operation[tuple[int, int]
     """Make these rows wait. Returns how many of their messages do, and how many did before."""
     yield Sql(LOCK)
     yield from kept_payloads.restore_keys(now_ms)
+    count = waited = 0
+    for some in key_order.pages(rows):
+        more, before = yield from _restore_page(some)
+        count, waited = count + more, waited + before
+    yield from key_order.put_back([(row.base, row.route) for row in rows])
+    return count, waited
+
+
+def _restore_page(rows: Sequence[_KeptRow]) -> Operation[tuple[int, int]]:
     found = yield Sql(
         "SELECT id, route, unsettled FROM ciphermq_outbox_waiting WHERE id = ANY ($1::bytea[])",
         [row.base for row in rows],
@@ -177,10 +217,7 @@ def _restore(rows: Sequence[_KeptRow], now_ms: int) -> Operation[tuple[int, int]
     waiting: defaultdict[tuple[bytes, int], Bitmap] = defaultdict(int)
     for base, route, unsettled in found:
         waiting[base, route] |= int.from_bytes(unsettled, "little")
-    count = waited = 0
-    for row in rows:
-        bits = row.bits & ~waiting[row.base, row.route]
-        waited += (row.bits ^ bits).bit_count()
-        if not bits or (yield from kept_payloads.restore(row.seq, bits)):
-            count += row.bits.bit_count()
-    return count, waited
+    new = {row.seq: bits for row in rows if (bits := row.bits & ~waiting[row.base, row.route])}
+    deleted = new.keys() - (yield from kept_payloads.restore(new))
+    count = sum(row.bits.bit_count() for row in rows if row.seq not in deleted)
+    return count, sum((row.bits & waiting[row.base, row.route]).bit_count() for row in rows)

@@ -26,6 +26,9 @@ RESENT_AT: Final = RESENT + "{} at"
 PRUNED: Final = "ciphermq: pruned until"
 """Receipts from before this time are deleted."""
 
+LAST_PLACE: Final = "ciphermq: last place"
+"""The highest place that a relay has given: see `key_order`."""
+
 
 def read(name: str) -> Operation[int | None]:
     """The number with this name."""

@@ -29,7 +29,9 @@ FAMILIES: Final = (
     Family("owed_receipts", "gauge", "Messages that were sent and have no receipt"),
     Family("failed_messages", "gauge", "Messages that the relay has stopped sending", ("code",)),
     Family("left_out_messages", "gauge", "Messages that a revoked reader has missed", ("reader",)),
-    Family("oldest_age_seconds", "gauge", "Age of the first message that is waiting or owed"),
+    Family("oldest_age_seconds", "gauge", "Age of the first message that is waiting, held or owed"),
+    Family("held_messages", "gauge", "Messages that wait for an earlier one of their key"),
+    Family("oldest_held_age_seconds", "gauge", "Age of the first message that is held"),
 )
 
 _COUNT_INTERVAL: Final = 1.0
@@ -85,6 +87,8 @@ class RelayMonitor:
             values["failed_messages"] = [((code,), count) for code, count in failed.items()]
             values["left_out_messages"] = [((name,), n) for name, n in status.left_out.items()]
             values["oldest_age_seconds"] = [((), status.oldest_age)]
+            values["held_messages"] = [((), status.held)]
+            values["oldest_held_age_seconds"] = [((), status.oldest_held_age)]
         return render(PREFIX, FAMILIES, values)
 
     async def close(self) -> None:

@@ -9,14 +9,14 @@ from __future__ import annotations
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 
 from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Rows, Sql, for_any, for_rows, together
-from ciphermq.client.outbox import failed_payloads, kept_payloads, marks, revoked_readers
+from ciphermq.client.outbox import failed_payloads, kept_payloads, key_order, marks, revoked_readers
 from ciphermq.client.outbox.resending import (
     Destination,
     destinations,
@@ -43,6 +43,7 @@ _DONE_IN_DOUBT: Final = (
     f'{_MAY_BE_HANDLED}: their "done" may be from before the receiver\'s restore, and their '
     "payloads were not kept"
 )
+_HELD: Final = "it is held until a relay finds that the earlier messages of its key have ended"
 _CANCELLED: Final = "the application cancelled it"
 _CANCELLED_LATE: Final = f"{_CANCELLED} after it was sent, so the broker may still deliver it"
 LOCK: Final = "UPDATE ciphermq_outbox_relay SET token = token"
@@ -90,6 +91,7 @@ class MessageState(msgspec.Struct, frozen=True):
         receipts: The signed receipts that have come, for `verify_receipt`.
         code: Why it has failed, as in `FailedMessages`; otherwise empty.
         detail: The text of that error. A message that was sent may have been handled all the same.
+            It also tells whether a message is held for its `key`.
     """
 
     message_id: str
@@ -119,16 +121,17 @@ def _bits(data: bytes) -> Bitmap:
     return int.from_bytes(data, "little")
 
 
-def routes_where(condition: str) -> Operation[list[int]]:
+def routes_where(condition: str, *, or_none: str = "") -> Operation[list[Any]]:
     """The routes that have such a row, the one with the oldest row first. It steps from route to
-    route in an index, so a backlog costs nothing."""
+    route in an index, so a backlog costs nothing. If the condition `or_none` holds, the list also
+    has None, which saves a poll a second statement."""
     such = f"FROM ciphermq_outbox_waiting w WHERE {condition}"
     # With `w.route = found.route`, PostgreSQL may search the primary key through other backlogs.
     rows = yield Sql(
         f"WITH RECURSIVE found (route) AS (SELECT (SELECT route {such} ORDER BY route LIMIT 1)"
         f" UNION ALL SELECT (SELECT w.route {such} AND w.route > found.route"
         "  ORDER BY w.route LIMIT 1) FROM found WHERE route IS NOT NULL)"
-        " SELECT route FROM found WHERE route IS NOT NULL"
+        f" SELECT route FROM found WHERE route IS NOT NULL OR {or_none or '1 = 0'}"
         f" ORDER BY (SELECT seq {such} AND w.route >= found.route ORDER BY w.route, seq LIMIT 1)"
     )
     return [row[0] for row in rows]
@@ -254,7 +257,9 @@ def forget_failed(
         f"SELECT sum(count)::bigint, sum(CASE WHEN {stays} THEN count END)::bigint {those}",
         until_ms,
     )
+    named = yield Sql(f"SELECT id {those} AND id IS NOT NULL AND code <> 'cancelled'", until_ms)
     yield Sql(f"DELETE {those} AND NOT ({stays})", until_ms)
+    yield from key_order.given_up(row[0] for row in named)
     yield from failed_payloads.release()
     return (total or 0) - (staying or 0), staying or 0
 
@@ -271,6 +276,7 @@ def retry(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
     """See `Outbox.retry`."""
     yield Sql(LOCK)
     retryable, retried = (yield from failed_payloads.retryable(now_ms)), 0
+    restored = []
     for base, wanted in asked:
         rows = yield Sql(
             "SELECT seq, route, bits FROM ciphermq_outbox_failed f"
@@ -282,9 +288,11 @@ def retry(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
             if bits := wanted & _bits(failed_bits):
                 found |= bits
                 yield from failed_payloads.restore(base, route, bits)
+                restored.append((base, route))
                 left.of_failed(seq, base, _bits(failed_bits) & ~bits)
         yield from left.store()
         retried += found.bit_count()
+    yield from key_order.put_back(restored)
     return retried
 
 
@@ -326,6 +334,7 @@ def cancel(message_ids: Iterable[str], now_ms: int) -> Operation[tuple[int, int]
         yield from left.store()
         cancelled += found.bit_count()
         sent += found_sent.bit_count()
+    yield from key_order.given_up(asked)
     return cancelled, sent
 
 
@@ -455,7 +464,7 @@ def _owe_again(base: bytes, bits: Bitmap, where: Destination, now_ms: int) -> Op
             f" WHERE id = $1::bytea AND route IN ({numbers(routes)})",
             base,
         )
-        if kept and (yield from kept_payloads.restore(kept[0][0], bits)):
+        if kept and (yield from kept_payloads.restore({kept[0][0]: bits})):
             yield from kept_payloads.restore_keys(now_ms)
             return
     yield Sql(
@@ -506,7 +515,8 @@ def state(message_id: str) -> Operation[MessageState]:
     base, index = ids.parse_message_id(message_id)
     # One statement: a relay may be moving the message from one table to another.
     rows = yield Sql(
-        "SELECT 'owed', unsettled, attempts, receivers, NULL::bytea FROM ciphermq_outbox_waiting w"
+        f"SELECT CASE WHEN receipts = {key_order.HELD} THEN 'held' ELSE 'owed' END, unsettled,"
+        " attempts, receivers, NULL::bytea FROM ciphermq_outbox_waiting w"
         " JOIN ciphermq_outbox_route r ON r.id = w.route WHERE w.id = $1::bytea"
         " UNION SELECT 'failed', bits, 0, code || ' ' || detail, NULL::bytea"
         " FROM ciphermq_outbox_failed WHERE id = $1::bytea"
@@ -520,11 +530,12 @@ def state(message_id: str) -> Operation[MessageState]:
             found[kind].append((number, text, data))
     receipts = tuple(dict.fromkeys(data for _, _, data in found["settled"]))
     message_id = ids.message_id(base, index)
-    if owed := found["owed"]:
+    if owed := found["owed"] + found["held"]:
         attempts = max(number for number, _, _ in owed)
         owing = tuple(sorted({name for _, names, _ in owed for name in names.split(",")}))
+        detail = _HELD if found["held"] else ""
         return MessageState(
-            message_id, "sent" if attempts else "waiting", attempts, owing, receipts
+            message_id, "sent" if attempts else "waiting", attempts, owing, receipts, detail=detail
         )
     if found["failed"]:
         code, _, detail = found["failed"][0][1].partition(" ")
@@ -543,13 +554,13 @@ def prune(before_ms: int) -> Operation[bool]:
         f" ORDER BY at_ms LIMIT 1 OFFSET {_PRUNED_TOGETHER}",
         before_ms,
     )
+    until_ms = rows[0][0] + 1 if rows else before_ms
     tables = ["ciphermq_outbox_outcome", "ciphermq_outbox_receipt"]
     if (yield from kept_payloads.has_table()):  # also if they are no longer to be kept
         tables.append(kept_payloads.TABLE)
+        yield from key_order.prune(until_ms)
     for table in tables:
-        yield Sql(
-            f"DELETE FROM {table} WHERE at_ms < $1::bigint", rows[0][0] + 1 if rows else before_ms
-        )
+        yield Sql(f"DELETE FROM {table} WHERE at_ms < $1::bigint", until_ms)
     if before_ms > ((yield from marks.read(marks.PRUNED)) or 0):
         yield from marks.store(marks.PRUNED, before_ms)
     return not rows

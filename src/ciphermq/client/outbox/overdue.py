@@ -5,16 +5,21 @@ These are operations for both databases. `resending` explains the rules.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 from ciphermq._common import limits
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import kept_payloads, marks
+from ciphermq.client.outbox import kept_payloads, key_order, marks
 from ciphermq.client.outbox.outcomes import EXPIRED_AFTER_SENDING, fail_where, numbers
 from ciphermq.client.outbox.resending import Evidence, Receipts, all_attempts_ms
 from ciphermq.errors import BatchExpired, CipherMQError, NoReceipt
 
 # ruff: noqa: S608 - only numbers are put into statements
+
+KEY_PROBES: Final = 8  # limit
+"""Further messages that a relay sends again in each `resend_after` to a silent destination that has
+messages with keys. A receiver that is down gets no more copies than these."""
 
 
 def routes_to_review(evidence: Mapping[int, Evidence], now_ms: int) -> Operation[list[int]]:
@@ -74,6 +79,31 @@ def review(
             failures.append((count, error))
     yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE {lost}")
     return failures
+
+
+def further_probes(silent: Sequence[int], policy: Receipts, now_ms: int) -> Operation[list[int]]:
+    """The overdue rows that were sent longest ago, of those silent routes that have keys."""
+    routes = yield Sql(
+        "SELECT DISTINCT id FROM ciphermq_outbox_route r WHERE id = ANY ($1::bigint[]) AND"
+        f" (SELECT 1 FROM {key_order.TABLE} WHERE state = 1 AND route = r.id LIMIT 1) IS NOT NULL",
+        list(silent),
+    )
+    seqs = []
+    for (route,) in routes:
+        rows = yield Sql(
+            "SELECT seq FROM ciphermq_outbox_waiting WHERE route = $1::bigint AND again_ms > 0"
+            " AND again_ms <= $2::bigint AND attempts < $3::bigint"
+            f" ORDER BY sent_ms LIMIT {KEY_PROBES}",
+            *(route, now_ms, policy.max_attempts or 1 << 31),
+        )
+        seqs += [row[0] for row in rows]
+    return seqs
+
+
+def send_again(seqs: list[int]) -> Operation[None]:
+    """Mark these rows to be sent again, if they still await a receipt."""
+    those = "seq = ANY ($1::bigint[]) AND again_ms > 0"
+    yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE {those}", seqs)
 
 
 def use_store(store_id: str, *, lost: bool) -> Operation[None]:

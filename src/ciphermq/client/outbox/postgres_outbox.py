@@ -17,8 +17,10 @@ from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.outbox import key_order
 from ciphermq.client.outbox.base import OutboxBase, RelayDatabase
 from ciphermq.client.outbox.capacity import OutboxCapacity
+from ciphermq.client.outbox.key_order import OrderKey
 from ciphermq.client.outbox.ownership import OutboxOwner
 from ciphermq.client.outbox.postgres_sequences import WaitingOrder
 from ciphermq.client.outbox.postgres_tables import TABLES, PostgresRelayDatabase
@@ -82,6 +84,7 @@ class PostgresOutbox(OutboxBase):
         self._application = ApplicationSide(self._tables, prepare=prepare)
         self._own = self._connection()
         self._order = WaitingOrder()
+        self._has_order_table = False
         OUTBOXES.add(self)
 
     @property
@@ -149,6 +152,7 @@ class PostgresOutbox(OutboxBase):
         ttl: Seconds | None = None,
         delay: Seconds | None = None,
         at: datetime | None = None,
+        key: OrderKey | None = None,
     ) -> str:
         """Store one message to be sent, in the open transaction of a blocking connection.
 
@@ -167,6 +171,8 @@ class PostgresOutbox(OutboxBase):
             delay: How long the broker waits before it delivers, at most 365 days.
             at: When the broker delivers, instead of `delay`. A time without a time zone is local
                 time.
+            key: Messages with the same key, receiver and queue take effect in order: each leaves
+                the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
 
         Returns:
             The `Message.id` that its receivers will see.
@@ -181,9 +187,9 @@ class PostgresOutbox(OutboxBase):
             IdentityError: The identity can't be opened, or its certificate is not valid.
         """
         message = outgoing_message(payload, headers, content_type)
-        addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at)
-        key = self._adding.get()
-        added = self._application.run(connection, self._add([message], addition, key))
+        addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at, key=key)
+        adding = self._add([message], addition, self._adding.get())
+        added = self._application.run(connection, adding)
         return ids.message_id(added[0][0], 0)
 
     def add_many(
@@ -256,6 +262,7 @@ class PostgresOutbox(OutboxBase):
         ttl: Seconds | None = None,
         delay: Seconds | None = None,
         at: datetime | None = None,
+        key: OrderKey | None = None,
     ) -> str:
         """Store one message to be sent, in the open transaction of an asynchronous connection.
 
@@ -274,6 +281,8 @@ class PostgresOutbox(OutboxBase):
             delay: How long the broker waits before it delivers, at most 365 days.
             at: When the broker delivers, instead of `delay`. A time without a time zone is local
                 time.
+            key: Messages with the same key, receiver and queue take effect in order: each leaves
+                the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
 
         Returns:
             The `Message.id` that its receivers will see.
@@ -291,9 +300,9 @@ class PostgresOutbox(OutboxBase):
             Messages may have been stored: roll the transaction back.
         """
         message = outgoing_message(payload, headers, content_type)
-        addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at)
-        key = await self._adding.get_async()
-        added = await self._application.run_async(connection, self._add([message], addition, key))
+        addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at, key=key)
+        adding = self._add([message], addition, await self._adding.get_async())
+        added = await self._application.run_async(connection, adding)
         return ids.message_id(added[0][0], 0)
 
     async def add_many_async(
@@ -406,7 +415,7 @@ class PostgresOutbox(OutboxBase):
         digest = hashlib.sha256("\0".join(names).encode()).digest()
         return int.from_bytes(digest[:8], "big") >> 1
 
-    def _insert(self, row: tuple[object, ...], route: Route, key: RowKey) -> Operation[None]:
+    def _insert(self, row: tuple[object, ...], route: Route, key: RowKey) -> Operation[int]:
         store_names = Sql(
             "WITH new_key AS (INSERT INTO ciphermq_outbox_key (id, sealed, made_ms)"
             " SELECT $1::bytea, $2::bytea, $3::bigint"
@@ -417,7 +426,12 @@ class PostgresOutbox(OutboxBase):
             *(key.id, key.sealed, now_ms()),
             *(row[0], ",".join(route.to), route.exchange, route.routing_key),
         )
-        yield from self._order.insert(row, store_names)
+        return (yield from self._order.insert(row, store_names))
+
+    def _require_order_table(self) -> Operation[None]:
+        self._has_order_table = self._has_order_table or (yield from key_order.has_table())
+        if not self._has_order_table:
+            raise TABLES.error(key_order.NOT_MIGRATED)
 
     def _relay_database(self, *, standby: bool) -> RelayDatabase:
         return PostgresRelayDatabase(self._connection())

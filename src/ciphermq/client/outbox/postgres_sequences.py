@@ -66,8 +66,9 @@ class WaitingOrder:
     def __init__(self) -> None:
         self._last_seq: int | None = None
 
-    def insert(self, row: tuple[object, ...], store_names: Sql) -> Operation[None]:
-        """Insert a row. `store_names` stores its route and its key unless they are there."""
+    def insert(self, row: tuple[object, ...], store_names: Sql) -> Operation[int]:
+        """Insert a row, and return its `seq`. `store_names` stores its route and its key unless
+        they are there."""
         last = self._last_seq
         inserted = yield Sql(_INSERT_IF_KNOWN, *row)
         if not inserted:
@@ -75,7 +76,7 @@ class WaitingOrder:
             inserted = [] if last is None else (yield Sql(_INSERT, *row))
         if inserted and last is not None and inserted[0][0] > last:
             self._last_seq = inserted[0][0]
-            return
+            return int(inserted[0][0])
         self._last_seq = None
         for _ in range(_MOST_INSERTS):
             if inserted:
@@ -83,7 +84,7 @@ class WaitingOrder:
             inserted = yield Sql(f"{_INSERT}, (SELECT coalesce(max(seq), 0) FROM {_WAITING})", *row)
             if inserted and inserted[0][0] > inserted[0][1]:
                 self._last_seq = inserted[0][0]
-                return
+                return int(inserted[0][0])
             yield Sql(_advancing(_WAITING))
         if inserted:  # the application may go on with its transaction
             yield Sql(_DELETE, inserted[0][0])

@@ -1,7 +1,8 @@
 """An Outbox's tables in PostgreSQL, and the lease that makes one relay the active one.
 
-Applications' transactions only insert, and into no unique index but that of a sequence. So none
-waits for another or for the relay, and a route or a key that two of them store is there twice.
+Applications' transactions only insert, and into no unique index but those of a sequence or a random
+id. So none waits for another or for the relay, and a route or a key that two of them store is there
+twice.
 
 The lease is a row, because a pooler in transaction mode keeps no session's lock. Its time only
 decides when another relay may take over. What keeps two relays apart is the fence: each transaction
@@ -24,7 +25,13 @@ from ciphermq._common import chance, clock
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import Operation, Sql, query, together
 from ciphermq.client.database.schema import TableSet
-from ciphermq.client.outbox import failed_payloads, kept_payloads, marks, postgres_sequences
+from ciphermq.client.outbox import (
+    failed_payloads,
+    kept_payloads,
+    key_order,
+    marks,
+    postgres_sequences,
+)
 from ciphermq.client.sending.sealing import Route
 from ciphermq.errors import StoreError
 
@@ -187,15 +194,35 @@ END IF; END $kept$"""
 """A service calls `create_tables` at each start, also as a role that may create nothing. Only
 `keep_payloads` needs these tables, so such a role goes on without them."""
 
+_ORDER: Final = f"""DO $order$ DECLARE beside regnamespace = (SELECT relnamespace
+    FROM pg_catalog.pg_class WHERE oid = 'ciphermq_outbox_waiting'::regclass); BEGIN
+IF has_schema_privilege(beside, 'CREATE')
+    AND NOT EXISTS ({failed_payloads.find_table(key_order.TABLE)}) THEN
+EXECUTE 'CREATE TABLE ' || beside || '.ciphermq_outbox_order (
+    route bigint NOT NULL,
+    place bigint NOT NULL,
+    state integer NOT NULL,
+    id bytea NOT NULL,
+    digest bytea NOT NULL,
+    PRIMARY KEY (id, route)
+)';
+EXECUTE 'CREATE INDEX ciphermq_outbox_order_new ON ' || beside
+    || '.ciphermq_outbox_order (place) WHERE state = 0';
+EXECUTE 'CREATE INDEX ciphermq_outbox_order_open ON ' || beside
+    || '.ciphermq_outbox_order (digest, place) WHERE state = 1';
+END IF; END $order$"""
+"""Only messages with a key need this table."""
+
 
 class _OutboxTableSet(TableSet):
-    """Adds the tables of `failed_payloads` and `kept_payloads`, without a version: an older
-    release refuses a higher one."""
+    """Adds the tables of `failed_payloads`, `kept_payloads` and `key_order`, without a version: an
+    older release refuses a higher one."""
 
     def _statements(self, since: int) -> Iterator[str]:
         yield from super()._statements(since)
         yield _RETAINED
         yield _KEPT
+        yield _ORDER
 
 
 TABLES: Final = _OutboxTableSet("outbox", (_FIRST,), failure=StoreError)

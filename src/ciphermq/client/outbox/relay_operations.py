@@ -5,12 +5,13 @@
     waiting  a row for each `add`, with up to a batch of messages
              id, data_key   NULL in a row of plaintext, which is deleted when it is sealed
              unsettled      the bitmap of its messages that are neither answered nor failed
-             again_ms       0: to be sealed; -1: its batch awaits a confirm; otherwise it awaits a
-                            receipt, and may be sent again from this time on
+             again_ms       0: to be sealed; -1: its batch awaits a confirm; -2: held for its key;
+                            otherwise it awaits a receipt, and may be sent again from this time on
              sent_ms        when it last entered its queue, if it awaits a receipt
     sealed   batches that are not confirmed; `kept` lists their encrypted rows
     retained the rows of failed messages: see `failed_payloads`
     kept     the rows of messages that have their receipts: see `kept_payloads`
+    order    the keys of messages: see `key_order`
     stream   a route's numbers. Those from `since` on are confirmed, up to the first in `sealed`
              dropped        the ranges among them that were skipped, or whose batches were deleted
                             without a confirm
@@ -35,9 +36,10 @@ from ciphermq._common import chance, limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, query, together
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.outbox import kept_payloads, marks, revoked_readers
+from ciphermq.client.outbox import kept_payloads, key_order, marks, revoked_readers
 from ciphermq.client.outbox.base import RelayDatabase
-from ciphermq.client.outbox.outcomes import fail_where, numbers, routes_where
+from ciphermq.client.outbox.outcomes import fail_where, numbers
+from ciphermq.client.outbox.relay_keys import RelayKeys
 from ciphermq.client.outbox.resending import Receipts, backoff_ms
 from ciphermq.client.outbox.revoked_readers import RevokedKey
 from ciphermq.client.outbox.row_reader import RowReader, WaitingMessages
@@ -191,6 +193,7 @@ class OutboxTables:
         self.routes: dict[int, Route] = {}
         """By number: the routes of all rows that were read. Other threads may look one up."""
         self.reader = RowReader(database, identity, self.routes, encrypted=encrypted)
+        self.keys = RelayKeys(database)
         self._name = identity.name
         self._policy = policy
         self._next_routes: deque[int] = deque()
@@ -211,6 +214,7 @@ class OutboxTables:
             return None
         self._streams, self._next_routes = {}, deque()
         self.reader.forget()
+        self.keys = RelayKeys(self.database)
         state = self.database.write(self._begin())
         self.reader.read_routes()
         return state
@@ -219,6 +223,7 @@ class OutboxTables:
         if self._policy.keep_payloads and not (yield from kept_payloads.has_table()):
             raise StoreError(f"{self.database.place}: {kept_payloads.NOT_MIGRATED}")
         self._restored_ms = yield from self._last_restore()
+        yield from self.keys.find_tables()
         names = [row[0] for row in (yield Sql("SELECT name FROM ciphermq_outbox_sender"))]
         found = yield Sql(
             "SELECT seq, route, count, due_ms, sealed_ms, kept FROM ciphermq_outbox_sealed"
@@ -256,8 +261,8 @@ class OutboxTables:
         again = [row for row in sealed if row.route in stale and row.kept]
         for row in again:
             yield from _drop_sealed(row)
-            kept = numbers(row.kept)
-            yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE seq IN ({kept})")
+            those = f"seq IN ({numbers(row.kept)}) AND receipts <> {key_order.HELD}"
+            yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE {those}")
         awaiting = yield Sql("SELECT 1 FROM ciphermq_outbox_waiting WHERE again_ms > 0 LIMIT 1")
         self._last_sealed = max((row.seq for row in sealed), default=0)
         left_out = yield from revoked_readers.read_left_out()
@@ -297,7 +302,7 @@ class OutboxTables:
         self.database.renew()
         found: list[WaitingMessages] = []
         if len(self._next_routes) <= _FEW_ROUTES:
-            routes = self.database.read(routes_where("again_ms = 0"))
+            routes = self.keys.routes_to_send()
             self._next_routes = deque(each for each in routes if capacity.get(each, window) > 0)
         while self._next_routes and len(found) < most:
             route = self._next_routes.popleft()

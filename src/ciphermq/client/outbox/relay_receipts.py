@@ -92,9 +92,11 @@ class ReceiptTracker:
         self._loop = asyncio.get_running_loop()
         self._schedule = ResendSchedule(policy, self._loop.time())
         self._arrived: list[tuple[VerifiedReceipt, Message]] = []
+        self.awaited_by_keys: list[bytes] = []
+        """The ids of the messages with a key that the receipts in `_arrived` name."""
         self._task: asyncio.Task[None] | None = None
         self._declared = False
-        self._review_at = self._prune_at = 0.0
+        self._review_at = self._prune_at = self._probe_at = 0.0
         self._overdue: deque[int] = deque()
         """The routes that are still to be reviewed."""
 
@@ -170,7 +172,7 @@ class ReceiptTracker:
     def saving(self) -> Iterator[Operation[None]]:
         """Yield the operation that settles the receipts which have arrived. The block commits it,
         and then they are acked."""
-        arrived, counts = self._arrived.copy(), []
+        arrived, keyed, counts = self._arrived.copy(), self.awaited_by_keys.copy(), []
 
         def settle() -> Operation[None]:
             for receipt, _ in arrived:
@@ -178,9 +180,10 @@ class ReceiptTracker:
                     receipt, self._tables.routes, now_ms(), keep=self._policy.keep_payloads
                 )
                 counts.append(count)
+            yield from self._tables.keys.answered(keyed)
 
         yield settle()
-        del self._arrived[: len(arrived)]
+        del self._arrived[: len(arrived)], self.awaited_by_keys[: len(keyed)]
         for ((said, _, _), message), count in zip(arrived, counts, strict=True):
             message.ack()
             # A receiver's word for the future must not make every later message look lost.
@@ -228,7 +231,16 @@ class ReceiptTracker:
         awaiting = outcomes.routes_where("again_ms > 0 AND receipts = 1")
         if not (evidence := self._evidence(await self._in_thread(read, awaiting), is_held)):
             return []
+        await self._probe_keys([route for route, each in evidence.items() if each.silent])
         return list(await self._in_thread(read, overdue.routes_to_review(evidence, now_ms())))
+
+    async def _probe_keys(self, silent: list[int]) -> None:
+        is_due = silent and self._tables.keys.has_table and self._loop.time() >= self._probe_at
+        if is_due and (at_ms := self._client.confirmed_now_ms()):
+            finding = overdue.further_probes(silent, self._policy, at_ms)
+            if seqs := await self._in_thread(self._tables.database.read, finding):
+                await self._write(overdue.send_again(seqs))
+            self._probe_at = self._loop.time() + to_seconds(self._policy.resend_after)
 
     def _evidence(self, routes: list[int], is_held: Callable[[int], bool]) -> dict[int, Evidence]:
         evidence, now = {}, self._loop.time()
@@ -285,6 +297,7 @@ class ReceiptTracker:
             message.ack()
         else:
             self._arrived.append((receipt, message))
+            self.awaited_by_keys += filter(ids.is_keyed, (it.base_id for it in receipt.said.ranges))
             self._wake()
 
     async def _verified(self, data: bytes) -> VerifiedReceipt:

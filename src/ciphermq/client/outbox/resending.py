@@ -7,7 +7,8 @@ long. As in TCP, only evidence counts, and a message's back-off must have passed
   lost, and goes again. Workers finish out of order, so such a receipt counts only after a while.
 * No receipt has brought news for a while. Then only the destination's oldest row goes again, as a
   probe. Its receipt is the evidence for all others. If the probe uses up its attempts, all messages
-  that have waited as long fail with it.
+  that have waited as long fail with it. With keys, the other rows also serve as probes, a few at a
+  time: the oldest may be a dead letter, and a lost message's key sends nothing that would show it.
 * The broker has another store. Then all that was sent is lost.
 
 A receipt that settles nothing and reaches no further is no news. Otherwise a broker could replay

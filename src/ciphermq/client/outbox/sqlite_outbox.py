@@ -42,12 +42,13 @@ from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.offline_renewal import check_or_renew
-from ciphermq.client.outbox import marks
-from ciphermq.client.outbox.base import OutboxBase, RelayDatabase
+from ciphermq.client.outbox import key_order, marks
+from ciphermq.client.outbox.base import INSERT_ROW, Addition, OutboxBase, RelayDatabase
 from ciphermq.client.outbox.data_keys import AddingKey
+from ciphermq.client.outbox.key_order import OrderKey
 from ciphermq.client.outbox.outcomes import FailedMessages
 from ciphermq.client.outbox.resending import Receipts
-from ciphermq.client.outbox.sqlite_tables import SCHEMA, SqliteRelayDatabase, perform_on
+from ciphermq.client.outbox.sqlite_tables import ORDER, SCHEMA, SqliteRelayDatabase, perform_on
 from ciphermq.client.sending.outgoing import outgoing_message
 from ciphermq.client.sending.sealing import Route
 from ciphermq.client.sending.splitting import bodies
@@ -156,6 +157,7 @@ class Outbox(OutboxBase):
         ttl: Seconds | None = None,
         delay: Seconds | None = None,
         at: datetime | None = None,
+        key: OrderKey | None = None,
     ) -> str | None:
         """Store one message to be sent, in the open transaction or in one of its own.
 
@@ -172,6 +174,8 @@ class Outbox(OutboxBase):
             delay: How long the broker waits before it delivers, at most 365 days.
             at: When the broker delivers, instead of `delay`. A time without a time zone is local
                 time.
+            key: Messages with the same key, receiver and queue take effect in order: each leaves
+                the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
 
         Returns:
             The `Message.id` that its receivers will see; None if the Outbox has no `identity`.
@@ -188,17 +192,8 @@ class Outbox(OutboxBase):
         """
         message_ids: list[str] = []
         message = outgoing_message(payload, headers, content_type)
-        self.add_many(
-            [message],
-            to=to,
-            queue=queue,
-            exchange=exchange,
-            routing_key=routing_key,
-            ttl=ttl,
-            delay=delay,
-            at=at,
-            message_ids=message_ids,
-        )
+        addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at, key=key)
+        self._add_rows([message], addition, None, 0, message_ids)
         return message_ids[0] if message_ids else None
 
     def add_many(
@@ -250,6 +245,16 @@ class Outbox(OutboxBase):
         """
         source, position = self._checked_source(source, position, message_ids)
         addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at)
+        return self._add_rows(messages, addition, source, position, message_ids)
+
+    def _add_rows(
+        self,
+        messages: Iterable[Payload | OutgoingMessage],
+        addition: Addition,
+        source: str | None,
+        position: int,
+        message_ids: list[str] | None,
+    ) -> int:
         if self._keys is not None:
             rows = self._write(self._add(messages, addition, self._keys.get(), source, position))
             return self._counted(rows, message_ids)
@@ -344,6 +349,15 @@ class Outbox(OutboxBase):
             *(key.id, key.sealed, now_ms()),
         )
         return (yield from _stored_route(route))
+
+    def _insert(self, row: tuple[object, ...], route: Route, key: RowKey) -> Operation[int]:
+        ((seq,),) = yield Sql(f"{INSERT_ROW} RETURNING seq", *row)
+        return int(seq)
+
+    def _require_order_table(self) -> Operation[None]:
+        if not (yield from key_order.has_table()):  # not cached: a rollback removes it again
+            for statement in ORDER.split(";"):
+                yield Sql(statement)
 
     def _relay_database(self, *, standby: bool) -> RelayDatabase:
         keeps = self._receipts is not None and self._receipts.keep_payloads

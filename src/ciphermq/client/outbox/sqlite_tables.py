@@ -12,7 +12,7 @@ from typing import Any, Final, NoReturn, TypeVar
 
 from ciphermq._common import disk
 from ciphermq.client.database.operations import PARAMETER, JoinedSql, Operation, Rows, Sql, perform
-from ciphermq.client.outbox import failed_payloads, kept_payloads, marks
+from ciphermq.client.outbox import failed_payloads, kept_payloads, key_order, marks
 from ciphermq.client.sending.sealing import Route
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import StoreError, StoreNotWritten
@@ -159,7 +159,22 @@ KEPT: Final = """
 """
 """A relay with `keep_payloads` creates these tables. They have no version either."""
 
+ORDER: Final = """
+    CREATE TABLE ciphermq_outbox_order (
+        id BLOB NOT NULL,
+        route INTEGER NOT NULL,
+        digest BLOB NOT NULL,
+        place INTEGER NOT NULL,
+        state INTEGER NOT NULL,
+        PRIMARY KEY (id, route)
+    ) WITHOUT ROWID;
+    CREATE INDEX ciphermq_outbox_order_new ON ciphermq_outbox_order (place) WHERE state = 0;
+    CREATE INDEX ciphermq_outbox_order_open ON ciphermq_outbox_order (digest, place) WHERE state = 1
+"""
+"""The first message with a key creates this table, which has no version."""
+
 _FOUND_TABLES: Final = {
+    key_order.FIND_USABLE_TABLE: key_order.TABLE,
     failed_payloads.FIND_USABLE_TABLE: failed_payloads.TABLE,
     kept_payloads.FIND_USABLE_TABLE: kept_payloads.TABLE,
 }
@@ -212,14 +227,14 @@ def _execute(store: SqliteStore, statement: Sql) -> Rows:
     text, order = _for_sqlite(_ANY.sub(lambda found: _among(values[int(found[1]) - 1]), given))
     if text.startswith(("SELECT", "WITH RECURSIVE")):
         return store.ask(text, [values[index] for index in order])
-    store.run(text, [values[index] for index in order])
-    return []
+    cursor = store.run(text.removesuffix(_RETURNING), [values[index] for index in order])
+    return [(cursor.lastrowid,)] if text.endswith(_RETURNING) else []
 
 
 def perform_on(store: SqliteStore, operation: Operation[T]) -> T:
     """Perform an operation that is written for PostgreSQL.
 
-    Casts are dropped, and arrays become lists. An insert from ``unnest`` may return its `seq`.
+    Casts are dropped, and arrays become lists. An insert may return its `seq`.
     """
     return perform(operation, partial(_execute, store))
 

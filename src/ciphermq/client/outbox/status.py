@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import Final
 
 import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import revoked_readers
+from ciphermq.client.outbox import key_order, revoked_readers
 from ciphermq.errors import BatchError
 from ciphermq.protocol import bitmap, body, ids
+
+# ruff: noqa: S608 - only constants are put into statements
+
+_LISTED_KEYS: Final = 10
 
 
 class OutboxStatus(msgspec.Struct, frozen=True):
@@ -20,10 +25,12 @@ class OutboxStatus(msgspec.Struct, frozen=True):
         owed: Messages that were sealed for sending, and have no receipt yet.
         failed: Messages in `Outbox.failed`.
         failed_by_code: The failed messages for each `FailedMessages.code`.
-        oldest_age: Seconds since the first waiting or owed message was added or, if it was delayed,
-            became due. It is 0 if there is none.
+        oldest_age: Seconds since the first waiting, held or owed message was added or, if it was
+            delayed, became due. It is 0 if there is none.
         left_out: For each reader that was left out because it was revoked, how many messages it has
             missed. They count as failed.
+        held: Messages with a `key` that no relay has released yet. They don't count as waiting.
+        oldest_held_age: Seconds since the first held message was added. It is 0 if there is none.
     """
 
     waiting: int
@@ -32,13 +39,17 @@ class OutboxStatus(msgspec.Struct, frozen=True):
     failed_by_code: dict[str, int]
     oldest_age: float
     left_out: dict[str, int] = {}
+    held: int = 0
+    oldest_held_age: float = 0.0
 
 
 def read_status(now_ms: int) -> Operation[OutboxStatus]:
     """See `Outbox.status`."""
-    ((unsealed, owed, sealed, sealed_ms),) = yield Sql(
+    ((unsealed, owed, held, first_held, sealed, sealed_ms),) = yield Sql(
         "SELECT sum(CASE WHEN again_ms = 0 THEN count - settled END)::bigint,"
         " sum(CASE WHEN again_ms > 0 THEN count - settled END)::bigint,"
+        f" count(CASE WHEN again_ms = -{key_order.HELD} THEN 1 END),"
+        f" min(CASE WHEN again_ms = -{key_order.HELD} THEN seq END),"
         " (SELECT sum(count)::bigint FROM ciphermq_outbox_sealed),"
         " (SELECT min(sealed_ms) FROM ciphermq_outbox_sealed WHERE sealed_ms > 0)"
         " FROM ciphermq_outbox_waiting"
@@ -61,7 +72,34 @@ def read_status(now_ms: int) -> Operation[OutboxStatus]:
     failed = {row[0]: row[1] for row in codes}
     waiting, age = (unsealed or 0) + (sealed or 0), (now_ms - min(times)) / 1000
     left_out = (yield from revoked_readers.read_missed()) if revoked_readers.CODE in failed else {}
-    return OutboxStatus(waiting, owed or 0, sum(failed.values()), failed, age, left_out)
+    held_age = (yield from _age(first_held, now_ms)) if held else 0.0
+    return OutboxStatus(
+        waiting, owed or 0, sum(failed.values()), failed, age, left_out, held, held_age
+    )
+
+
+def _age(seq: int, now_ms: int) -> Operation[float]:
+    rows = yield Sql("SELECT id FROM ciphermq_outbox_waiting WHERE seq = $1::bigint", seq)
+    return max(0, now_ms - int.from_bytes(rows[0][0][:6], "big")) / 1000 if rows else 0.0
+
+
+class KeyBacklog(msgspec.Struct, frozen=True):
+    """The messages that are held behind the first of their key."""
+
+    first_id: str
+    held: int
+
+
+def read_key_backlogs() -> Operation[list[KeyBacklog]]:
+    """The keys with held messages whose first messages are the oldest."""
+    if not (yield from key_order.has_table()):
+        return []
+    rows = yield Sql(
+        f"SELECT {key_order.of_head('h.id')}, held FROM (SELECT digest, count(*) - 1 AS held,"
+        f" min(place) AS oldest FROM {key_order.TABLE} WHERE state = 1 GROUP BY digest"
+        f" HAVING count(*) > 1 ORDER BY oldest LIMIT {_LISTED_KEYS}) o ORDER BY oldest"
+    )
+    return [KeyBacklog(ids.message_id(base, 0), held) for base, held in rows if base]
 
 
 class RouteBacklog(msgspec.Struct, frozen=True):

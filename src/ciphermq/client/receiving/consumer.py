@@ -492,5 +492,6 @@ def _require_exclusive(connection: BrokerConnection) -> None:
     if not hello.guarantees["exclusive"]:
         raise PreconditionFailed(
             "a cluster has no exclusive receivers, because RabbitMQ can't keep a queue's order "
-            "when a standby takes over: use a broker with the embedded engine for this queue"
+            "when a standby takes over: leave out `exclusive` or the handler's `key`, and give the "
+            "key to the sender, as in `service.send(db, …, key=…)` or `outbox.add(…, key=…)`"
         )

@@ -34,6 +34,10 @@ signatures and a commit at the sender. Under steady traffic it waits five times 
 
 _MOST_LINGERS: Final = 5
 
+_LINGER_PER_KEY: Final = 0.002
+"""A receipt that a key waits for goes at once. But while many keys are busy, the next one waits so
+long for each further key of the last, or the receipts would cost more than the messages."""
+
 _WARNING_INTERVAL: Final = 60.0
 
 _log = get_logger("client")
@@ -56,6 +60,10 @@ class _Owed:
     reached_ms: int = 0
     notes: int = 0
     """How often messages were added."""
+    keys: int = 0
+    """How many of the messages hold up a key at their sender."""
+    awaited: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set with the first of those."""
 
 
 class ReceiptSender:
@@ -78,14 +86,17 @@ class ReceiptSender:
         if origin.sender is None or not origin.receipts or not bits:
             return
         address = ReceiptAddress(origin.sender, origin.receipts, origin.receiver, queue_of(origin))
-        which = origin.batch_id, not rejected
+        which, keyed = (origin.batch_id, not rejected), ids.is_keyed(origin.batch_id)
         with self._lock:
-            begins = address not in self._owed
-            owed = self._owed.setdefault(address, _Owed())
+            if begins := address not in self._owed:
+                self._owed[address] = _Owed()
+            owed = self._owed[address]
             owed.bits[which] = owed.bits.get(which, 0) | bits
             owed.reached_ms = max(owed.reached_ms, origin.created_ms)
             owed.notes += 1
-        if begins:
+            owed.keys += keyed
+            is_first_key = keyed and owed.keys == 1
+        if begins or is_first_key:
             with suppress(RuntimeError):  # the event loop has ended
                 self._loop.call_soon_threadsafe(self._start, address)
 
@@ -105,6 +116,8 @@ class ReceiptSender:
                 task.cancel()
 
     def _start(self, address: ReceiptAddress) -> None:
+        if (owed := self._owed.get(address)) is not None and owed.keys:
+            owed.awaited.set()
         if address not in self._tasks and not self._closed:
             task = self._loop.create_task(self._send_all(address), name="ciphermq receipts")
             self._tasks[address] = task
@@ -132,12 +145,16 @@ class ReceiptSender:
                     await self._send(address, ranges[at : at + MAX_RECEIPT_RANGES], owed.reached_ms)
             except CipherMQError as error:
                 self._warn(address, error)
+            if owed.keys > 1:
+                await asyncio.sleep(min((owed.keys - 1) * _LINGER_PER_KEY, RECEIPT_LINGER))
 
     async def _linger(self, owed: _Owed) -> None:
         for _ in range(_MOST_LINGERS):
             notes = owed.notes
-            await asyncio.sleep(RECEIPT_LINGER)
-            if owed.notes == notes:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RECEIPT_LINGER):
+                    await owed.awaited.wait()
+            if owed.keys or owed.notes == notes:
                 return
 
     async def _send(
