@@ -62,6 +62,9 @@ OUTBOX_STANDBY: Final = 1.0  # limit
 OUTBOX_GIVE_UP: Final = 60.0  # limit
 """How long `Relay.run` retries after an error that needs a person, before it raises the error."""
 
+_RELEASE_TIMEOUT: Final = 5.0
+"""How long a cancelled close still waits for the database's thread, which may hang."""
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -263,11 +266,13 @@ class Relay:
         if self._active is not None:
             self._active.closing = True
         self._changed.set()
-        if self._task is not None:
-            await asyncio.wait((self._task,), timeout=self._close_timeout)
-            self._task.cancel()
-            (failure,) = await asyncio.gather(self._task, return_exceptions=True)
         try:
+            if self._task is not None:
+                try:
+                    await asyncio.wait((self._task,), timeout=self._close_timeout)
+                finally:
+                    self._task.cancel()
+                    (failure,) = await asyncio.gather(self._task, return_exceptions=True)
             if self._active is not None and self._database.active:
                 await self._active.finish()
                 await self._in_thread(self._database.wipe_log)
@@ -283,8 +288,14 @@ class Relay:
         try:
             await self._end()
         finally:
-            await self._in_thread(self._rows.close)
+            closed = self._loop.run_in_executor(self._thread, self._rows.close)
             self._thread.shutdown(wait=False)
+            try:
+                await asyncio.shield(closed)
+            except asyncio.CancelledError:
+                # The caller may start the next relay at once, which needs the lock.
+                await asyncio.wait((closed,), timeout=_RELEASE_TIMEOUT)
+                raise
 
     def _count_confirmed(self, count: int) -> None:
         self.confirmed += count
