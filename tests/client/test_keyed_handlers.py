@@ -25,7 +25,7 @@ pytestmark = pytest.mark.usefixtures("short_backoff")
 each_inbox = pytest.mark.parametrize("kind", ["none", "sqlite", "postgres"])
 on_virtual_time = pytest.mark.usefixtures("virtual_time")
 HOUR = 3600
-GUIDE = DOCS / "guides/order.md"
+GUIDE = DOCS / "guides/order-in-handlers.md"
 FULL = "fill the prefetch"
 
 

@@ -36,10 +36,22 @@ def sender(broker: TemporaryBroker) -> sync.Sender:
     return broker.connect_sync("shop").sender("billing")
 
 
+def test_a_key_at_the_sender(terminals: Terminals, database: Database) -> None:
+    for name, program in zip(("shop.py", "billing.py"), programs("order"), strict=True):
+        terminals.save(name, program)
+    send, shop, billing = commands("order")
+    terminals.run(send)
+    terminals.start(shop)
+    service = terminals.start(billing, DATABASE_URL=database.url).shows("the service is ready")
+    query = "SELECT cents FROM ledger ORDER BY account, line"
+    service.until(lambda: len(database.rows(query)) == 4)
+    assert database.rows(query) == [(500,), (-200,), (-300,), (70,)]
+
+
 def test_the_service(terminals: Terminals, sender: sync.Sender, database: Database) -> None:
-    terminals.save("billing.py", programs("order")[0])
+    terminals.save("billing.py", programs("order-in-handlers")[0])
     sender.send_many([json.dumps({"account": name, "cents": cents}) for name, cents in BOOKINGS])
-    service = terminals.start(*commands("order"), DATABASE_URL=database.url)
+    service = terminals.start(*commands("order-in-handlers"), DATABASE_URL=database.url)
     service.shows("the service is ready")
     query = "SELECT account, cents FROM ledger ORDER BY account, line"
     with psycopg.connect(database.url, autocommit=True) as db:
@@ -51,4 +63,4 @@ def test_the_service(terminals: Terminals, sender: sync.Sender, database: Databa
 def test_without_service(terminals: Terminals, sender: sync.Sender) -> None:
     for cents in range(3):
         sender.send(str(cents), headers={"account": "a"})
-    assert terminals.start(programs("order")[1]).shows("a 2\n").output == "a 0\na 1\na 2\n"
+    assert terminals.start(programs("order-in-handlers")[1]).shows("a 2\n").output == "a 0\na 1\na 2\n"

@@ -27,7 +27,7 @@ _MAX_TRIES: Final = 2
 
 DEAD_LETTER: Final = excuse(
     a_confirmed_message_is_not_lost,
-    "docs/guides/order.md",
+    "docs/guides/order-in-handlers.md",
     "until it succeeds or becomes a dead letter",
 )
 
