@@ -50,6 +50,24 @@ def simulate(*arguments: str, status: int = 0, hash_seed: int = 1, first: str = 
     return output.splitlines()
 
 
+def unbroken(promises: set[str], *arguments: str, first: str) -> set[str]:
+    """Those of `promises` that no seed breaks. It stops as soon as all are broken."""
+    with started(*arguments, "--jobs", "1", first=first) as process:
+        assert process.stdout is not None
+        assert process.stderr is not None
+        for line in process.stdout:
+            promise = line.strip().partition(":")[0]
+            if promise in ("only_documented_errors_are_raised", "the_run_ends"):
+                process.terminate()
+                raise AssertionError(line + process.stdout.read())
+            if not (promises := promises - {promise}):
+                process.terminate()
+                break
+        errors = process.stderr.read()
+    assert not errors, errors
+    return promises
+
+
 def digests(lines: list[str]) -> dict[int, str]:
     """The hash of each seed's events."""
     return {int(line.split()[1]): line.split()[-1] for line in lines if line.startswith("seed ")}

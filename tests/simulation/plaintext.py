@@ -33,6 +33,13 @@ def _secrets(sent: Sent) -> Iterator[tuple[str, bytes]]:
         yield f"the {name}", hashlib.new(name, sent.payload).digest()[:_LENGTH]
 
 
+def reveals(seen: bytes, secret: bytes) -> bool:
+    """Whether `seen` has the beginning of one secret, or of one of its hashes."""
+    secrets = secret, *(hashlib.new(name, secret).digest() for name in HASHES)
+    forms = {form for each in secrets for form in _forms(each[: _WORD + 4])}
+    return any(form in seen for form in forms)
+
+
 def leaks(messages: Iterable[Sent], seen: bytes) -> Iterator[str]:
     """What `seen` shows of the messages."""
     for form in dict.fromkeys(_forms(MARK)):
