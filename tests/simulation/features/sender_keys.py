@@ -186,6 +186,8 @@ class KeyedSender(Application):
             if db.execute(f"PRAGMA table_info({key_order.TABLE})").fetchall():
                 rows = db.execute(f"SELECT digest FROM {key_order.TABLE}")
                 self._record.digests.update(digest for (digest,) in rows)
+            if self.choices.random() < 0.15:  # it was never sent, so no receipt can free its key
+                self._cancel(pick(added)[0])
         return count
 
     def _add(self, db: sqlite3.Connection, sent: Sent) -> str:
@@ -212,11 +214,7 @@ class KeyedSender(Application):
         ways = ("retry", "retry", "forget") if failed else ("rotate", "", "")
         match pick(("cancel", "resend", *ways)):
             case "cancel" if self._by_id:
-                message_id = pick([*list(self._by_id)[-6:], *dict(failed)])
-                if self._outbox.cancel(message_id):
-                    sent = self._by_id[message_id]
-                    for receiver in sent.queues:
-                        _end(self.world, Ending(sent.number, receiver, "cancelled"))
+                self._cancel(pick([*list(self._by_id)[-6:], *dict(failed)]))
             case "resend" if self._by_id and self._policy.keep_payloads:
                 to = pick(list(self._by_id.values())).queues[0]
                 resent = self._outbox.resend(to=to, since=_LONG_AGO)
@@ -230,6 +228,12 @@ class KeyedSender(Application):
             case "rotate" if self.choices.random() < 0.5:
                 await client.rotate_key()
                 self.world.happened("made a new key")
+
+    def _cancel(self, message_id: str) -> None:
+        if self._outbox.cancel(message_id):
+            sent = self._by_id[message_id]
+            for receiver in sent.queues:
+                _end(self.world, Ending(sent.number, receiver, "cancelled"))
 
     def _failed(self) -> list[tuple[str, str]]:
         """The ids and receivers of the failed messages that hold their keys."""
