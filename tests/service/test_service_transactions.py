@@ -196,10 +196,17 @@ def stack(request):
 
 # SQLAlchemy and psycopg warn of some of the mistakes that these handlers make.
 @pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")
-async def test_effects_sends_and_the_senders_state_agree(stack, place, broker, file, monkeypatch):
+@pytest.mark.parametrize("batch", [1, 2])
+async def test_effects_sends_and_the_senders_state_agree(
+    batch, stack, place, broker, file, monkeypatch
+):
     monkeypatch.setattr(worker, "_HUNG_CHECKS", 1000)  # a busy machine is slow to cancel
     programs = [*listed_programs(), *drawn_programs()]
     programs += [[*before, "time out"] for before in ([], ["joined"], ["caught commit"])]
+    if batch > 1:  # each program shares its transaction with a harmless call, before or after it
+        programs = [
+            it for at, steps in enumerate(programs) for it in ([steps, []], [[], steps])[at % 3 > 0]
+        ]
     shop, received = Service("shop", database="unused.db"), Counter()
     service = Service("billing", database="unused.db", identity=broker.identity("billing"))
     calls = defaultdict(list)
@@ -217,13 +224,13 @@ async def test_effects_sends_and_the_senders_state_agree(stack, place, broker, f
     def send_and_wait():
         with shop.transaction() as db:
             for name, steps in enumerate(programs):
-                queue = "slow" if "time out" in steps else "billing"
+                queue = "slow" if name >= len(programs) - 3 * batch else "billing"
                 ids.append(shop.send(db, json.dumps([name, steps]), to="billing", queue=queue))
         broker.wait_until_idle(service, allow_errors=True, timeout=sized(220, soak=550))
         return [shop.state(each).status for each in ids]
 
-    service.handler(senders="shop")(perform)
-    service.handler(senders="shop", queue="slow", timeout=0.5)(perform)
+    service.handler(senders="shop", batch=batch)(perform)
+    service.handler(senders="shop", queue="slow", timeout=0.5, batch=batch)(perform)
     with broker.connect_sync("billing") as client:
         client.update_queue("billing", max_tries=2)
         client.declare_queue("slow", max_tries=2)

@@ -138,10 +138,12 @@ class ApplicationPool:
             try:
                 yield lease
             except BaseException as error:
-                if lease.is_spoilt or failures.is_read_only(error):
+                lease.is_spoilt |= failures.is_read_only(error)
+                raise
+            finally:
+                if lease.is_spoilt:
                     with suppress(Exception):  # it may be closed already
                         _discard(connection)
-                raise
 
     @asynccontextmanager
     async def lease_async(self) -> AsyncIterator[Lease]:
@@ -160,7 +162,7 @@ class ApplicationPool:
     def _lease(self, connection: object) -> Lease:
         if self._sessions is None:
             return Lease(connection, is_async=self.is_async)
-        return SessionLease(connection, self._sessions())
+        return SessionLease(connection, self._sessions)
 
     @asynccontextmanager
     async def pooling(self, size: int) -> AsyncIterator[None]:

@@ -21,6 +21,28 @@ from ciphermq.service import enclosing, outside_writes
 T = TypeVar("T")
 
 
+class CannotShare(Exception):
+    """A call has done something for which it needs a transaction of its own."""
+
+
+class SharedTransaction(ABC):
+    """A transaction for several messages. It completes the first `count` of them."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        """Calls that have returned."""
+        self.may_go_on = True
+        """False once a call has left something behind that would reach the next call."""
+
+    @abstractmethod
+    def call(self) -> AbstractContextManager[Any]:
+        """The `db` of the next message's call."""
+
+    @abstractmethod
+    def call_async(self) -> AbstractAsyncContextManager[Any]:
+        """The asynchronous `db` of the next message's call."""
+
+
 class ServiceDatabase(ABC):
     """Making one opens nothing. Any thread may call it, and plain methods may block."""
 
@@ -35,13 +57,15 @@ class ServiceDatabase(ABC):
         self._cancellers: dict[tuple[object, int], Callable[[], None]] = {}
 
     @contextmanager
-    def cancellable(self, message: Message, cancel: Callable[[], None]) -> Iterator[None]:
-        """The block of a plain handler, in which `cancel_statement` calls `cancel`."""
-        self._cancellers[message.settling, message.index] = cancel
+    def cancellable(self, cancel: Callable[[], None], *messages: Message) -> Iterator[None]:
+        """The block of these messages' calls, in which `cancel_statement` calls `cancel`."""
+        for each in messages:
+            self._cancellers[each.settling, each.index] = cancel
         try:
             yield
         finally:
-            self._cancellers.pop((message.settling, message.index), None)
+            for each in messages:
+                self._cancellers.pop((each.settling, each.index), None)
 
     def cancel_statement(self, message: Message) -> None:
         """Make the statement fail for which the message's handler waits. This doesn't block."""
@@ -84,6 +108,18 @@ class ServiceDatabase(ABC):
     @abstractmethod
     def handling_async(self, inbox: Any, message: Message) -> AbstractAsyncContextManager[Any]:
         """An asynchronous connection inside the Inbox's transaction."""
+
+    @abstractmethod
+    def sharing(
+        self, inbox: Any, messages: list[Message]
+    ) -> AbstractContextManager[SharedTransaction]:
+        """The Inbox's transaction for several messages."""
+
+    @abstractmethod
+    def sharing_async(
+        self, inbox: Any, messages: list[Message]
+    ) -> AbstractAsyncContextManager[SharedTransaction]:
+        """The Inbox's transaction for several messages, on an asynchronous connection."""
 
     @abstractmethod
     def transaction(self, *, alone: bool = False) -> AbstractContextManager[Any]:

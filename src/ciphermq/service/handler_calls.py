@@ -58,7 +58,7 @@ class CallSource(NamedTuple):
     max_tries: QueueLimit
 
 
-class _RollBack(Exception):
+class RollBack(Exception):
     """The message has a `wish`, so its transaction must not commit."""
 
 
@@ -74,7 +74,8 @@ class Attempts(Settler):
         on_error: Callable[[Exception, Message], object],
     ) -> None:
         super().__init__()
-        self.running: dict[Message, float] = {}
+        self.group_size = handler.batch
+        self.running: dict[object, float] = {}
         """When each running call began, on the monotonic clock."""
         self.on_coroutine: Callable[[], None] = lambda: None
         """Is told, in the call's thread, that the handler needs `call_async`."""
@@ -106,11 +107,8 @@ class Attempts(Settler):
             try:
                 with self._measured(message):
                     payload = self._decode(message)
-                    with self._database.handling(source.inbox, message) as db:  # noqa: SIM117
-                        with requiring_await(db), _no_exit():
-                            result = self._invoke(payload, db, message)
-                            check_not_coroutine(self._handler.function, result)
-                            _before_commit(message, result)
+                    with self._database.handling(source.inbox, message) as db:
+                        self._handle(payload, db, message)
             except ReturnsCoroutine:
                 self.on_coroutine()
                 self._end_uncounted(message)
@@ -134,8 +132,7 @@ class Attempts(Settler):
                 with self._measured(message):
                     payload = self._decode(message)
                     async with self._database.handling_async(source.inbox, message) as db:
-                        with requiring_await(db), _no_exit(), _failing_if_cancelled():
-                            _before_commit(message, await self._invoke(payload, db, message))
+                        await self._handle_async(payload, db, message)
             except Exception as error:  # noqa: BLE001 - `_end` raises the service's own faults
                 outcome = await in_thread(self._end, source, message, error)
             else:
@@ -179,7 +176,7 @@ class Attempts(Settler):
     def _decode(self, message: HandlerMessage) -> Any:
         if len(message.payload) > self._handler.max_size:
             message.reject(BatchTooLarge.code)
-            raise _RollBack
+            raise RollBack
         try:
             return self._handler.decode(message)
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
@@ -187,7 +184,27 @@ class Attempts(Settler):
             # No traceback: the error's cause may quote the payload.
             _log.warning("a payload is invalid", **self._names(message), **describe_invalid(error))
         message.reject("invalid-payload")
-        raise _RollBack
+        raise RollBack
+
+    def _handle(self, payload: object, db: object, message: HandlerMessage) -> None:
+        with requiring_await(db):
+            try:
+                result = self._invoke(payload, db, message)
+            except SystemExit as error:
+                raise _exit_refused() from error
+            check_not_coroutine(self._handler.function, result)
+            _before_commit(message, result)
+
+    async def _handle_async(self, payload: object, db: object, message: HandlerMessage) -> None:
+        with requiring_await(db):
+            try:
+                _before_commit(message, await self._invoke(payload, db, message))
+            except SystemExit as error:
+                raise _exit_refused() from error
+            except asyncio.CancelledError as error:
+                if (task := asyncio.current_task()) is None or task.cancelling():
+                    raise
+                raise RuntimeError("the handler awaited something that was cancelled") from error
 
     def _invoke(self, payload: object, db: object, message: HandlerMessage) -> Any:
         message.was_handled, self._database_failed = True, False
@@ -200,21 +217,22 @@ class Attempts(Settler):
         return handler.function(payload, db)
 
     @contextmanager
-    def _calling(self, message: Message, *, is_async: bool) -> Iterator[None]:
-        self._calls.add(message)
-        if not is_async:
-            self._threads[message.settling, message.index] = threading.get_ident()
+    def _calling(self, *messages: Message, is_async: bool) -> Iterator[None]:
+        self._calls.add(messages[0])
+        names = [] if is_async else [(each.settling, each.index) for each in messages]
+        self._threads |= dict.fromkeys(names, threading.get_ident())
         try:
             yield
         finally:
-            self._threads.pop((message.settling, message.index), None)
-            self._calls.remove(message)
+            for name in names:
+                self._threads.pop(name, None)
+            self._calls.remove(messages[0])
 
     @contextmanager
     def _measured(self, message: HandlerMessage) -> Iterator[None]:
         began = self.running[message] = clock.source.monotonic()
         try:
-            with _span(message) if tracing.API in sys.modules else nullcontext():
+            with span_of(message):
                 yield
         finally:
             self._metrics.add_duration(clock.source.monotonic() - began)
@@ -256,7 +274,7 @@ class Attempts(Settler):
         if failure is HandlerFailure.RECEIVER:
             self._end_uncounted(message)
             raise error
-        if not isinstance(error, _RollBack):
+        if not isinstance(error, RollBack):
             self._on_error(error, message)
             _log.warning("a handler failed", **self._names(message), exc_info=error)
         wish, max_tries = message.wish or settlements.nack(), None
@@ -330,36 +348,24 @@ def _may_have_history(message: Message) -> bool:
 def _before_commit(message: HandlerMessage, result: object) -> None:
     handling.check_result(result)
     if message.wish is not None:
-        raise _RollBack
+        raise RollBack
 
 
-@contextmanager
-def _no_exit() -> Iterator[None]:
+def _exit_refused() -> UsageError:
     """A library that exits on bad input would let one message end the service, with status 0."""
-    try:
-        yield
-    except SystemExit as error:
-        raise UsageError("the handler called `sys.exit`: to end a service, call `stop`") from error
+    return UsageError("the handler called `sys.exit`: to end a service, call `stop`")
 
 
-@contextmanager
-def _failing_if_cancelled() -> Iterator[None]:
-    """Count it as a failure if only something that the handler awaits is cancelled."""
-    try:
-        yield
-    except asyncio.CancelledError as error:
-        if (task := asyncio.current_task()) is None or task.cancelling():
-            raise
-        raise RuntimeError("the handler awaited something that was cancelled") from error
-
-
-def _span(message: HandlerMessage) -> AbstractContextManager[None]:
+def span_of(message: HandlerMessage) -> AbstractContextManager[None]:
+    """The span of a call, if the application has spans."""
+    if tracing.API not in sys.modules:
+        return nullcontext()
     error_type = partial(_error_type, message)
     return tracing.processing(message.queue, message.id, message.headers, error_type)
 
 
 def _error_type(message: HandlerMessage, error: BaseException) -> str | None:
-    if isinstance(error, _RollBack) and message.wish is not None:
+    if isinstance(error, RollBack) and message.wish is not None:
         names = {Disposition.NACK: "nack", Disposition.REJECT: message.wish.reason}
         return names.get(message.wish.action)
     if isinstance(error, AlreadyDone):

@@ -26,6 +26,9 @@ SERVICE_MAX_SIZE: Final = limits.MIB  # limit
 SERVICE_MAX_CONCURRENCY: Final = 1000  # limit
 """The highest `concurrency` of a service's handler. Each call has a connection to PostgreSQL."""
 
+SERVICE_MAX_BATCH: Final = 1024  # limit
+"""The highest `batch` of a service's handler. One failure repeats that many calls."""
+
 
 class ReturnsCoroutine(Exception):
     """The `async def` inside a plain wrapper has not run, and needs an async call."""
@@ -43,6 +46,7 @@ class HandlerDefinition:
     is_group: bool
     binding: tuple[str, str] | None
     concurrency: int | None
+    batch: int
     key: Callable[[Any], Hashable] | None
     timeout: float
     max_size: int
@@ -71,6 +75,7 @@ def define(
     exchange: object,
     routing_key: object,
     concurrency: object,
+    batch: object,
     key: Callable[[Any], Hashable] | None,
     timeout: object,
     max_size: object,
@@ -85,6 +90,8 @@ def define(
     slots = None if concurrency is None else arguments.count("concurrency", concurrency, 1)
     if slots is not None and slots > SERVICE_MAX_CONCURRENCY:
         raise arguments.wrong("concurrency", f"at most {SERVICE_MAX_CONCURRENCY}", concurrency)
+    if (together := arguments.count("batch", batch, 1)) > SERVICE_MAX_BATCH:
+        raise arguments.wrong("batch", f"at most {SERVICE_MAX_BATCH}", batch)
     definition = HandlerDefinition(
         function=function,
         decode=decoder_for(_payload_type(function)),
@@ -94,6 +101,7 @@ def define(
         is_group=group is not None,
         binding=_binding(exchange, routing_key),
         concurrency=slots,
+        batch=together,
         key=key,
         timeout=seconds,
         max_size=arguments.size("max_size", max_size, 1),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -9,14 +11,21 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
     nullcontext,
+    suppress,
 )
-from typing import Any
+from functools import cached_property
+from typing import Any, Final, cast
 
 from ciphermq._common.threads import in_background
-from ciphermq.client.database import failures, guard
+from ciphermq.client.database import guard, guard_hooks
 from ciphermq.client.database.application import ApplicationSide
-from ciphermq.client.database.drivers import driver_of
+from ciphermq.client.database.drivers import AsyncDriver, BlockingDriver, driver_of
+from ciphermq.client.database.operations import Operation, perform, perform_async
 from ciphermq.client.outbox.postgres_tables import TABLES
+from ciphermq.transport import sockets
+
+_CANCELLATION: Final = 0.25
+"""Seconds for a cancelled task to cancel its statement and to roll back."""
 
 APPLICATION = ApplicationSide(TABLES)
 """Only begins and ends transactions, so all services can share it."""
@@ -31,15 +40,72 @@ class Lease:
         self.is_spoilt = False
         """Whether the pool must close the connection, since its state is not known."""
 
-    def canceller(self) -> Callable[[], None]:
+    def raw(self) -> Any:
+        """The driver's connection, while a transaction is open."""
+        blocking = getattr(self.connection, "sync_session", self.connection)
+        return guard_hooks.inner(driver_of(getattr(blocking, "sync_connection", blocking)).raw())
+
+    def perform(self, operation: Operation[None], *, prepare: bool = False) -> None:
+        """Run an operation that needs none of our tables."""
+        perform(operation, cast("BlockingDriver", driver_of(self.connection, prepare)).execute)
+
+    async def perform_async(self, operation: Operation[None]) -> None:
+        """Do what `perform` does, on an asynchronous connection."""
+        await perform_async(operation, cast("AsyncDriver", driver_of(self.connection)).execute)
+
+    @contextmanager
+    def part(self) -> Iterator[Lease]:
+        """The lease for one of several calls in a transaction. It has its own `committed`."""
+        options = self._options
+        yield self
+        for owner, name, value in options:
+            setattr(owner, name, value)
+
+    @cached_property
+    def _options(self) -> list[tuple[object, str, object]]:
+        """What a call may set on the connection itself, as the first call has found it."""
+        owner = getattr(self.connection, "sync_connection", self.connection)
+        names = ("row_factory", "cursor_factory", "_execution_options")
+        return [(owner, name, getattr(owner, name)) for name in names if hasattr(owner, name)]
+
+    @contextmanager
+    def disconnecting(self) -> Iterator[Callable[[], None]]:
+        """Yields a function with which the event loop ends the transaction of a hung call.
+
+        Otherwise the transaction's other messages would wait for its locks, and time out too.
+        """
+        raw = self.raw()
+        if (transport := getattr(raw, "_transport", None)) is not None:  # asyncpg
+            raw = transport.get_extra_info("socket")
+        # A descriptor of our own: the driver's may be closed and reused at any time.
+        own = sockets.duplicate(raw.fileno()) if hasattr(raw, "fileno") else None
+
+        def disconnect() -> None:
+            if own is not None:
+                with suppress(OSError):  # the block has ended
+                    own.shutdown(socket.SHUT_RDWR)
+
+        def after_cancellation() -> None:
+            asyncio.get_running_loop().call_later(_CANCELLATION, disconnect)
+
+        with own or nullcontext():
+            yield after_cancellation if self.is_async else self.canceller(disconnect)
+
+    def canceller(self, then: Callable[[], None] = lambda: None) -> Callable[[], None]:
         """A function with which any thread cancels a blocking connection's running statement."""
-        raw = failures.unwrapped(driver_of(self.connection).raw())
+        raw = self.raw()
         request = getattr(raw, "cancel_safe", None) or getattr(raw, "cancel", None)
+
+        def send() -> None:
+            try:
+                if request is not None:
+                    request()
+            finally:
+                then()
 
         def cancel() -> None:
             self.is_spoilt = True  # a late request must not hit the next message's statement
-            if request is not None:
-                in_background(request)
+            in_background(send)
 
         return cancel
 
@@ -84,6 +150,24 @@ class Lease:
 
 class DjangoLease(Lease):
     """This thread's connection of Django's."""
+
+    _hooks: tuple[object, ...] = ()
+    """The `on_commit` hooks of a `part`. Django would drop other calls' hooks if one raised."""
+
+    @contextmanager
+    def part(self) -> Iterator[Lease]:
+        db, part = self.connection, DjangoLease(self.connection)
+        before = len(db.run_on_commit)
+        yield part
+        if db.needs_rollback:
+            raise guard.broken()
+        part._hooks = tuple(db.run_on_commit[before:])
+        del db.run_on_commit[before:]
+
+    def committed(self) -> None:
+        if self._hooks:
+            self.connection.run_on_commit = list(self._hooks)
+            self.connection.run_and_clear_commit_hooks()
 
     def transaction(self) -> AbstractContextManager[Any]:  # type: ignore[override]
         """Inside a view's atomic block this is a savepoint, as `atomic` is."""

@@ -61,10 +61,11 @@ class ServiceMetrics:
         self.count("rejected_messages", queue, label)
         return label
 
-    def add_duration(self, seconds: float) -> None:
-        """A call has ended."""
+    def add_duration(self, seconds: float, calls: int = 1) -> None:
+        """Calls have ended, each after `seconds`."""
         with self._lock:
-            self._durations.add(seconds)
+            for _ in range(calls):
+                self._durations.add(seconds)
 
     def page(self, *, ready: bool) -> bytes:
         """The metrics in Prometheus' text format."""

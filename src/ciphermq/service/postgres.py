@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
-    AsyncExitStack,
     ExitStack,
     asynccontextmanager,
     closing,
@@ -30,6 +29,7 @@ from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.outbox.postgres_outbox import PostgresOutbox
 from ciphermq.client.outbox.postgres_tables import TABLES
 from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.receiving.inbox_base import TransactionWork
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import CipherMQError, InboxError, Requeue, UsageError
 from ciphermq.protocol.message import Payload
@@ -44,6 +44,7 @@ from ciphermq.service.application_session import (
 from ciphermq.service.connections import connections_of
 from ciphermq.service.database import ServiceDatabase, claim_outbox
 from ciphermq.service.leases import APPLICATION, Lease
+from ciphermq.service.postgres_groups import KnownSettings, PostgresGroup
 from ciphermq.service.uncommitted_sends import note_send
 
 T = TypeVar("T")
@@ -70,6 +71,7 @@ class PostgresDatabase(ServiceDatabase):
         super().__init__(identity, receipts)
         self._pool = connections_of(where)
         self._inbox = PostgresInbox(self._pool.login)
+        self._settings = KnownSettings()
         self._history = OwnConnection(self._pool.login, HISTORY_TABLES)
         self._is_adopted = not self._pool.is_applications
         """Whether our own connections are known to have the schema of the application's."""
@@ -134,50 +136,121 @@ class PostgresDatabase(ServiceDatabase):
 
     @contextmanager
     def handling(self, inbox: PostgresInbox, message: Message) -> Iterator[Any]:
-        self._check_pool()
-        with _staying_done(message), ExitStack() as borrowed:
-            with _borrowing():
-                lease = borrowed.enter_context(self._pool.lease())
-            with ExitStack() as transaction:
-                try:
-                    with _beginning():
-                        transaction.enter_context(inbox.transaction(lease.connection, message))
-                except InboxError as error:
-                    lease.is_spoilt = True
-                    self._note_read_only(error)
-                    raise
-                self._read_only_since = None
-                with (
-                    self.cancellable(message, lease.canceller()),
-                    self.enclosing(lease),
-                    lease.working() as db,
-                ):
-                    yield db
+        work = TransactionWork(inbox, [message])
+        with _staying_done(work, message), self._borrowed() as lease:
+            with (
+                self._entered(inbox, lease, work),
+                self.cancellable(lease.canceller(), message),
+                self.enclosing(lease),
+                lease.working() as db,
+            ):
+                yield db
             lease.committed()
 
     @asynccontextmanager
     async def handling_async(self, inbox: PostgresInbox, message: Message) -> AsyncIterator[Any]:
+        work = TransactionWork(inbox, [message])
+        with _staying_done(work, message):
+            async with self._borrowed_async() as lease:
+                async with self._entered_async(inbox, lease, work):
+                    with self.enclosing(lease):
+                        async with lease.working_async() as db:
+                            yield db
+                await lease.committed_async()
+
+    @contextmanager
+    def sharing(self, inbox: PostgresInbox, messages: list[Message]) -> Iterator[PostgresGroup]:
+        work = TransactionWork(inbox, messages)
+        with _staying_done(work, messages[0]), self._borrowed() as lease:
+            group = PostgresGroup(lease, self._settings, self.enclosing)
+            with (
+                lease.disconnecting() as end,
+                self.cancellable(end, *messages),
+                self._entered(inbox, lease, work),
+            ):
+                lease.perform(group.begin(), prepare=not self._pool.is_applications)
+                yield group
+                work.keep_first(group.count)
+            for part, message in zip(group.parts, messages, strict=False):
+                with _staying_done(work, message):
+                    part.committed()
+
+    @asynccontextmanager
+    async def sharing_async(
+        self, inbox: PostgresInbox, messages: list[Message]
+    ) -> AsyncIterator[PostgresGroup]:
+        work = TransactionWork(inbox, messages)
+        with _staying_done(work, messages[0]):
+            async with self._borrowed_async() as lease:
+                group = PostgresGroup(lease, self._settings, self.enclosing)
+                with lease.disconnecting() as end, self.cancellable(end, *messages):
+                    async with self._entered_async(inbox, lease, work):
+                        await lease.perform_async(group.begin())
+                        yield group
+                        work.keep_first(group.count)
+                for part, message in zip(group.parts, messages, strict=False):
+                    with _staying_done(work, message):
+                        await part.committed_async()
+
+    @contextmanager
+    def _borrowed(self) -> Iterator[Lease]:
         self._check_pool()
-        async with AsyncExitStack() as borrowed:
-            borrowed.enter_context(_staying_done(message))
-            with _borrowing():
-                lease = await borrowed.enter_async_context(self._pool.lease_async())
-            async with AsyncExitStack() as transaction:
-                try:
-                    with _beginning():
-                        block = inbox.transaction(lease.connection, message)
-                        await transaction.enter_async_context(block)
-                except InboxError as error:
-                    lease.is_spoilt = True
-                    await in_thread(self._note_read_only, error)
-                    raise
-                self._read_only_since = None
+        lease = None
+        try:
+            with self._pool.lease() as lease:
+                yield lease
+        except Exception as error:
+            if lease is None:
+                raise _not_borrowed(error) from error
+            raise
+
+    @asynccontextmanager
+    async def _borrowed_async(self) -> AsyncIterator[Lease]:
+        self._check_pool()
+        lease = None
+        try:
+            async with self._pool.lease_async() as lease:
+                yield lease
+        except Exception as error:
+            if lease is None:
+                raise _not_borrowed(error) from error
+            raise
+
+    @contextmanager
+    def _entered(self, inbox: PostgresInbox, lease: Lease, work: TransactionWork) -> Iterator[None]:
+        """The Inbox's transaction. It has been committed if the block ends without an error."""
+        has_begun = False
+        try:
+            with inbox._transaction(lease.connection, work):  # noqa: SLF001
+                has_begun, self._read_only_since = True, None
+                yield
+        except (InboxError, UsageError) as error:
+            if not has_begun:
+                self._not_begun(lease, error)
+            raise
+
+    @asynccontextmanager
+    async def _entered_async(
+        self, inbox: PostgresInbox, lease: Lease, work: TransactionWork
+    ) -> AsyncIterator[None]:
+        has_begun = False
+        try:
+            async with inbox._transaction_async(lease.connection, work):  # noqa: SLF001
+                has_begun, self._read_only_since = True, None
                 lease.is_spoilt = True  # after a failure, tasks of the handler may still use it
-                with self.enclosing(lease):
-                    async with lease.working_async() as db:
-                        yield db
+                yield
                 lease.is_spoilt = False
-            await lease.committed_async()
+        except (InboxError, UsageError) as error:
+            if not has_begun:
+                await in_thread(self._not_begun, lease, error)
+            raise
+
+    def _not_begun(self, lease: Lease, error: InboxError | UsageError) -> None:
+        lease.is_spoilt = True
+        if isinstance(error, UsageError):
+            # The pool's connections don't suit. End the service: every message would be rejected.
+            raise InboxError(str(error)) from error
+        self._note_read_only(error)
 
     def _note_read_only(self, error: InboxError) -> None:
         """Find out whether the application's pool stays with a former primary."""
@@ -282,12 +355,12 @@ class PostgresDatabase(ServiceDatabase):
 
 
 @contextmanager
-def _staying_done(message: Message) -> Iterator[None]:
+def _staying_done(work: TransactionWork, message: Message) -> Iterator[None]:
     """An error after the commit must not fail the message, whose effect is there."""
     try:
         yield
     except Exception as error:
-        if not message.settling.committed & message.bits:
+        if not work.has_committed:
             raise
         _log.error(
             "a message is done, but a hook that follows its commit has failed",
@@ -296,21 +369,8 @@ def _staying_done(message: Message) -> Iterator[None]:
         )
 
 
-@contextmanager
-def _borrowing() -> Iterator[None]:
+def _not_borrowed(error: Exception) -> Exception:
     """It is never a message's fault that there is no connection."""
-    try:
-        yield
-    except UsageError as error:
-        raise InboxError(str(error)) from error
-    except Exception as error:
-        raise Requeue(f"no connection to the database: {failures.reason(error)}") from error
-
-
-@contextmanager
-def _beginning() -> Iterator[None]:
-    """End the service if the pool's connections don't suit: every message would be rejected."""
-    try:
-        yield
-    except UsageError as error:
-        raise InboxError(str(error)) from error
+    if isinstance(error, UsageError):
+        return InboxError(str(error))
+    return Requeue(f"no connection to the database: {failures.reason(error)}")

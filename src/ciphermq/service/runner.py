@@ -20,6 +20,7 @@ from ciphermq.client.receiving.messages import Message
 from ciphermq.service import topology
 from ciphermq.service.attempt_counts import CrashIsolation
 from ciphermq.service.database import ServiceDatabase
+from ciphermq.service.group_calls import GroupAttempts
 from ciphermq.service.handler_calls import Attempts
 from ciphermq.service.handlers import (
     HandlerDefinition,
@@ -64,7 +65,9 @@ class ServiceRunner:
         self._workers = [
             QueueWorker(
                 each,
-                Attempts(each, database, self.metrics, isolation, self._failed),
+                (GroupAttempts if each.batch > 1 else Attempts)(
+                    each, database, self.metrics, isolation, self._failed
+                ),
                 database,
                 self.metrics,
             )

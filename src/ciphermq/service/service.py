@@ -115,6 +115,7 @@ class Service:
         exchange: str | None = None,
         routing_key: str = "",
         concurrency: int | None = None,
+        batch: int = 1,
         key: Callable[[Any], Hashable] | None = None,
         timeout: Seconds = SERVICE_TIMEOUT,
         max_size: int = SERVICE_MAX_SIZE,
@@ -135,6 +136,8 @@ class Service:
             routing_key: The binding's key, or its pattern for a topic exchange.
             concurrency: How many messages are handled at a time. The default is 4 with PostgreSQL.
                 SQLite allows only 1.
+            batch: How many waiting messages may share one transaction. Their calls share locks. If
+                one fails, all are repeated singly, with their effects outside the database.
             key: A function of the payload. Messages with the same key are handled in order, and
                 only one replica consumes at a time.
             timeout: How long a call may take. A later one is rolled back, and counts as failed.
@@ -159,6 +162,7 @@ class Service:
                     exchange=exchange,
                     routing_key=routing_key,
                     concurrency=concurrency,
+                    batch=batch,
                     key=key,
                     timeout=timeout,
                     max_size=max_size,

@@ -29,13 +29,19 @@ _OF_TRANSACTION: Final = ("isolation_level", "postgresql_deferrable", "postgresq
 class SessionLease(Lease):
     """A connection of the `sessionmaker`'s engine, with the session that the application gets."""
 
-    def __init__(self, connection: Any, db: Any) -> None:
+    def __init__(self, connection: Any, sessions: Callable[[], Any]) -> None:
         super().__init__(connection, is_async=hasattr(connection, "sync_connection"))
-        self._db = db
+        self._sessions = sessions
+        self._db = db = sessions()
         self._core = getattr(connection, "sync_connection", connection)
         self._session = getattr(db, "sync_session", db)
         _join(self._session, self._core)
         self._after_commit = _HeldListeners(self._session)
+
+    @contextmanager
+    def part(self) -> Iterator[Lease]:
+        with super().part():
+            yield SessionLease(self.connection, self._sessions)
 
     @contextmanager
     def working(self) -> Iterator[Any]:
@@ -103,7 +109,8 @@ class SessionLease(Lease):
 def _join(session: Any, connection: Any) -> None:
     """Make the session use `connection`, and savepoints in place of its own transactions."""
     if options := getattr(session, "execution_options", None):
-        connection.execution_options(**options)
+        if not connection.in_transaction():  # otherwise its first session has set them
+            connection.execution_options(**options)
         rest = {name: value for name, value in options.items() if name not in _OF_TRANSACTION}
         session.execution_options = type(options)(rest)
     session.join_transaction_mode, session.autobegin = "create_savepoint", True

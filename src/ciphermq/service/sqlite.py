@@ -19,14 +19,15 @@ from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.sqlite_outbox import Outbox, adding_key
 from ciphermq.client.outbox.sqlite_tables import SCHEMA, perform_on
+from ciphermq.client.receiving.inbox_base import TransactionWork
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.sqlite import SqliteStore, begin_as_a_write_would
 from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.message import Payload
 from ciphermq.service import attempt_counts
-from ciphermq.service.database import ServiceDatabase, claim_outbox
-from ciphermq.service.sqlite_guard import cancelling, guarding
+from ciphermq.service.database import ServiceDatabase, SharedTransaction, claim_outbox
+from ciphermq.service.sqlite_guard import SqliteGuard, cancelling, guarding
 from ciphermq.service.sqlite_writers import WriterQueue
 
 T = TypeVar("T")
@@ -115,7 +116,12 @@ class SqliteDatabase(ServiceDatabase):
 
     @contextmanager
     def handling(self, inbox: Inbox, message: Message) -> Iterator[sqlite3.Connection]:
-        now = clock.source.monotonic()
+        with self.sharing(inbox, [message]) as shared, shared.call() as db:
+            yield db
+
+    @contextmanager
+    def sharing(self, inbox: Inbox, messages: list[Message]) -> Iterator[SharedTransaction]:
+        work, now = TransactionWork(inbox, messages), clock.source.monotonic()
         if now - self._busy_until > _PAUSE:
             self._busy_since = now
         elif now - self._busy_since > _LONGEST_RUN:
@@ -124,13 +130,13 @@ class SqliteDatabase(ServiceDatabase):
         try:
             with (
                 self._only_writer(),
-                inbox.transaction(message) as db,
-                guarding(db),
+                inbox._transaction(work, messages) as db,  # noqa: SLF001
+                guarding(db) as guard,
                 cancelling(db) as cancel,
-                self.cancellable(message, cancel),
-                self.enclosing(db),
+                self.cancellable(cancel, *messages),
             ):
-                yield db
+                yield (shared := _SqliteGroup(self, db, guard))
+                work.keep_first(shared.count)
         finally:
             self._busy_until = clock.source.monotonic()
 
@@ -183,6 +189,9 @@ class SqliteDatabase(ServiceDatabase):
     def handling_async(self, inbox: Inbox, message: Message) -> NoReturn:
         _refuse_async("define the handler without `async`")
 
+    def sharing_async(self, inbox: Inbox, messages: list[Message]) -> NoReturn:
+        self.handling_async(inbox, messages[0])
+
     def transaction_async(self, *, alone: bool = False) -> NoReturn:
         _refuse_async("write `with`, in a plain function")
 
@@ -190,6 +199,26 @@ class SqliteDatabase(ServiceDatabase):
         self, db: object, payload: Payload, *, receipts: bool, **options: Any
     ) -> NoReturn:
         _refuse_async("call `send`")
+
+
+class _SqliteGroup(SharedTransaction):
+    def __init__(self, database: SqliteDatabase, db: Any, guard: SqliteGuard) -> None:
+        super().__init__()
+        self._database = database
+        self._db = db
+        self._guard = guard
+
+    @contextmanager
+    def call(self) -> Iterator[sqlite3.Connection]:
+        db, guard = self._db, self._guard
+        db.row_factory = db.applications_rows
+        with self._database.enclosing(db):
+            yield db
+        self.count += 1
+        self.may_go_on = not (guard.refusal or guard.savepoints or guard.defers_keys)
+
+    def call_async(self) -> NoReturn:
+        _refuse_async("define the handler without `async`")
 
 
 def _refuse_async(remedy: str) -> NoReturn:

@@ -7,6 +7,7 @@ write after a rollback, which SQLite also makes by itself: for ``INSERT OR ROLLB
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -29,18 +30,28 @@ _FOREIGN_KEYS: Final = (
 )
 _STEPS: Final = 100_000
 """Instructions of SQLite between two checks for a cancellation: about a millisecond."""
+_SAVEPOINT: Final = re.compile(r"(?:\s|--[^\n]*|/\*.*?\*/)*+(?:(savepoint)|release)\b", re.I | re.S)
 _OFF: Final = ("0", "false", "no", "off")
 _REFUSALS: Final = (sqlite3.SQLITE_AUTH, sqlite3.SQLITE_INTERRUPT)
 
 
-class _Guard:
+class SqliteGuard:
+    """The callbacks of one block."""
+
     def __init__(self, db: sqlite3.Connection, may_commit: bool) -> None:
         self.refusal = ""
+        self.savepoints = 0
+        """Savepoints that were made, less those that were released."""
+        self.defers_keys = False
+        """Whether the one setting was changed that lasts until the commit."""
         self._db = db
         self._may_commit = may_commit
         self._has_foreign_keys = bool(db.execute("PRAGMA foreign_keys").fetchone()[0])
 
     def authorise(self, action: int, first: str | None, second: str | None, *_: object) -> int:
+        """Is asked when SQLite compiles a statement."""
+        if action == sqlite3.SQLITE_PRAGMA and second:
+            self.defers_keys |= str(first).lower() == "defer_foreign_keys"
         if action == sqlite3.SQLITE_PRAGMA and second and str(first).lower() == "foreign_keys":
             changes = (second.lower() not in _OFF) != self._has_foreign_keys
             return self._refuse(_FOREIGN_KEYS) if changes and self._db.in_transaction else 0
@@ -51,13 +62,16 @@ class _Guard:
             return self._refuse(_ENDS)
         return sqlite3.SQLITE_OK if self._db.in_transaction else self._refuse(_ENDED)
 
-    def trace(self, _statement: str) -> None:
+    def trace(self, statement: str) -> None:
         """The authoriser isn't asked again for a statement that Python has cached."""
+        if found := _SAVEPOINT.match(statement):
+            self.savepoints += 1 if found[1] else -1
         if not (self._may_commit or self._db.in_transaction):
             self._refuse(_ENDED)
             self._db.interrupt()
 
     def close(self) -> None:
+        """Stands in for the connection's method."""
         self._refuse(_ENDS)
         raise UsageError(_ENDS)
 
@@ -67,17 +81,17 @@ class _Guard:
 
 
 @contextmanager
-def guarding(db: Any, *, may_commit: bool = False) -> Iterator[None]:
+def guarding(db: Any, *, may_commit: bool = False) -> Iterator[SqliteGuard]:
     """The application's block on one of the service's connections, with its row factory.
 
     Raises `UsageError` if anything was refused, even if the block has caught that error.
     """
-    guard = _Guard(db, may_commit)
+    guard = SqliteGuard(db, may_commit)
     db.set_authorizer(guard.authorise)
     db.set_trace_callback(guard.trace)
     db.close, db.row_factory = guard.close, db.applications_rows
     try:
-        yield
+        yield guard
     except sqlite3.DatabaseError as error:
         if guard.refusal and getattr(error, "sqlite_errorcode", None) in _REFUSALS:
             raise UsageError(guard.refusal) from error

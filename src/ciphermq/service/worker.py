@@ -152,7 +152,8 @@ class QueueWorker:
         self, client: Client | sync.Client, loop: BorrowedLoop, inbox: Any, call: Any
     ) -> Any:
         """Returns what the receiver's `run` does: for an async client, a coroutine."""
-        handler, prefetch = self.handler, SERVICE_PREFETCH * self.concurrency
+        handler = self.handler
+        prefetch = max(SERVICE_PREFETCH, 2 * handler.batch) * self.concurrency
         # The receiver refuses without a receipt, so it lets through all that an Outbox can send.
         largest = max(handler.max_size, SERVICE_MAX_SIZE)
         receiver = self._receiver = client.receiver(

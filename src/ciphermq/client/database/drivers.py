@@ -18,7 +18,7 @@ from functools import lru_cache
 from importlib import import_module
 from typing import Any, Final
 
-from ciphermq.client.database import failures
+from ciphermq.client.database import failures, guard_hooks
 from ciphermq.client.database.operations import (
     PARAMETER,
     Rows,
@@ -85,6 +85,7 @@ class BlockingDriver:
     def execute(self, statement: Sql) -> Rows:
         # Not `cursor()`: the application may have chosen other kinds of cursor and row.
         psycopg, values = import_module("psycopg"), _with_literals(statement)
+        guard_hooks.announce(self._connection, statement.text)
         with psycopg.RawCursor(self._connection, row_factory=psycopg.rows.tuple_row) as cursor:
             with _synchronised(self._connection):
                 cursor.execute(statement.text, values, prepare=self._prepare, binary=True)
@@ -272,6 +273,7 @@ class AsyncDriver:
     async def execute(self, statement: Sql) -> Rows:
         psycopg, values = import_module("psycopg"), _with_literals(statement)
         tuples = psycopg.rows.tuple_row
+        guard_hooks.announce(self._connection, statement.text)
         async with psycopg.AsyncRawCursor(self._connection, row_factory=tuples) as cursor:
             async with _synchronised(self._connection):
                 await cursor.execute(statement.text, values, prepare=self._prepare, binary=True)

@@ -51,16 +51,21 @@ _ENDS: Final = re.compile(
 )
 
 
+def code_of(sql: str) -> str:
+    """`sql` without its literals, quoted names and comments."""
+    return _NOT_CODE.sub(" ", sql)
+
+
 def ends_transaction(sql: str) -> bool:
     """Whether a statement in `sql` ends the transaction, or closes the guard's cursor."""
     if _MAY_END.search(sql) is None:
         return False
-    return _ENDS.search(_FUNCTION_BODY.sub(" ", _NOT_CODE.sub(" ", sql))) is not None
+    return _ENDS.search(_FUNCTION_BODY.sub(" ", code_of(sql))) is not None
 
 
 def takes_snapshot(sql: str) -> bool:
     """Whether a statement may fix what its transaction sees, as the guard's cursor does."""
-    return _NO_SNAPSHOT.match(_NOT_CODE.sub(" ", sql)) is None
+    return _NO_SNAPSHOT.match(code_of(sql)) is None
 
 
 def broken() -> UsageError:

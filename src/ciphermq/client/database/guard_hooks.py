@@ -32,8 +32,7 @@ _changing = threading.RLock()
 
 def install(connection: Any, guard: TransactionGuard) -> Hooks:
     """Hook a driver's connection, or the one inside a pool's or a monitoring agent's proxy."""
-    connection = failures.unwrapped(connection)
-    connection = getattr(connection, "_con", connection)
+    connection = inner(connection)
     library, kind = failures.library(connection), Hooks
     if library == "psycopg" and all(hasattr(connection, name) for name in _PsycopgHooks.METHODS):
         kind = _PsycopgHooks
@@ -50,6 +49,29 @@ def install(connection: Any, guard: TransactionGuard) -> Hooks:
     return hooks
 
 
+def observe(connection: Any, observer: Callable[[str], None]) -> bool:
+    """Show `observer` each statement of a guarded transaction, or an empty text for one that can't
+    be read. Returns whether the driver allows that."""
+    hooks = _installed.get(id(inner(connection)))
+    if hooks is None or type(hooks) is Hooks:
+        return False
+    hooks.observer = observer
+    return True
+
+
+def announce(connection: Any, sql: str) -> None:
+    """Name the next statement of a psycopg cursor that is not of the connection's factory."""
+    hooks = _installed.get(id(failures.unwrapped(connection)))
+    if hooks is not None and hooks.observer is not None:
+        hooks.check(sql)
+
+
+def inner(connection: Any) -> Any:
+    """The driver's connection inside a pool's or a monitoring agent's proxy."""
+    connection = failures.unwrapped(connection)
+    return getattr(connection, "_con", connection)
+
+
 class Hooks:
     """No hooks, for a driver that we don't know; and the interface of the others."""
 
@@ -59,6 +81,9 @@ class Hooks:
     def __init__(self, connection: Any, guard: TransactionGuard) -> None:
         self.connection = connection
         self.guard = guard
+        self.observer: Callable[[str], None] | None = None
+        self._is_observed = False
+        """Whether the observer has seen the statement that is about to start."""
 
     def in_transaction(self) -> bool:
         """False if the connection is known to have no transaction."""
@@ -67,6 +92,9 @@ class Hooks:
     def check(self, sql: str) -> None:
         """Raise `UsageError` unless the application may send this statement."""
         self.guard.check(self.in_transaction(), sql)
+        if self.observer is not None:
+            self.observer(sql)
+            self._is_observed = True
 
     def remove(self) -> None:
         """Leave the connection as it was. Idempotent."""
@@ -170,6 +198,9 @@ class _PsycopgHooks(_CursorHooks):
 
     def _start_query(self) -> Generator[Any, Any, None]:
         self.guard.check(self.in_transaction())
+        if self.observer is not None and not self._is_observed:
+            self.observer("")
+        self._is_observed = False
         yield from type(self.connection)._start_query(self.connection)
 
     def _exec_command(self, command: Any, *args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
@@ -224,27 +255,31 @@ class _AsyncpgHooks(Hooks):
     def __getattr__(self, name: str) -> Any:
         return getattr(self._protocol, name)
 
+    def bind(self, state: Any, *args: Any, **kwargs: Any) -> Any:
+        self.check(state.query)
+        return self._protocol.bind(state, *args, **kwargs)
+
     def bind_execute(self, state: Any, *args: Any, **kwargs: Any) -> Any:
-        self.guard.check(self.in_transaction(), state.query)
+        self.check(state.query)
         return self._protocol.bind_execute(state, *args, **kwargs)
 
     def bind_execute_many(self, state: Any, *args: Any, **kwargs: Any) -> Any:
-        self.guard.check(self.in_transaction(), state.query)
+        self.check(state.query)
         return self._protocol.bind_execute_many(state, *args, **kwargs)
 
     def copy_in(self, *args: Any, **kwargs: Any) -> Any:
-        self.guard.check(self.in_transaction())
+        self.check("")
         return self._protocol.copy_in(*args, **kwargs)
 
     def copy_out(self, *args: Any, **kwargs: Any) -> Any:
-        self.guard.check(self.in_transaction())
+        self.check("")
         return self._protocol.copy_out(*args, **kwargs)
 
     async def query(self, text: str, timeout: Any) -> Any:  # noqa: ASYNC109 - asyncpg's signature
         command = text.removesuffix(";")
         script = None if ";" in command else self.guard.script_for(command, self.in_transaction())
         if script is None:
-            self.guard.check(self.in_transaction(), text)
+            self.check(text)
             return await self._protocol.query(text, timeout)
         self.connection.add_log_listener(self._notice)
         try:

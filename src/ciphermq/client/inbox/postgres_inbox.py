@@ -165,26 +165,32 @@ class PostgresInbox(RemoteInbox):
 
     @contextmanager
     def _transaction(self, connection: C, work: TransactionWork) -> Iterator[C]:
+        seq, claimed = tables.new_seq(), [*work.asked]
         with work, self._confirming(connection, work), ExitStack() as stack:
             with before_block():
                 stack.enter_context(self._application.transaction(connection, work.committed))
-                work.leave_out(self._application.run(connection, self._claim(work.asked)))
+                work.leave_out(self._application.run(connection, self._claim(claimed, seq)))
             self._writing.open = True
             try:
                 yield connection
             finally:
                 self._writing.open = False
+            if len(work.asked) < len(claimed):
+                self._application.run(connection, _withdraw(work, claimed, seq))
             work.before_commit()
 
     @asynccontextmanager
     async def _transaction_async(self, connection: C, work: TransactionWork) -> AsyncIterator[C]:
+        seq, claimed = tables.new_seq(), [*work.asked]
         with work:
             async with self._confirming_async(connection, work), AsyncExitStack() as stack:
                 with before_block():
                     await stack.enter_async_context(self._application.transaction_async(connection))
-                    claim = self._claim(work.asked)
+                    claim = self._claim(claimed, seq)
                     work.leave_out(await self._application.run_async(connection, claim))
                 yield connection
+                if len(work.asked) < len(claimed):
+                    await self._application.run_async(connection, _withdraw(work, claimed, seq))
                 work.before_commit()
 
     @contextmanager
@@ -224,8 +230,8 @@ class PostgresInbox(RemoteInbox):
             self._application.run(connection, tables.confirm(work))
         return is_new
 
-    def _claim(self, work: tables.Work) -> Operation[list[Bitmap]]:
-        return tables.claim(work, sightings_of(work), self._now_ms())
+    def _claim(self, work: tables.Work, seq: int = 0) -> Operation[list[Bitmap]]:
+        return tables.claim(work, sightings_of(work), self._now_ms(), seq)
 
     def prune(self) -> int:
         """Forget the messages that are older than `remember`. Receivers also do this, in steps.
@@ -429,6 +435,11 @@ class InboxTransaction(Generic[C]):
 
     async def __aexit__(self, *error: object) -> None:
         await self._block.__aexit__(*error)
+
+
+def _withdraw(work: TransactionWork, claimed: tables.Work, seq: int) -> Operation[None]:
+    """Delete the entries that `TransactionWork.keep_first` has left out."""
+    return tables.withdraw(claimed[len(work.asked) :], sightings_of(work.asked), seq, len(claimed))
 
 
 def _nothing_new(arrival: UnsealedBatch, known: Known) -> bool:

@@ -99,6 +99,16 @@ _MARK: Final = """
 
 A sighting's `seq` is random, and above those that older releases take from the column's sequence.
 Logical replication leaves a sequence behind, which would then give numbers that rows still have."""
+_WITHDRAW: Final = """
+    WITH unsighted AS (
+        DELETE FROM ciphermq_inbox_sighting
+        WHERE queue = $5::text AND seq >= $6::bigint AND seq < $7::bigint
+    )
+    DELETE FROM ciphermq_inbox_done WHERE batch_id = ANY ($1::bytea[])
+        AND (batch_id, sender, queue, place) IN (
+            SELECT * FROM unnest($1::bytea[], $2::text[], $3::text[], $4::int[]))
+    RETURNING 1
+"""
 _FIND: Final = """
     SELECT w.n, d.queue, d.digest, d.places, (SELECT max(before_ms) FROM ciphermq_inbox_forgotten)
     FROM unnest($1::bytea[], $2::text[]) WITH ORDINALITY AS w (batch_id, sender, n)
@@ -192,12 +202,13 @@ def finish(work: Work, sightings: Sequence[Sighting], now_ms: int) -> Operation[
 
 
 def mark(
-    work: Work, sightings: Sequence[Sighting], now_ms: int
+    work: Work, sightings: Sequence[Sighting], now_ms: int, seq: int = 0
 ) -> Operation[tuple[dict[_Key, Bitmap], int]]:
     """Note that these messages are done.
 
     Returns the new entries and, if there are any, the time before which batches may be forgotten.
     """
+    seq = seq or new_seq()
     parts = sorted(
         (*_key(origin, queue), *span, origin.digest[:SHORT_DIGEST])
         for origin, bits in work
@@ -210,7 +221,7 @@ def mark(
         now_ms,
         [each.queue for each in sightings],
         [seen_numbers.encode(each) for each in sightings],
-        [1 << 62 | chance.ids.getrandbits(62) for _ in sightings],
+        list(range(seq, seq + len(sightings))),
     )
     marked: defaultdict[_Key, Bitmap] = defaultdict(int)
     for row in rows:
@@ -218,12 +229,14 @@ def mark(
     return marked, rows[0][4] or 0 if rows else 0
 
 
-def claim(work: Work, sightings: Sequence[Sighting], now_ms: int) -> Operation[list[Bitmap]]:
+def claim(
+    work: Work, sightings: Sequence[Sighting], now_ms: int, seq: int = 0
+) -> Operation[list[Bitmap]]:
     """`mark` these messages, and return those of each batch that were done before.
 
     Raises `BatchTooOld` or `DuplicateConflict`: then the caller must roll back.
     """
-    marked, before_ms = yield from mark(work, sightings, now_ms)
+    marked, before_ms = yield from mark(work, sightings, now_ms, seq)
     done = []
     for origin, bits in work:
         new = marked.get(_key(origin, queue_of(origin)), 0)
@@ -239,6 +252,25 @@ def claim(work: Work, sightings: Sequence[Sighting], now_ms: int) -> Operation[l
                 raise known
             done[at] |= known & work[at][1]
     return done
+
+
+def withdraw(work: Work, kept: Sequence[Sighting], seq: int, claimed: int) -> Operation[None]:
+    """Take back a part of this transaction's `claim` of `claimed` single messages.
+
+    `kept` replaces the sightings, which the claim has numbered from `seq`.
+    """
+    keys = [(*_key(origin, queue_of(origin)), bits.bit_length() - 1) for origin, bits in work]
+    columns = map(list, zip(*keys, strict=True))
+    rows = yield Sql(_WITHDRAW, *columns, work[0][0].queue, seq, seq + claimed)
+    if len(rows) != len(work):  # the commit would call a message done that has had no call
+        raise TABLES.error("the inbox can't delete entries of its own transaction")
+    if kept:
+        yield from mark((), kept, 0, seq)
+
+
+def new_seq() -> int:
+    """The first of a transaction's numbers for sightings. See `_MARK`."""
+    return 1 << 62 | chance.ids.getrandbits(61)
 
 
 def _may_be_retried(origin: DeliveryInfo) -> bool:

@@ -183,7 +183,13 @@ class Inbox(InboxBase):
             UsageError: A message came through another Inbox, a transaction is open already, or the
                 block has committed or rolled back.
         """
-        todo = TransactionWork(self, work)
+        with self._transaction(TransactionWork(self, work), work) as connection:
+            yield connection
+
+    @contextmanager
+    def _transaction(
+        self, todo: TransactionWork, work: Sequence[Message | Batch]
+    ) -> Iterator[sqlite3.Connection]:
         with todo, self._store.transaction() as connection:
             todo.leave_out([self._done(each.settling, each.bits) for each in work])
             yield connection

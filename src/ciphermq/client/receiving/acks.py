@@ -110,6 +110,7 @@ class BatchAcks:
         "open",
         "origin",
         "timed_out",
+        "ungrouped",
     )
 
     def __init__(
@@ -128,6 +129,8 @@ class BatchAcks:
         """Messages that the application has nacked, released or rejected."""
         self.timed_out: Bitmap = 0
         """Messages whose handlers have timed out, so that no transaction may complete them."""
+        self.ungrouped: Bitmap = 0
+        """Messages whose shared transaction has failed, so that each needs its own."""
         self.delivery = delivery
         self._flusher = flusher
         flusher.hold(self)
@@ -490,13 +493,13 @@ def _batch_of(origin: DeliveryInfo) -> BatchKey:
 
 def sightings_of(settled: Iterable[tuple[DeliveryInfo, Bitmap]]) -> list[Sighting]:
     """What to store about these settled messages, as far as their streams are watched."""
-    found = []
+    found: list[tuple[Sighting, list[tuple[int, int]]]] = []
     for origin, bits in settled:
         if (sighting := origin.sighting) is not None and bits:
-            own = spans.of_bits(origin.first, bits if origin.first else 0)
-            numbers = spans.union(sighting.settled, own)
-            found.append(msgspec.structs.replace(sighting, settled=numbers))
-    return found
+            if not (found and found[-1][0] is sighting):  # the runs of a batch share one
+                found.append((sighting, [*sighting.settled]))
+            found[-1][1].extend(spans.of_bits(origin.first, bits if origin.first else 0))
+    return [msgspec.structs.replace(each, settled=spans.of(numbers)) for each, numbers in found]
 
 
 class Carrier(msgspec.Struct, frozen=True):

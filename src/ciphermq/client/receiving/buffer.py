@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
+from itertools import groupby, islice
 from typing import Final
 
 from ciphermq._common import limits
@@ -22,7 +22,7 @@ from ciphermq.client.receiving.acks import (
 )
 from ciphermq.client.receiving.gaps import GapWatch
 from ciphermq.client.receiving.inbox_base import InboxBase
-from ciphermq.client.receiving.messages import Batch, Message
+from ciphermq.client.receiving.messages import Batch, Message, batch_of
 from ciphermq.client.receiving.remote_inbox import BackgroundCommits, RemoteInbox
 from ciphermq.client.receiving.runs import UnsealedBatch, split
 from ciphermq.errors import AlreadyDone, ReceiverFault, UsageError
@@ -109,6 +109,10 @@ class ReceiveBuffer:
         """Offer all of this receiver's requeues to `retry`."""
         self._flusher.retry_in_place = retry
 
+    def open_together(self, batches: int) -> None:
+        """Open at least this many small batches at a time, if they have arrived."""
+        self.wanted = max(self.wanted[0], batches), _LOOKED_UP_TOGETHER[1]
+
     def knows(self, arrival: UnsealedBatch) -> bool:
         """Whether the Inbox will deliver nothing of this batch."""
         return self.inbox is not None and self.inbox.knows(arrival)
@@ -160,6 +164,12 @@ class ReceiveBuffer:
             if self._left <= 0:
                 self.over = True
                 self._on_over()
+
+    def unread(self, messages: Sequence[Message]) -> None:
+        """Deliver these unsettled messages again, before all others."""
+        for _, run in groupby(reversed([*messages, *self._remaining]), lambda it: it.settling):
+            some = list(run)
+            self._ready.appendleft(batch_of(some[0], bitmap.of(each.index for each in some)))
 
     def put_back(self, message: Message) -> None:
         """Leave a delivered message to `requeue_unstarted`."""
@@ -252,7 +262,7 @@ class ReceiveBuffer:
                 if batch.origin.sighting is not None and self.gaps is not None:
                     self.gaps.delivering(batch.origin, batch.bits)
                 return batch
-            batch.settling.drop(batch.settling.open)
+            batch.settling.drop(batch.bits)
         return None if self.inbox is None else self.inbox.take(self._queue, self._flusher)
 
     # --- current --------------------------------------------------------------------------------

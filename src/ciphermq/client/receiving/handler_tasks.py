@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextvars import Context
 from typing import Any, Final
 
 from ciphermq._common import django_connections
@@ -70,7 +71,7 @@ async def run_in_tasks(
                 if type(result) is types.CoroutineType or (
                     result is not None and inspect.isawaitable(result)
                 ):
-                    result = await _in_context(call, _coroutine_for(result))
+                    result = await in_context(call, call.context, _coroutine_for(result))
             except (Exception, asyncio.CancelledError) as error:
                 # A timeout cancels the call too, and so may something that the handler waits for.
                 cancelled = ending.is_set() or (
@@ -117,12 +118,11 @@ async def _result_of(awaitable: Awaitable[object]) -> object:
 
 
 @types.coroutine
-def _in_context(
-    call: HandlerCall, work: Coroutine[Any, Any, object]
+def in_context(
+    call: HandlerCall, context: Context, work: Coroutine[Any, Any, object]
 ) -> Generator[Any, Any, object]:
-    """Await `work` with the variables of `call`. A task would do the same, but would cost two
+    """Await `work` with the variables of `context`. A task would do the same, but would cost two
     passes of the event loop for each message."""
-    context = call.context
     try:
         awaited = context.run(work.send, None)
         call.has_waited = True

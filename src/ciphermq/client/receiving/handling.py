@@ -148,11 +148,16 @@ def failure_of(error: BaseException, *, database_is_up: bool = False) -> Handler
     return HandlerFailure.RECEIVER if isinstance(error, ReceiverFault) else HandlerFailure.MESSAGE
 
 
-def ask_database(inbox: RemoteInbox, error: BaseException, message: Message) -> HandlerFailure:
-    """What a handler's error means, in view of the Inbox's database. This blocks."""
+def is_conflict(error: BaseException) -> bool:
+    """Whether it comes from a deadlock or a serialisation failure in PostgreSQL."""
     from ciphermq.client.database import failures  # a program without PostgreSQL doesn't load it
 
-    if any(failures.sqlstate(each) in failures.CONFLICTS for each in failures.causes(error)):
+    return any(failures.sqlstate(each) in failures.CONFLICTS for each in failures.causes(error))
+
+
+def ask_database(inbox: RemoteInbox, error: BaseException, message: Message) -> HandlerFailure:
+    """What a handler's error means, in view of the Inbox's database. This blocks."""
+    if is_conflict(error):
         return HandlerFailure.CONFLICT
     if inbox.is_outage(error, message.id):
         return HandlerFailure.OUTAGE

@@ -165,7 +165,7 @@ class TransactionWork:
         self._repeated: list[tuple[Message | Batch, Bitmap]] = []
         """What was done before, if that keeps the block from running."""
         self._begun: list[Bitmap] = []
-        self._committed = False
+        self.has_committed = False
 
     def leave_out(self, done: Sequence[Bitmap]) -> None:
         """Narrow each batch to what is not `done`, which has an item for each of `asked`.
@@ -195,6 +195,13 @@ class TransactionWork:
             self.fresh.append((each.settling.origin, fresh))
             if isinstance(each, Batch):
                 each.narrow(fresh)
+
+    def keep_first(self, count: int) -> None:
+        """Complete only this many messages. The others stay unsettled."""
+        for each, bits in zip(self._work[count:], self._begun[count:], strict=True):
+            each.settling.end_transaction(bits)
+        self._work = self._work[:count]
+        del self.asked[count:], self.fresh[count:], self._begun[count:]
 
     @contextmanager
     def confirming(self) -> Iterator[list[tuple[DeliveryInfo, Bitmap]]]:
@@ -229,14 +236,14 @@ class TransactionWork:
 
     def committed(self) -> None:
         """The commit has happened, even if a hook of the application raises afterwards."""
-        self._committed = True
+        self.has_committed = True
 
     def __enter__(self) -> None:
         self._begun = [each.settling.begin_transaction(each.bits) for each in self._work]
 
     def __exit__(self, kind: object, *_: object) -> None:
         """Ack what was left out. The rest is acked by the application, and needs no commit then."""
-        committed = kind is None or self._committed
+        committed = self.has_committed = kind is None or self.has_committed
         if committed:
             for each, (_origin, fresh) in zip(self._work, self.fresh, strict=True):
                 each.settling.committed |= fresh
@@ -274,6 +281,12 @@ def retry_queue_of(origin: DeliveryInfo) -> str | None:
     """
     delivering = _delivering_queue(origin)
     return None if delivering == queue_of(origin) else delivering
+
+
+def is_first_delivery(origin: DeliveryInfo) -> bool:
+    """Whether nothing says that a receiver may have had it before. This proves nothing."""
+    sent_again = origin.carrier is not None and origin.carrier.again
+    return not (origin.redelivered or sent_again or retry_queue_of(origin))
 
 
 def has_named_queue(origin: DeliveryInfo) -> bool:

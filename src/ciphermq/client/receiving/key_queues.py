@@ -32,7 +32,8 @@ class KeyQueues:
         """The bytes of their batches: one message keeps its whole batch in memory."""
         self._batches: Counter[int] = Counter()
         self._queues: dict[Hashable, deque[KeyedMessage]] = {}
-        self._busy: set[Hashable] = set()
+        self._busy: dict[Hashable, int] = {}
+        """How many messages of each key are taken."""
         # The first message of each key that isn't busy is in one of these heaps.
         self._ready: list[KeyedMessage] = []
         self._delayed: list[tuple[float, KeyedMessage]] = []
@@ -84,14 +85,25 @@ class KeyQueues:
         queue.popleft()
         if not queue:
             del self._queues[taken.key]
-        self._busy.add(taken.key)
+        self._busy[taken.key] = 1
         self._account(taken.message, -1)
         return taken
 
+    def peek(self) -> KeyedMessage:
+        """The message that `take` would return."""
+        return self._ready[0]
+
+    def hold(self, keys: list[Hashable]) -> None:
+        """Make free keys busy, until `free` is called once for each item of `keys`."""
+        self._busy.update(Counter(keys))
+        self._ready = sorted(each for each in self._ready if each.key not in self._busy)
+        self._delayed = sorted(each for each in self._delayed if each[1].key not in self._busy)
+
     def free(self, key: Hashable) -> None:
         """Let the next message of a busy key be taken."""
-        self._busy.remove(key)
-        if (waiting := self.first(key)) is not None:
+        if taken := self._busy.pop(key) - 1:
+            self._busy[key] = taken
+        elif (waiting := self.first(key)) is not None:
             self._schedule(waiting)
 
     def remove(self, unwanted: Callable[[Message], bool]) -> list[Message]:

@@ -28,6 +28,7 @@ from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving import handling
 from ciphermq.client.receiving.acks import BatchAcks, DeliveryHolder
+from ciphermq.client.receiving.call_groups import GroupingScheduler, may_join
 from ciphermq.client.receiving.handling import HandlerFailure, KeyFunction
 from ciphermq.client.receiving.key_queues import KeyedMessage, KeyQueues
 from ciphermq.client.receiving.messages import Message, identity_of, redelivery_of
@@ -56,8 +57,11 @@ def scheduler_for(
     key: KeyFunction | None,
 ) -> HandlerScheduler:
     """The scheduler for these arguments of `run`. Raises `UsageError` if `key` can't work."""
+    groups = settler.group_size > 1
     if key is None:
-        return HandlerScheduler(loop, settler, concurrency, timeout)
+        return (GroupingScheduler if groups else HandlerScheduler)(
+            loop, settler, concurrency, timeout
+        )
     handling.check_key(key)
     if not loop.source.feed.exclusive:
         raise UsageError(
@@ -69,7 +73,8 @@ def scheduler_for(
             "`key` needs an Inbox without `store_payloads`: a standby would overtake the messages "
             "that this Inbox has stored"
         )
-    return KeyedScheduler(loop, settler, concurrency, timeout, key)
+    kind = KeyedGroupingScheduler if groups else KeyedScheduler
+    return kind(loop, settler, concurrency, timeout, key)
 
 
 class KeyedScheduler(HandlerScheduler):
@@ -362,3 +367,33 @@ class KeyedScheduler(HandlerScheduler):
             if position in self._old_positions and message.origin.sighting is not None:
                 gaps.returning(message.origin, message.bits, lambda: None, block=False)
         self._old_positions = range(self._old_positions.stop, next(self._positions))
+
+
+class KeyedGroupingScheduler(GroupingScheduler, KeyedScheduler):
+    """A group may have several messages of a key, in order. Its keys are busy until it ends."""
+
+    def _take_more(self, first: HandlerCall, count: int) -> list[HandlerCall]:
+        queues, keys = self._queues, [self._running[first.key].key]
+        calls: list[HandlerCall] = []
+        queues.free(keys[0])  # only for this loop, in which no other worker can take a message
+        try:
+            while len(calls) < count:
+                if not queues.has_ready(first.began):
+                    if queues.size >= limits.PREFETCH_BYTES or not self._enqueue_next():
+                        break
+                elif not may_join(queues.peek().message):
+                    break
+                elif (call := self._start(taken := queues.take())) is not None:
+                    calls.append(call)
+                    keys.append(taken.key)
+                    queues.free(taken.key)
+        finally:
+            queues.hold(keys)
+        self._wake_if_needed(first.began)
+        return calls
+
+    def _undo(self, calls: list[HandlerCall]) -> None:
+        for call in reversed(calls):
+            del self._calls[call.key]
+            self._queues.put_back(taken := self._running.pop(call.key))
+            self._queues.free(taken.key)

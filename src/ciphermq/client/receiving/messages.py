@@ -293,6 +293,13 @@ def redelivery_of(message: Message) -> Message:
     return Message(message.index, message._messages, settling.origin, settling)  # noqa: SLF001
 
 
+def batch_of(message: Message, bits: Bitmap) -> Batch:
+    """These messages of the batch that `message` came in."""
+    batch = Batch(message._messages, message.origin, message.settling)  # noqa: SLF001
+    batch.narrow(bits)
+    return batch
+
+
 def memory_of(message: Message) -> tuple[int, int]:
     """See `Messages.memory`."""
     return message._messages.memory  # noqa: SLF001

@@ -264,7 +264,7 @@ class HandlerScheduler:
         """Do what is due, and return the seconds until the next check."""
         # A call that begins after this check is not overdue before the next one.
         delay = min(self._source.renewal / 2, self._timeout or math.inf)
-        for call in self._calls.values():
+        for call in list(self._calls.values()):
             if call.overdue:
                 continue
             if (left := self._deadline(call) - now) > 0:

@@ -19,6 +19,9 @@ _log = get_logger("client")
 class Settler:
     """Leaves the counting of attempts to whoever holds the message. No method may block."""
 
+    group_size = 1
+    """The most messages that share a transaction. Above 1, the handler must know `call_groups`."""
+
     def __init__(self) -> None:
         self._conflicts = ConflictRetries()
 

@@ -1,0 +1,127 @@
+"""Calls a handler with `batch` for several messages in one transaction.
+
+No failure is judged here. It may come from the sharing itself, and a handler's `reject` may rest on
+writes of earlier calls that are rolled back. So the scheduler repeats each message singly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import copy_context
+
+from ciphermq._common import clock
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.receiving import call_groups, handling, settlements
+from ciphermq.client.receiving.call_groups import CallGroup
+from ciphermq.client.receiving.handler_tasks import in_context
+from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.settlements import Settlement
+from ciphermq.errors import Requeue
+from ciphermq.service.database import CannotShare, SharedTransaction
+from ciphermq.service.handler_calls import Attempts, CallSource, RollBack, span_of
+from ciphermq.service.handler_message import HandlerMessage
+from ciphermq.service.handlers import ReturnsCoroutine
+
+_log = get_logger("client")
+
+
+class GroupAttempts(Attempts):
+    """Also makes the calls of a `CallGroup`, whose scheduler settles what they have committed."""
+
+    def call(self, source: CallSource, delivered: Message) -> Settlement:
+        if (group := call_groups.current.get()) is None:
+            return super().call(source, delivered)
+        messages = group.messages
+        with (
+            self._calling(*messages, is_async=False),
+            self._as_group(group) as called,
+            self._database.sharing(source.inbox, messages) as shared,
+        ):
+            for message in self._messages(group, shared, called, is_async=False):
+                copy_context().run(self._call_in, shared, message)
+        for message in called:
+            message.send_replies(settlements.ACK)
+        return settlements.ACK
+
+    async def call_async(self, source: CallSource, delivered: Message) -> Settlement:
+        if (group := call_groups.current.get()) is None:
+            return await super().call_async(source, delivered)
+        messages = group.messages
+        with self._calling(*messages, is_async=True), self._as_group(group) as called:
+            async with self._database.sharing_async(source.inbox, messages) as shared:
+                for message in self._messages(group, shared, called, is_async=True):
+                    await in_context(group, copy_context(), self._call_in_async(shared, message))
+        for message in called:
+            await message.send_replies_async(settlements.ACK)
+        return settlements.ACK
+
+    def _messages(
+        self,
+        group: CallGroup,
+        shared: SharedTransaction,
+        called: list[HandlerMessage],
+        *,
+        is_async: bool,
+    ) -> Iterator[HandlerMessage]:
+        for delivered in group.calls():
+            self.running[group] = group.began
+            called.append(message := HandlerMessage(delivered, is_async=is_async))
+            yield message
+            if not shared.may_go_on:
+                return
+
+    def _call_in(self, shared: SharedTransaction, message: HandlerMessage) -> None:
+        payload = self._decode_quietly(message)
+        with span_of(message), shared.call() as db:
+            self._handle(payload, db, message)
+
+    async def _call_in_async(self, shared: SharedTransaction, message: HandlerMessage) -> None:
+        payload = self._decode_quietly(message)
+        with span_of(message):
+            async with shared.call_async() as db:
+                await self._handle_async(payload, db, message)
+
+    def _decode_quietly(self, message: Message) -> object:
+        if len(message.payload) > self._handler.max_size:
+            raise RollBack
+        try:
+            return self._handler.decode(message)
+        except Exception:  # noqa: BLE001 - it may quote the payload, and the single call reports it
+            raise RollBack from None
+
+    @contextmanager
+    def _as_group(self, group: CallGroup) -> Iterator[list[HandlerMessage]]:
+        """Yields a list for the called messages. An error empties that, and is not raised."""
+        called: list[HandlerMessage] = []
+        self.running[group] = group.began
+        try:
+            yield called
+        except Exception as error:  # noqa: BLE001 - a single call meets it again, if it lasts
+            group.failed = True
+            if called and not group.timed_out:
+                self._report(group, called[-1], error)
+            called.clear()
+        else:
+            each = (clock.source.monotonic() - group.first_began) / len(called)
+            self._metrics.add_duration(each, len(called))
+            self._metrics.count("handled_messages", self._handler.queue, amount=len(called))
+        finally:
+            del self.running[group]
+
+    def _report(self, group: CallGroup, last: HandlerMessage, error: Exception) -> None:
+        if isinstance(error, CannotShare) or handling.is_conflict(error):
+            group.needs_pause = True
+            _log.warning(
+                "a handler's calls can't share transactions, so it pauses `batch`",
+                handler=self._handler.name,
+                reason=str(error).partition("\n")[0],
+                pause=call_groups.GROUP_COMMIT_PAUSE,
+            )
+        elif not isinstance(error, RollBack | Requeue | ReturnsCoroutine):
+            self._on_error(error, last)
+            _log.warning(
+                "a shared transaction failed, so its messages are handled singly",
+                **self._names(last),
+                exc_info=error,
+            )

@@ -1,0 +1,118 @@
+"""Keeps the calls apart that share a transaction in PostgreSQL.
+
+After a call that has changed settings, they are restored. A call that leaves anything else behind
+is the last of its transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
+from typing import Any, Final
+
+from ciphermq.client.database import guard_hooks
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.service.database import CannotShare, SharedTransaction
+from ciphermq.service.leases import Lease
+from ciphermq.service.setting_changes import UNKNOWN, SettingChanges
+
+_MOST_NAMES: Final = 64
+"""Settings that are restored. Text in a statement's literals can look like further ones."""
+
+# Objects from 16384 on are the application's, and an index finds them.
+_DEPENDENCIES: Final = (
+    "pg_catalog.pg_depend WHERE refclassid = 'pg_catalog.pg_proc'::regclass AND refobjid >= 16384"
+)
+_BEGIN: Final = f"""
+    SELECT ARRAY(SELECT current_setting(unnest($1::text[]), true)), concat_ws(' ',
+        (SELECT sum(xmin::text::bigint) FROM pg_catalog.pg_proc WHERE oid >= 16384),
+        (SELECT sum(xmin::text::bigint) FROM {_DEPENDENCIES}))
+"""  # noqa: S608 - constants
+"""The settings' values, and a version of the functions and of what depends on them."""
+_FUNCTIONS: Final = f"""
+    SELECT proname::text, CASE WHEN prosrc = '' THEN pg_get_functiondef(oid) ELSE prosrc END,
+        oid IN (SELECT refobjid FROM {_DEPENDENCIES})
+    FROM pg_catalog.pg_proc WHERE oid >= 16384
+"""  # noqa: S608 - constants
+_DEFERRED: Final = "SELECT 1 FROM pg_catalog.pg_trigger WHERE tgdeferrable AND tgfoid >= 16384"
+_RESTORE: Final = """
+    SELECT pg_catalog.set_config(name, value, true)
+    FROM unnest($1::text[], $2::text[]) AS s (name, value)
+    WHERE pg_catalog.current_setting(name, true) IS DISTINCT FROM value
+"""
+
+
+class KnownSettings:
+    """What the groups of one service have learnt. Threads share it, so values are replaced."""
+
+    def __init__(self) -> None:
+        self.names: tuple[str, ...] = ("role", "search_path")
+        self.catalog: tuple[str, SettingChanges, bool] = "", SettingChanges(), False
+        """Its version, its functions, and whether it has deferrable triggers."""
+
+
+class PostgresGroup(SharedTransaction):
+    """One shared transaction, which is open on the connection of `lease`."""
+
+    def __init__(
+        self,
+        lease: Lease,
+        known: KnownSettings,
+        enclosing: Callable[[Lease], AbstractContextManager[None]],
+    ) -> None:
+        super().__init__()
+        self._lease = lease
+        self._known = known
+        self._enclosing = enclosing
+        self._values: dict[str, str | None] = {}
+        self._changed: set[str] = set()
+        self._savepoints = 0
+        self.parts: list[Lease] = []
+        """A lease for each call, with what is to follow the commit."""
+
+    def begin(self) -> Operation[None]:
+        """Note the settings with which each call begins."""
+        names, catalog = self._known.names, self._known.catalog
+        ((values, version),) = yield Sql(_BEGIN, list(names))
+        if version != catalog[0]:
+            changes = SettingChanges((yield Sql(_FUNCTIONS)))
+            catalog = self._known.catalog = version, changes, bool((yield Sql(_DEFERRED)))
+        _, self._changes, self._has_deferred = catalog
+        self._values = dict(zip(names, values, strict=True))
+        self.may_go_on = guard_hooks.observe(self._lease.raw(), self._note)
+
+    @contextmanager
+    def call(self) -> Iterator[Any]:
+        with self._lease.part() as part, self._enclosing(part), part.working() as db:
+            yield db
+        if self._needs_restoring(part):
+            part.perform(self._restore())
+
+    @asynccontextmanager
+    async def call_async(self) -> AsyncIterator[Any]:
+        with self._lease.part() as part, self._enclosing(part):
+            async with part.working_async() as db:
+                yield db
+        if self._needs_restoring(part):
+            await part.perform_async(self._restore())
+
+    def _note(self, statement: str) -> None:
+        settings, savepoints = self._changes.of(statement)
+        self._changed |= settings
+        self._savepoints += savepoints
+
+    def _needs_restoring(self, ended: Lease) -> bool:
+        self.parts.append(ended)
+        self.count += 1
+        if self._savepoints:  # the next call could roll back to one, and undo this call's writes
+            self.may_go_on = False
+        return bool(self._changed)
+
+    def _restore(self) -> Operation[None]:
+        if self._has_deferred:
+            raise CannotShare("a deferred trigger would not see the settings of its own call")
+        if new := self._changed - self._values.keys():
+            self.may_go_on, names = False, self._known.names
+            self._known.names = (*names, *sorted(new - {UNKNOWN, *names}))[:_MOST_NAMES]
+        yield Sql(_RESTORE, list(self._values), list(self._values.values()))
+        self._changed.clear()

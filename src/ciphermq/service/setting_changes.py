@@ -1,0 +1,96 @@
+"""Finds out which of PostgreSQL's settings a statement may change, also through functions.
+
+Calls that share a transaction must not inherit each other's settings. ``RESET ALL`` won't do: it
+costs each call a round trip, and drops what a pool's hook has set, such as ``app.region``, which
+PostgreSQL can't list. So settings are restored by name. Each doubt gives `UNKNOWN`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from ciphermq.client.database.guard import code_of
+
+UNKNOWN: Final = "?"
+"""In place of a name: state that can't be restored, such as a temporary table."""
+
+_CACHED_LENGTH: Final = 4096
+_WORD: Final = re.compile(r"\w+")
+_VERB: Final = re.compile(r"(?:^|;)[\s(]*([^\s(;]+)")
+_PLAIN_VERBS: Final = frozenset((
+    "call", "delete", "insert", "lock", "merge", "notify", "release", "reset", "rollback",
+    "savepoint", "select", "set", "show", "table", "truncate", "update", "values", "with",
+))  # fmt: skip
+_GAP: Final = r"(?:\s|--[^\n]*|/\*.*?\*/)*+"
+_SET: Final = r"""(?:re)?set\b\s*(?:(?:local|session)\s+)?+
+    (?: (role|time\s+zone|schema)\s | ([\w."]+)(?:\s*=|\s+to\b) )?"""
+_STATEMENT_SETS: Final = re.compile(rf"(?:^|;){_GAP}{_SET}", re.S | re.X)
+_FUNCTION_SETS: Final = re.compile(
+    rf"""(?: (?:^|;|\b(?:begin|else|loop|then)\b){_GAP} | ['$]
+    | \b(?:execute|format)[\s(]*(?:e?'|\$\w*\$)\s* ){_SET}""",
+    re.S | re.X,
+)
+_SET_CONFIG: Final = re.compile(r"\bset_config\b(?:\s*\(\s*'([\w.]+)'\s*(?:::\s*text\s*)?,)?")
+_OTHER_STATE: Final = re.compile(
+    r"\b(?:create|into)\s+(?:\w+\s+)?(?:temp|temporary|pg_temp)\b|\bupdate\s+\S*pg_settings\b"
+)
+_ALIASES: Final = {"role": "role", "time": "timezone", "sche": "search_path"}
+
+
+class Changes(NamedTuple):
+    """What a statement leaves for the following ones."""
+
+    settings: frozenset[str]
+    savepoints: int
+    """Savepoints that it makes, less those that it releases."""
+
+
+def _names(text: str, sets: re.Pattern[str]) -> set[str]:
+    found = {name or UNKNOWN for name in _SET_CONFIG.findall(text)}
+    for alias, name in sets.findall(text):
+        found.add(_ALIASES.get(alias[:4]) or name.replace('"', "") or UNKNOWN)
+    return found | {UNKNOWN} if _OTHER_STATE.search(text) else found
+
+
+class SettingChanges:
+    """What statements change in a database with these functions. Threads may share it."""
+
+    def __init__(self, functions: Iterable[tuple[str, str, bool]] = ()) -> None:
+        """`functions`: the name and the source of each, and whether something depends on it."""
+        changes: dict[str, set[str]] = {}
+        words: dict[str, set[str]] = {}
+        implicit = set()
+        for given, source, has_dependants in functions:
+            name = given.lower()
+            changes.setdefault(name, set()).update(_names(source.lower(), _FUNCTION_SETS))
+            words.setdefault(name, set()).update(_WORD.findall(source.lower()))
+            if has_dependants or not _WORD.fullmatch(name):
+                implicit.add(name)
+        changed = [name for name, names in changes.items() if names]
+        while changed:
+            callee = changed.pop()
+            for caller, used in words.items():
+                if callee in used and not changes[callee] <= changes[caller]:
+                    changes[caller] |= changes[callee]
+                    changed.append(caller)
+        self._functions = {name: names for name, names in changes.items() if names}
+        self._always = {each for name in implicit for each in changes[name]}
+        """Triggers, views, defaults and policies call functions that no statement names."""
+        self._cached = lru_cache(maxsize=512)(self._of)
+
+    def of(self, statement: str) -> Changes:
+        """An empty `statement` is one whose text is not known."""
+        return (self._cached if len(statement) < _CACHED_LENGTH else self._of)(statement)
+
+    def _of(self, statement: str) -> Changes:
+        text = statement.lower()
+        verbs = _VERB.findall(code_of(text))
+        names = self._always | _names(text, _STATEMENT_SETS)
+        if not (verbs and _PLAIN_VERBS.issuperset(verbs)):
+            names.add(UNKNOWN)
+        for word in _WORD.findall(text) if self._functions else ():
+            names.update(self._functions.get(word, ()))
+        return Changes(frozenset(names), verbs.count("savepoint") - verbs.count("release"))
