@@ -380,13 +380,14 @@ def handle(order: dict, db):
 def test_after_a_crash_only_its_message_is_rejected(broker, shop, tmp_path):
     broker.connect_sync("billing").update_queue("billing", max_tries=1)
     ids = place(shop, *range(5))
+    states = "messages_ready", "messages_unacked", "messages_delayed"
     for _ in range(2):
         with started(broker, tmp_path, CRASHING) as program:
             assert program.process.wait(120) == 9
     with started(broker, tmp_path, CRASHING):
         admin = broker.connect_sync("admin")
         until(lambda: shop.state(ids[2]).status == "rejected")
-        until(lambda: not any(map(admin.queue_info("billing").get, ("messages_ready", "messages_unacked"))))
+        until(lambda: not any(map(admin.queue_info("billing").get, states)))
     assert [reason for reason, _ in dead_letters(broker)] == ["timeout"]
     assert invoices(Service("billing", database=tmp_path / "billing.db")) == [0, 1, 3, 4]
 
