@@ -63,4 +63,6 @@ def test_the_service(terminals: Terminals, sender: sync.Sender, database: Databa
 def test_without_service(terminals: Terminals, sender: sync.Sender) -> None:
     for cents in range(3):
         sender.send(str(cents), headers={"account": "a"})
-    assert terminals.start(programs("order-in-handlers")[1]).shows("a 2\n").output == "a 0\na 1\na 2\n"
+    assert (
+        terminals.start(programs("order-in-handlers")[1]).shows("a 2\n").output == "a 0\na 1\na 2\n"
+    )

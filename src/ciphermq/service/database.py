@@ -53,6 +53,8 @@ class ServiceDatabase(ABC):
     def __init__(self, identity: Callable[[], Identity], receipts: Receipts) -> None:
         self.identity = identity
         self.receipts = receipts
+        self._sends = 0
+        """Changes with each message that is added."""
         self._warned: set[str] = set()
         self._cancellers: dict[tuple[object, int], Callable[[], None]] = {}
 
@@ -71,6 +73,19 @@ class ServiceDatabase(ABC):
         """Make the statement fail for which the message's handler waits. This doesn't block."""
         if (cancel := self._cancellers.pop((message.settling, message.index), None)) is not None:
             cancel()
+
+    @contextmanager
+    def waking_relay(self) -> Iterator[None]:
+        """A block with a transaction, after which the relay is woken if a message was added. That
+        may have been another transaction's, which does no harm."""
+        before = self._sends
+        yield
+        if self._sends != before:
+            self._wake_relay()
+
+    @abstractmethod
+    def _wake_relay(self) -> None:
+        """See `OutboxBase._committed`."""
 
     def enclosing(self, lease: object) -> AbstractContextManager[None]:
         """The block of a handler, whose transaction `Service.transaction` joins."""

@@ -197,7 +197,7 @@ class PostgresDatabase(ServiceDatabase):
         self._check_pool()
         lease = None
         try:
-            with self._pool.lease() as lease:
+            with self.waking_relay(), self._pool.lease() as lease:
                 yield lease
         except Exception as error:
             if lease is None:
@@ -209,8 +209,9 @@ class PostgresDatabase(ServiceDatabase):
         self._check_pool()
         lease = None
         try:
-            async with self._pool.lease_async() as lease:
-                yield lease
+            with self.waking_relay():
+                async with self._pool.lease_async() as lease:
+                    yield lease
         except Exception as error:
             if lease is None:
                 raise _not_borrowed(error) from error
@@ -272,7 +273,7 @@ class PostgresDatabase(ServiceDatabase):
     @contextmanager
     def transaction(self, *, alone: bool = False) -> Iterator[Any]:
         self._pool.check(is_async=False)
-        with ExitStack() as stack:
+        with self.waking_relay(), ExitStack() as stack:
             if alone:  # its thread ends
                 stack.callback(django_connections.close_all)
             lease = stack.enter_context(self._pool.lease())
@@ -285,11 +286,12 @@ class PostgresDatabase(ServiceDatabase):
     @asynccontextmanager
     async def transaction_async(self, *, alone: bool = False) -> AsyncIterator[Any]:
         self._pool.check(is_async=True)
-        async with self._pool.lease_async() as lease, lease.transaction_async() as db:
-            if alone:
-                await APPLICATION.ask_async(db, _ONE_AT_A_TIME)
-            with self.enclosing(lease) if alone else nullcontext():
-                yield db
+        with self.waking_relay():
+            async with self._pool.lease_async() as lease, lease.transaction_async() as db:
+                if alone:
+                    await APPLICATION.ask_async(db, _ONE_AT_A_TIME)
+                with self.enclosing(lease) if alone else nullcontext():
+                    yield db
 
     def savepoint(self, lease: Lease) -> AbstractContextManager[Any]:
         if lease.is_async:
@@ -305,6 +307,7 @@ class PostgresDatabase(ServiceDatabase):
         if not self._is_adopted:
             self._adopt_from_sender(session_on(db))
         added = self._outbox()._add_message(db, payload, receipts=receipts, **options)  # noqa: SLF001
+        self._sends += 1
         note_send(db)
         return added
 
@@ -316,8 +319,13 @@ class PostgresDatabase(ServiceDatabase):
         if (outbox := self._opened_outbox) is None:
             outbox = await in_thread(self._outbox)
         added = await outbox._add_message_async(db, payload, receipts=receipts, **options)  # noqa: SLF001
+        self._sends += 1
         note_send(db)
         return added
+
+    def _wake_relay(self) -> None:
+        if (outbox := self._opened_outbox) is not None:
+            outbox._committed()  # noqa: SLF001
 
     # --- the application's schema and role ------------------------------------------------------
 

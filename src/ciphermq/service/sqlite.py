@@ -129,6 +129,7 @@ class SqliteDatabase(ServiceDatabase):
             self._busy_since = now
         try:
             with (
+                self.waking_relay(),
                 self._only_writer(),
                 inbox._transaction(work, messages) as db,  # noqa: SLF001
                 guarding(db) as guard,
@@ -142,7 +143,12 @@ class SqliteDatabase(ServiceDatabase):
 
     @contextmanager
     def transaction(self, *, alone: bool = False) -> Iterator[sqlite3.Connection]:
-        with self._only_writer(), self._writers.first(), self._connect() as store:
+        with (
+            self.waking_relay(),
+            self._only_writer(),
+            self._writers.first(),
+            self._connect() as store,
+        ):
             self._set_up(db := store.connection)
             if not alone:
                 with store.transaction(), guarding(db):
@@ -184,7 +190,12 @@ class SqliteDatabase(ServiceDatabase):
                 "give the handler's `db`, or that of `with service.transaction() as db:`"
             )
         with _rows_as_tuples(db):
-            return self._outbox.add_on(db, payload, receipts=receipts, **options)
+            added = self._outbox.add_on(db, payload, receipts=receipts, **options)
+        self._sends += 1
+        return added
+
+    def _wake_relay(self) -> None:
+        self._outbox._committed()  # noqa: SLF001
 
     def handling_async(self, inbox: Inbox, message: Message) -> NoReturn:
         _refuse_async("define the handler without `async`")

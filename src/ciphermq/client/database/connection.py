@@ -20,7 +20,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
@@ -36,6 +36,7 @@ from ciphermq.client.database.login import (
     DatabaseLogin,
     is_read_only,
 )
+from ciphermq.client.database.notifications import Listener, Notifier, Watch
 from ciphermq.client.database.operations import Operation, Rows, Sql, perform_async, query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import InboxError, StoreError, UsageError
@@ -90,6 +91,30 @@ class OwnConnection:
         """Do what `read` does, without blocking the event loop."""
         return await asyncio.wrap_future(self._submit(operation, reading=True))
 
+    def listen(self, channel: str, on_notify: Callable[[], None]) -> None:
+        """From the next operation on, call `on_notify` in the connection's thread for each
+        ``NOTIFY``. Behind a pooler this does nothing: its other clients would get them."""
+        with self._starting:
+            session = self._started()
+        if session.listener is None or session.listener.channel != channel:
+            session.listener = Listener(channel, on_notify)
+
+    def notify(self, statement: str) -> None:
+        """Run a ``SELECT pg_notify(…)`` soon, without waiting for it, unless there is a pooler."""
+        with self._starting, _untraced():
+            if not (session := self._started()).has_pooler:
+                session.notifier.request(statement)
+
+    @contextmanager
+    def watching(self, text: str, interval: float, on_end: Callable[[], None]) -> Iterator[None]:
+        """Repeat a query while the block runs, and call `on_end` when it finds a row or fails."""
+        with self._starting, _untraced():
+            watch = self._started().watch(text, interval, on_end)
+        try:
+            yield
+        finally:
+            watch.is_stopped = True
+
     def create_tables(self) -> None:
         """Create or upgrade the tables, unless that was done."""
         self._submit(self._tables.create(), creating=True).result()
@@ -135,7 +160,7 @@ class OwnConnection:
 
     def _started(self) -> _DatabaseSession:
         if self._session is None:
-            self._session = _DatabaseSession(self, self._login, self._tables)
+            self._session = _DatabaseSession(self, self._login, self._tables, self._timeout)
         return self._session
 
     def _submit(
@@ -150,9 +175,14 @@ class OwnConnection:
 class _DatabaseSession:
     """The thread, its loop and the present connection."""
 
-    def __init__(self, owner: OwnConnection, login: DatabaseLogin, tables: TableSet) -> None:
+    def __init__(
+        self, owner: OwnConnection, login: DatabaseLogin, tables: TableSet, timeout: float
+    ) -> None:
         self.interrupted_at = -math.inf
-        self.has_connected = False
+        self.has_connected = self.has_pooler = False
+        self.listener: Listener | None = None
+        self._timeout = timeout
+        self._has_ended = False
         self._login = login
         self._place = str(login)
         self._inherits_options = False
@@ -169,6 +199,7 @@ class _DatabaseSession:
         self._checked = False
         self._lock = asyncio.Lock()
         self._loop = greenlets.new_event_loop()
+        self.notifier = Notifier(self._loop, self._ask)
         threads.Thread(target=self._serve, name="ciphermq database", daemon=True).start()
         self.end = weakref.finalize(owner, lambda: self.submit(self._end()))
         """Ends the thread. It is also called if the owner is dropped without being closed."""
@@ -178,13 +209,26 @@ class _DatabaseSession:
         with _untraced():  # the task copies this context
             return asyncio.run_coroutine_threadsafe(work, self._loop)
 
+    def watch(self, text: str, interval: float, on_end: Callable[[], None]) -> Watch:
+        watch = Watch(self._ask, text, interval, on_end)
+        self._loop.call_soon_threadsafe(watch.pause)
+        return watch
+
+    async def _ask(self, text: str) -> Rows:
+        if self._has_ended:
+            return []
+        return await self.transact(query(text), self._timeout, reading=True)
+
     def _serve(self) -> None:
         try:
             self._loop.run_forever()
+            if tasks := asyncio.all_tasks(self._loop):  # a timer's last one, which asks nothing
+                self._loop.run_until_complete(asyncio.wait(tasks))
         finally:
             self._loop.close()
 
     async def _end(self) -> None:
+        self._has_ended = True
         async with self._lock:
             self._disconnect()
         self._loop.call_soon(self._loop.stop)
@@ -239,6 +283,7 @@ class _DatabaseSession:
 
         async with self._lock:
             try:
+                await self._listen(seconds)
                 result = await perform_async(operation, execute)
                 if begun:
                     async with asyncio.timeout(seconds):
@@ -254,6 +299,11 @@ class _DatabaseSession:
                     raise failures.explained(error, self._tables, self._place) from error
                 raise
             return result
+
+    async def _listen(self, seconds: float) -> None:
+        can = self._connection is not None and not self.has_pooler
+        if can and self.listener and not await self.listener.attach(self._connection, seconds):
+            self._disconnect()
 
     async def _fetch(self, statement: Sql, seconds: float) -> Rows:
         text, known = statement.text, self._described
@@ -306,7 +356,7 @@ class _DatabaseSession:
             raise
         self._connection.add_log_listener(self._notice)
         self.has_connected, self._place, self._local = True, session.place, session.local
-        self._inherits_options = session.inherits_options
+        self._inherits_options, self.has_pooler = session.inherits_options, session.has_pooler
         # A serialisable query could make the application's transactions fail.
         self._reads_directly = not session.is_serialisable and not self._local
 

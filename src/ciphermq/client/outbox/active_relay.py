@@ -208,9 +208,19 @@ class ActiveRelay:
             else:
                 worked = await self._seal_waiting() or worked
                 worked |= self._rows.keys.has_work
-        if self.polls.is_busy(self._loop.time()) and not (awaited or self.closing or self._failed):
+        if self._expects_commit() and not (awaited or self.closing or self._failed):
             return worked
         return worked or await self.save_results()
+
+    def _expects_commit(self) -> bool:
+        now, polls = self._loop.time(), self.polls
+        return polls.is_busy(now) or (polls.expects_receipt(now) and not self.tracker.has_arrivals)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether a round would find nothing to do, until a row is added or a review is due."""
+        has_work = self.in_flight or self._confirmed or self._unsent or self.paused.until
+        return not has_work and self.polls.is_idle(self._loop.time())
 
     async def _admit_retries(self) -> None:
         """Let a few overdue and paused routes send again. Their rows are the oldest and go first,
@@ -399,7 +409,12 @@ class ActiveRelay:
             else:
                 self._send(row, sealing.data)
         count, caught_up = sum(len(each.rows) for each in waiting), self._has_caught_up(waiting)
-        self.polls.sealed(count, self._loop.time(), caught_up=caught_up and not (stopped or lost))
+        self.polls.sealed(
+            count,
+            self._loop.time(),
+            caught_up=caught_up and not (stopped or lost),
+            receipts=all(each.rows[0].receipts for each in waiting),
+        )
         return True
 
     def _has_caught_up(self, taken: list[WaitingMessages]) -> bool:

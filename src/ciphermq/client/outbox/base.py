@@ -5,8 +5,10 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableSequence
+from contextlib import AbstractContextManager
 from datetime import datetime
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
@@ -71,6 +73,13 @@ class RelayDatabase(Protocol):
     def acquire(self) -> bool:
         """Become the active relay, unless another is."""
 
+    def listen(self, wake: Callable[[], None]) -> None:
+        """Call `wake`, in any thread, when another process reports a commit. This doesn't block."""
+
+    def watching(self, condition: str, wake: Callable[[], None]) -> AbstractContextManager[float]:
+        """Poll in place of an idle relay, and call `wake` once `condition` holds. Yields how long
+        the relay may sleep. This doesn't block."""
+
     def renew(self) -> None:
         """Stay the active relay. It is called often."""
 
@@ -123,6 +132,8 @@ class OutboxBase(ABC):
         self._capacity = OutboxCapacity()
         self._held_key = b""
         """The sealing key that was the current one at the last `hold_sealing_keys`."""
+        self._active_relays: dict[int, Callable[[], None]] = {}
+        """Wakes this object's relay while that is the active one. By process, for a fork."""
 
     @abstractmethod
     def _place(self) -> str:
@@ -161,6 +172,13 @@ class OutboxBase(ABC):
         """
         database = self._relay_database(standby=standby)
         return database, self._receipts, self._keys is not None
+
+    def _committed(self) -> None:
+        """Messages were committed: spare them the wait for a poll. This doesn't block."""
+        self._active_relays.get(os.getpid(), self._wake_other_process)()
+
+    def _wake_other_process(self) -> None:  # noqa: B027 - only PostgreSQL can
+        """Wake the active relay through the database."""
 
     # --- adding -----------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """Decides when a relay looks into its Outbox: often while there is traffic, and seldom otherwise.
 
-Nothing wakes the relay. ``NOTIFY`` would make the application's commits wait for each other, and
-``LISTEN`` doesn't pass a pooler in transaction mode.
+A service's own commits wake the relay. Polls find the rest: commits on the application's own
+connections, those of earlier releases, and those of other processes in SQLite or behind a pooler.
 """
 
 from __future__ import annotations
@@ -16,6 +16,10 @@ OUTBOX_BUSY_POLL: Final = 0.005  # limit
 """How often a relay looks into its Outbox just after a message. It slows down to `OUTBOX_POLL`
 within half a second."""
 
+OUTBOX_CONFIRM_WAIT: Final = 0.5  # limit
+"""How long a relay keeps a confirm for the commit of its batch's receipt. After a crash in that
+time, the batch is sent again, and the broker deduplicates it."""
+
 _MOST_LINGER: Final = 0.02
 _TIMER_RESOLUTION: Final = 0.001
 
@@ -24,11 +28,13 @@ class PollSchedule:
     """One relay's recent traffic. `now` is the time on a monotonic clock."""
 
     def __init__(self) -> None:
-        self._sealed_at = self._linger_until = -math.inf
+        self._sealed_at = self._linger_until = self._receipt_due = -math.inf
 
-    def sealed(self, rows: int, now: float, *, caught_up: bool) -> None:
-        """These many rows were sealed. `caught_up`: no more were waiting."""
+    def sealed(self, rows: int, now: float, *, caught_up: bool, receipts: bool = False) -> None:
+        """These many rows were sealed. `caught_up`: no more were waiting. `receipts`: all of them
+        ask for one."""
         self._sealed_at = now
+        self._receipt_due = now + OUTBOX_CONFIRM_WAIT * receipts
         if caught_up:
             # A round costs as much as several rows, so dense traffic is left to collect.
             self._linger_until = now + min(rows * OUTBOX_BUSY_POLL, _MOST_LINGER)
@@ -40,6 +46,14 @@ class PollSchedule:
     def is_busy(self, now: float) -> bool:
         """Whether another commit is likely soon, which confirms and receipts can share."""
         return now - self._sealed_at < OUTBOX_POLL
+
+    def expects_receipt(self, now: float) -> bool:
+        """Whether a receipt's commit is likely soon, which confirms can share."""
+        return now < self._receipt_due
+
+    def is_idle(self, now: float) -> bool:
+        """Whether the polls have slowed down to `OUTBOX_POLL`, and no confirm is kept."""
+        return now - self._sealed_at >= max(10 * OUTBOX_POLL, OUTBOX_CONFIRM_WAIT)
 
     def pause(self, now: float) -> float:
         """Seconds until the next look."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import time
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
@@ -23,7 +24,7 @@ from ciphermq.client.outbox.capacity import OutboxCapacity
 from ciphermq.client.outbox.key_order import OrderKey
 from ciphermq.client.outbox.ownership import OutboxOwner
 from ciphermq.client.outbox.postgres_sequences import WaitingOrder
-from ciphermq.client.outbox.postgres_tables import TABLES, PostgresRelayDatabase
+from ciphermq.client.outbox.postgres_tables import NOTIFY, TABLES, PostgresRelayDatabase
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.sqlite_outbox import adding_key
 from ciphermq.client.sending.outgoing import outgoing_message
@@ -393,6 +394,11 @@ class PostgresOutbox(OutboxBase):
 
     def _connection(self) -> OwnConnection:
         return OwnConnection(self._database, self._tables, timeout=self._timeout)
+
+    def _wake_other_process(self) -> None:
+        # Its thread may not start, and the caller must not take its commit for failed.
+        with suppress(OSError, RuntimeError):
+            self._own.notify(NOTIFY)
 
     def _place(self) -> str:
         return self._own.place

@@ -18,7 +18,8 @@ then, even if it was asynchronous or its wait was cancelled.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final, TypeVar
 
 from ciphermq._common import chance, clock
@@ -30,6 +31,7 @@ from ciphermq.client.outbox import (
     kept_payloads,
     key_order,
     marks,
+    polling,
     postgres_sequences,
 )
 from ciphermq.client.sending.sealing import Route
@@ -236,6 +238,12 @@ _SERVER: Final = (
 )
 """Changes with a restart, with a failover, and with a dump that is restored in place."""
 
+_CHANNEL: Final = "'ciphermq_outbox_' || 'ciphermq_outbox_waiting'::regclass::oid"
+"""A database has one set of channels, and may have an Outbox in each schema."""
+
+NOTIFY: Final = f"SELECT pg_notify({_CHANNEL}, '')"
+"""It never runs in the application's transaction: transactions that notify commit one at a time."""
+
 
 class PostgresRelayDatabase:
     """An `base.RelayDatabase`."""
@@ -247,6 +255,7 @@ class PostgresRelayDatabase:
         self._connection = connection
         self._holder = chance.ids.randbytes(16).hex()
         self._fence = self._server = 0
+        self._channel = ""
         self._renewed_at = 0.0
 
     def open(self) -> None:
@@ -262,7 +271,8 @@ class PostgresRelayDatabase:
                 f" VALUES ($1::text, {_NOW_MS} + $2::bigint) ON CONFLICT (one) DO UPDATE"
                 " SET holder = excluded.holder, fence = r.fence + 1, until_ms = excluded.until_ms"
                 f" WHERE r.holder = excluded.holder OR r.until_ms < {_NOW_MS}"
-                f" OR r.until_ms > excluded.until_ms + $2::bigint RETURNING fence, {_SERVER}",
+                f" OR r.until_ms > excluded.until_ms + $2::bigint"
+                f" RETURNING fence, {_SERVER}, {_CHANNEL}",
                 self._holder,
                 round(OUTBOX_LEASE * 1000),
             )
@@ -270,9 +280,17 @@ class PostgresRelayDatabase:
         if rows:
             self._connection.run(postgres_sequences.advance_all())
             self.active = True
-            self._fence, self._server = rows[0]
+            self._fence, self._server, self._channel = rows[0]
             self._renewed_at = clock.source.monotonic()
         return self.active
+
+    def listen(self, wake: Callable[[], None]) -> None:
+        self._connection.listen(self._channel, wake)
+
+    @contextmanager
+    def watching(self, condition: str, wake: Callable[[], None]) -> Iterator[float]:
+        with self._connection.watching(f"SELECT WHERE {condition}", polling.OUTBOX_POLL, wake):
+            yield OUTBOX_LEASE / 8
 
     def renew(self) -> None:
         if clock.source.monotonic() - self._renewed_at > OUTBOX_LEASE / 4:

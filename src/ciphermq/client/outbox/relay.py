@@ -19,6 +19,7 @@ application that holds a transaction open in the event loop must be able to end 
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from typing import Final, ParamSpec, Self, TypeVar
@@ -224,6 +225,7 @@ class Relay:
         empty: asyncio.Future[CipherMQError | None] = self._loop.create_future()
         # The next round, because the current one may have looked before the last message was added.
         self._waiters.append((self._round + 1, empty))
+        self._changed.set()
         await asyncio.wait((empty, self._task), timeout=limit, return_when=asyncio.FIRST_COMPLETED)
         if self._task.done():
             self._task.result()
@@ -352,6 +354,8 @@ class Relay:
         if (state := await self._in_thread(self._rows.begin)) is not None:
             self._active = ActiveRelay(self._parts, state)
             self._active.closing = self._closing
+            self._outbox._active_relays[os.getpid()] = self._wake  # noqa: SLF001
+            self._database.listen(self._wake)
             log = _log.debug if resumes else _log.info
             log("this relay is the active one", outbox=self._database.place)
 
@@ -359,6 +363,7 @@ class Relay:
         """Forget all that was read from the tables."""
         active, self._active = self._active, None
         if active is not None:
+            self._outbox._active_relays.clear()  # noqa: SLF001
             self._ignored += active.tracker.ignored
             await active.close()
 
@@ -381,8 +386,24 @@ class Relay:
                 continue
             if self._closing and not (self._active and self._active.awaits_confirms()):
                 return
-            pause = self._active.polls.pause(self._loop.time()) if self._active else OUTBOX_STANDBY
-            await _wait_for(self._changed, pause)
+            await self._pause()
+
+    async def _pause(self) -> None:
+        if (active := self._active) is None:
+            await _wait_for(self._changed, OUTBOX_STANDBY)
+        elif active.is_idle and not self._waiters:
+            with self._database.watching(self._rows.keys.has_rows, self._wake) as longest:
+                await _wait_for(self._changed, min(longest, active.tracker.interval))
+        else:
+            await _wait_for(self._changed, active.polls.pause(self._loop.time()))
+
+    def _wake(self) -> None:
+        """Rows were committed. Any thread may call this."""
+        active = self._active
+        # In both other cases a look follows anyway, so a busy application wakes no event loop.
+        if active and not (self._changed.is_set() or active.polls.lingers(self._loop.time())):
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._changed.set)
 
     async def _work(self) -> bool:
         """Do one round. Returns whether the next should follow at once."""

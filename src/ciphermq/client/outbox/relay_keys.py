@@ -18,6 +18,10 @@ OUTBOX_KEY_CHECK: Final = 5.0  # limit
 A relay that has just become active checks all keys without a pause."""
 
 _START: Final = b"", 0
+_HAS_ROWS: Final = (
+    "(SELECT route FROM ciphermq_outbox_waiting WHERE again_ms = 0 ORDER BY route LIMIT 1)"
+    " IS NOT NULL"
+)
 
 _log = get_logger("client")
 
@@ -39,6 +43,11 @@ class RelayKeys:
         """Look for the tables, which a migration may add at any time."""
         self.has_table = yield from key_order.has_table()
         self._keeps = self.has_table and (yield from kept_payloads.has_table())
+
+    @property
+    def has_rows(self) -> str:
+        """The condition that `routes_to_send` would find or release something."""
+        return f"{_HAS_ROWS} OR {key_order.HAS_NEW}" if self.has_table else _HAS_ROWS
 
     def routes_to_send(self) -> list[int]:
         """Release the rows whose turn has come, and find the routes with rows to be sealed."""
@@ -66,7 +75,7 @@ class RelayKeys:
 
     def _check(self) -> None:
         database, following = self._database, None
-        if not self.has_table:
+        if not self._is_first_pass:
             database.read(self.find_tables())
         if self.has_table:
             ended, following = database.read(key_order.ended_unnoticed(self._checked))

@@ -164,6 +164,11 @@ class ReceiptTracker:
         return bool(self._arrived)
 
     @property
+    def interval(self) -> float:
+        """Seconds between two reviews."""
+        return self._schedule.interval
+
+    @property
     def is_review_due(self) -> bool:
         """Whether `review` would look at the tables now."""
         return self.started and (self.is_reviewing or self._loop.time() >= self._review_at)

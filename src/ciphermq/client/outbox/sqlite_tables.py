@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar
 
 from ciphermq._common import disk
 from ciphermq.client.database.operations import PARAMETER, JoinedSql, Operation, Rows, Sql, perform
-from ciphermq.client.outbox import failed_payloads, kept_payloads, key_order, marks
+from ciphermq.client.outbox import failed_payloads, kept_payloads, key_order, marks, polling
 from ciphermq.client.sending.sealing import Route
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import StoreError, StoreNotWritten
@@ -331,6 +331,12 @@ class SqliteRelayDatabase:
             failure.errno = error.errno
             raise failure from error
         return self.active
+
+    def listen(self, wake: Callable[[], None]) -> None:
+        """Nothing to do: SQLite tells no process of another's commit."""
+
+    def watching(self, condition: str, wake: Callable[[], None]) -> AbstractContextManager[float]:
+        return nullcontext(polling.OUTBOX_POLL)  # the relay's own poll costs little more
 
     def renew(self) -> None:
         if self._present_inode() not in (None, self._inode):

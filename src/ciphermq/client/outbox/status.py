@@ -21,7 +21,7 @@ class OutboxStatus(msgspec.Struct, frozen=True):
     """How many messages an Outbox has in each state.
 
     Attributes:
-        waiting: Messages that are not sent yet, or that the broker has not confirmed.
+        waiting: Messages that are not sent yet, or whose confirm the relay has not stored.
         owed: Messages that were sealed for sending, and have no receipt yet.
         failed: Messages in `Outbox.failed`.
         failed_by_code: The failed messages for each `FailedMessages.code`.

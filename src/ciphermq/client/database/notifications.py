@@ -1,0 +1,103 @@
+"""Lets a connection of our own wait for changes: by ``LISTEN``, and by a query that it repeats.
+
+All of this runs in the connection's own event loop. A poll from there costs a fraction of one from
+a relay's loop, which passes through two more threads. No failure is reported here: these are only
+hints, and whoever acts on one meets the same failure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import asyncpg
+
+from ciphermq.client.database.login import ASYNCPG_FAILURES
+from ciphermq.client.database.operations import Rows
+from ciphermq.errors import CipherMQError
+
+_NOTIFY_INTERVAL: Final = 0.005
+"""The least time between two notifications of one process. Commits in between share the next."""
+
+Ask = Callable[[str], Awaitable[Rows]]
+
+
+class Listener:
+    """Listens on a channel, on each connection that follows."""
+
+    def __init__(self, channel: str, on_notify: Callable[[], None]) -> None:
+        self.channel = channel
+        self._on_notify = on_notify
+        self._connection: object = None
+
+    async def attach(self, connection: Any, seconds: float) -> bool:
+        """Listen, unless this connection does. Returns whether the connection is still usable."""
+        if connection is not self._connection:
+            self._connection = connection
+            try:
+                with suppress(asyncpg.PostgresError):  # a proxy may refuse LISTEN
+                    async with asyncio.timeout(seconds):
+                        await connection.add_listener(self.channel, lambda *_: self._on_notify())
+            except ASYNCPG_FAILURES:
+                return False
+        return True
+
+
+class Notifier:
+    """Runs one statement soon after each request. Any thread may make a request."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, ask: Ask) -> None:
+        self._loop = loop
+        self._ask = ask
+        self._wanted = ""
+        self._task: asyncio.Task[None] | None = None
+
+    def request(self, statement: str) -> None:
+        """This doesn't wait."""
+        if not self._wanted:
+            self._wanted = statement
+            self._loop.call_soon_threadsafe(self._start)
+
+    def _start(self) -> None:
+        if self._wanted and self._task is None:
+            self._task = self._loop.create_task(self._send())
+
+    async def _send(self) -> None:
+        statement, self._wanted = self._wanted, ""
+        with suppress(CipherMQError):
+            await self._ask(statement)
+        self._loop.call_later(_NOTIFY_INTERVAL, self._resume)
+
+    def _resume(self) -> None:
+        self._task = None
+        self._start()
+
+
+class Watch:
+    """Repeats a query until it finds a row, fails or is stopped."""
+
+    def __init__(self, ask: Ask, query: str, interval: float, on_end: Callable[[], None]) -> None:
+        self.is_stopped = False
+        """Any thread may set this. Cancelling a query instead would cost the connection."""
+        self._ask = ask
+        self._query = query
+        self._interval = interval
+        self._on_end = on_end
+        self._task: asyncio.Task[None] | None = None
+
+    def pause(self) -> None:
+        """Look after the interval."""
+        asyncio.get_running_loop().call_later(self._interval, self._start)
+
+    def _start(self) -> None:
+        if not self.is_stopped:
+            self._task = asyncio.create_task(self._look())
+
+    async def _look(self) -> None:
+        with suppress(CipherMQError):
+            if not await self._ask(self._query):
+                self.pause()
+                return
+        self._on_end()
