@@ -21,6 +21,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
 from ciphermq.client.database.operations import Sql
 from ciphermq.client.outbox import key_order, lost_messages, outcomes, overdue, relay_keys
+from ciphermq.client.outbox.active_relay import ActiveRelay
 from ciphermq.client.outbox.monitoring import RelayMonitor
 from ciphermq.client.outbox.relay_operations import OutboxTables
 from ciphermq.client.outbox.resending import Evidence
@@ -30,7 +31,9 @@ from ciphermq.errors import NoReceipt, OutboxFull, StoreError, UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.receipt import ranges_of
 from support.broker import TIMEOUT
+from support.databases import url_of
 from support.outboxes import AnyOutbox, Worker, make_outbox, until
+from support.postgres import PASSWORD
 from support.released import environment
 
 __all__ = ["make_outbox"]
@@ -282,7 +285,7 @@ async def test_a_quiet_keys_lost_message_is_sent_again_behind_keys_without_recei
     assert stored.outbox.status().held == 2
 
 
-@pytest.mark.parametrize("head", ["sent", "failed"])
+@pytest.mark.parametrize("head", ["sent", "failed", "unpublished", "being sealed"])
 async def test_a_resend_puts_messages_back_before_the_present_head(
     alice, bob, inbox, make_outbox, tmp_path, monkeypatch, head
 ):
@@ -294,8 +297,20 @@ async def test_a_resend_puts_messages_back_before_the_present_head(
     async with Worker(bob, inbox), alice.relay(stored.outbox) as relay:
         await relay.drained(TIMEOUT)
     sent += [stored.add(b"x", key="a") for _ in range(2)]
-    async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed)
+    commit = ActiveRelay._commit
+
+    async def after_a_resend(relay, *changes):
+        patch.undo()
+        stored.outbox.resend(to="bob", since=EVER)
+        return await commit(relay, *changes)
+
+    with monkeypatch.context() as patch:
+        if head == "unpublished":  # as after a crash
+            patch.setattr(ActiveRelay, "_send", lambda *_: None)
+        elif head == "being sealed":
+            patch.setattr(ActiveRelay, "_commit", after_a_resend)
+        async with alice.relay(stored.outbox):
+            await until(lambda: stored.outbox.state(sent[3]).attempts)
     if head == "failed":
         stored.outbox._write(outcomes.fail_where("again_ms > 0", NoReceipt("late"), now_ms()))
     await bob.purge("bob")
@@ -309,6 +324,32 @@ async def test_a_resend_puts_messages_back_before_the_present_head(
     assert [each for each, _ in worker.handled] == sent
     stored.outbox._write(outcomes.prune(now_ms() + 1))
     assert stored.sql("SELECT 1 FROM @order") == []
+
+
+async def test_a_role_without_rights_on_the_order_resends_nothing(alice, bob, inbox, database):
+    with ExitStack() as stack:
+        stored = AnyOutbox(stack, database.url, alice.identity, receipts=KEEP)
+        stored.add(b"x", key="a")
+        async with Worker(bob, inbox), alice.relay(stored.outbox) as relay:
+            await relay.drained(TIMEOUT)
+        role = f"role_{uuid.uuid4().hex}"
+        database.execute(
+            f"CREATE ROLE {role} LOGIN PASSWORD $${PASSWORD}$$;"
+            f" GRANT ALL ON ALL TABLES IN SCHEMA public TO {role};"
+            f" REVOKE ALL ON {key_order.TABLE} FROM {role}"
+        )
+        url = url_of(database.name, database.server.port, user=role)
+        with pytest.raises(StoreError, match=key_order.TABLE):
+            AnyOutbox(stack, url, alice.identity).outbox.resend(to="bob", since=EVER)
+        assert stored.outbox.promised == 0
+
+
+def test_a_command_cancels_the_rest_of_a_key(steps, capsys):
+    sent = [steps.stored.add(b"x", key=key) for key in "aaaabb"]
+    steps.released()
+    assert run(["outbox", "cancel", str(steps.stored.where), sent[1], "--with-held"]) == 0
+    assert "3 messages" in capsys.readouterr().out
+    assert {each.message_ids[0] for each in steps.stored.outbox.failed()} == set(sent[1:4])
 
 
 async def test_held_messages_outlive_their_sealing_key(alice, bob, inbox, make_outbox):
@@ -426,9 +467,13 @@ def test_finding_the_next_message_does_not_read_through_a_backlog(steps, keys):
     if in_postgres:
         stored.sql("ANALYZE @waiting, @order")
     stored.add(b"x", key="b")
+    stored.outbox.cancel(stored.add(b"x", "carol"))
+    ((other,),) = stored.sql("SELECT id FROM @route WHERE receivers = 'carol'")
     stored.sql("DELETE FROM @waiting WHERE id = ?", ids.batch_of(first))
     for operation in (
         overdue.routes_to_review({route: Evidence(0, True)}, now_ms()),
+        overdue.further_probes([route, other], ONCE, now_ms()),
+        key_order.count(other),
         key_order.admit(keeps=False),
         key_order.advance([ids.batch_of(first)], keeps=False),
         outcomes.routes_where("again_ms = 0", or_none=key_order.HAS_NEW),

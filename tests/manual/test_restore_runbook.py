@@ -85,17 +85,17 @@ class Services:
         for name in names or list(self._running):
             self._running.pop(name).close()
 
-    def send(self, *orders: str) -> list[str]:
+    def send(self, *orders: str, key: str | None = None) -> list[str]:
         with self.shop.transaction() as db:
-            return [self.shop.send(db, order, to="billing") for order in orders]
+            return [self.shop.send(db, order, to="billing", key=key) for order in orders]
 
     def done(self, sent: list[str]) -> None:
         until(lambda: {self.shop.state(each).status for each in sent} == {"done"})
 
-    def effects(self, name: str) -> str:
+    def effects(self, name: str, arrange: Callable[..., list[str]] = sorted) -> str:
         connect = sqlite3.connect if self._server is None else psycopg.connect
         with closing(connect(self.where[name])) as db:
-            return "".join(sorted(row[0] for row in db.execute("SELECT what FROM effects")))
+            return "".join(arrange(row[0] for row in db.execute("SELECT what FROM effects")))
 
     def back_up(self, name: str) -> None:
         self.time = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
@@ -199,6 +199,23 @@ def test_both_databases_are_restored(
     services.done(waiting + services.send("f"))
     assert services.effects("billing") == "abcdef"
     assert services.shop.state(later[0]).status == "unknown"
+
+
+def test_a_key_keeps_its_order(services: Services) -> None:
+    steps = re.findall(r"\d\. Run `(.*?)`", (DOCS / f"runbooks/{PAGE}.md").read_text())
+    services.back_up("billing")
+    services.done(sent := services.send(*"abc", key="k"))
+    services.stop("billing")
+    sent += services.send(*"de", key="k")
+    until(lambda: services.shop.state(sent[3]).status == "sent")
+    services.restore("billing")
+    services.stop("shop")
+    for command in steps:
+        services.do(command)
+    services.start("shop")
+    services.start("billing")
+    services.done(sent)
+    assert services.effects("billing", arrange=list) == "abcde"
 
 
 def test_a_message_that_was_redriven_after_the_backup_is_redriven_again(

@@ -279,6 +279,9 @@ def resend(
 def cancel(
     database: DatabaseArgument,
     message_ids: Annotated[list[str], typer.Argument(metavar="ID...", help="The messages' ids.")],
+    with_held: Annotated[
+        bool, typer.Option("--with-held", help="Also all that are held behind them for their keys.")
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Discard waiting or failed messages.
@@ -290,19 +293,32 @@ def cancel(
     from ciphermq.client.outbox import outcomes
 
     with _open(database) as outbox:
+        held = _cancel_held(outbox, message_ids) if with_held else 0
         count, sent = outbox._write(outcomes.cancel(message_ids, now_ms()))  # noqa: SLF001
-    said = f"{counted(count, 'message')} cancelled"
+    said = f"{counted(count + held, 'message')} cancelled"
     if sent:
         said += (
             f", but {counted(sent, 'message')} had been sent already: the broker delivers what it "
             "has, also after a delay"
         )
-    report(said, {"messages": count, "already_sent": sent}, as_json=as_json)
+    report(said, {"messages": count + held, "already_sent": sent}, as_json=as_json)
     if (left := len(set(message_ids)) - count) > 0:
         raise Unfinished(
             f"the outbox has nothing to cancel for {counted(left, 'id')}: a message leaves it with "
             "its receipt or, if it asks for none, as soon as the broker has it"
         )
+
+
+def _cancel_held(outbox: OutboxBase, message_ids: list[str]) -> int:
+    """Cancel what is held behind these messages, the last first, so that none is released."""
+    from ciphermq.client.outbox import key_order, outcomes
+    from ciphermq.protocol import ids
+
+    named, count = outcomes.by_row(message_ids), 0
+    for first in named:
+        for some in key_order.pages(outbox._read(key_order.behind(first))):  # noqa: SLF001
+            count += outbox.cancel(*(ids.message_id(it, 0) for it in some if it not in named))
+    return count
 
 
 @group.command("forget-failed")

@@ -9,8 +9,8 @@ and one of an earlier release keeps its data key like any other's. The message a
              1: open. `place` is its position among all entries, which a relay has given it
              2: ended. It stays as long as its payload is kept, for `Outbox.resend`
 
-An application's transaction only inserts, so it waits for no other and reads nothing. Everything
-else happens under the relay's lock. A relay gives the places, because a transaction can commit a
+An application's transaction only inserts, so it waits for no other. All other changes happen
+under the relay's lock. A relay gives the places, because a transaction can commit a
 low `seq` after a higher one of the same key has left.
 
 No entry records whether its message has ended, since a process of an earlier release can end one
@@ -29,7 +29,7 @@ from ciphermq._common import arguments
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, together
 from ciphermq.client.outbox import failed_payloads, kept_payloads, marks
 from ciphermq.client.sending.sealing import Route
-from ciphermq.errors import UsageError
+from ciphermq.errors import StoreError, UsageError
 from ciphermq.protocol import ids
 
 # ruff: noqa: S608 - only constants and numbers are put into statements
@@ -43,8 +43,9 @@ Entry = tuple[bytes, int]
 
 TABLE: Final = "ciphermq_outbox_order"
 
+FIND_TABLE: Final = failed_payloads.find_table(TABLE)
 FIND_USABLE_TABLE: Final = failed_payloads.find_table(TABLE, usable=True)
-"""`sqlite_tables` replaces this statement with SQLite's."""
+"""`sqlite_tables` replaces these statements with SQLite's."""
 
 NOT_MIGRATED: Final = (
     f"`key` needs the table {TABLE}, which is missing or on which this role has no rights: call "
@@ -139,8 +140,8 @@ def enter(entry: Entry, seq: int, route: Route, key: bytes) -> Operation[None]:
 
 def count(route: int) -> Operation[int]:
     """How many messages of a route have a key, and have not ended."""
-    those = f"SELECT count(*) FROM {TABLE} WHERE route = $1::bigint AND state"
-    ((found,),) = yield Sql(f"SELECT ({those} = 0) + ({those} = 1)", route)
+    those = "route = $1::bigint AND state < 2"
+    ((found,),) = yield Sql(f"SELECT count(*) FROM {TABLE} WHERE {those}", route)
     return int(found)
 
 
@@ -200,18 +201,23 @@ def advance(bases: Sequence[bytes], *, keeps: bool) -> Operation[None]:
         )
 
 
-def ended_unnoticed(
-    after: tuple[bytes, int],
-) -> Operation[tuple[list[bytes], tuple[bytes, int] | None]]:
-    """Check a page of open entries, behind a digest and a place. Returns the ids of those whose
-    messages have ended, and where the next page begins."""
+def routes_of_held(seqs: list[int]) -> Operation[set[int]]:
+    """The routes of those among these rows that are held."""
+    those = f"seq = ANY ($1::bigint[]) AND receipts = {HELD}"
+    return {row[0] for row in (yield Sql(f"SELECT route FROM {_WAITING} WHERE {those}", seqs))}
+
+
+def ended_unnoticed(after: bytes) -> Operation[tuple[list[bytes], bytes]]:
+    """Check a page of the open entries behind a digest. Returns the ids of those whose messages
+    have ended, and the last digest unless this was the last page. The rest of that key can wait:
+    only its first entries hold it up."""
     rows = yield Sql(
-        f"SELECT digest, place, id, {is_pending('o')} FROM {TABLE} o WHERE state = 1"
-        f" AND (digest, place) > ($1::bytea, $2::bigint) ORDER BY digest, place LIMIT {PAGE}",
-        *after,
+        f"SELECT digest, id, {is_pending('o')} FROM {TABLE} o WHERE state = 1"
+        f" AND digest > $1::bytea ORDER BY digest, place LIMIT {PAGE}",
+        after,
     )
-    ended = [base for _, _, base, pending in rows if not pending]
-    return ended, (rows[-1][0], rows[-1][1]) if len(rows) == PAGE else None
+    ended = [base for _, base, pending in rows if not pending]
+    return ended, rows[-1][0] if len(rows) == PAGE else b""
 
 
 # --- an operator's changes ----------------------------------------------------------------------
@@ -227,6 +233,25 @@ def digests(bases: Iterable[bytes]) -> Operation[dict[Entry, bytes]]:
             )
             found |= {(base, route): digest for base, route, digest in rows}
     return found
+
+
+def check_rights(bases: Iterable[bytes]) -> Operation[None]:
+    """Raise `StoreError` if this role would send these messages again without their order."""
+    if any(map(ids.is_keyed, bases)) and (yield Sql(FIND_TABLE)) and not (yield from has_table()):
+        raise StoreError(NOT_MIGRATED)
+
+
+def behind(base: bytes) -> Operation[list[bytes]]:
+    """The ids of the messages that wait behind this one in its key, the last first."""
+    yield from check_rights([base])
+    if not (yield from digests([base])):
+        return []
+    rows = yield Sql(
+        f"SELECT h.id FROM {TABLE} o JOIN {TABLE} h ON h.digest = o.digest AND h.state = 1"
+        " AND h.place > o.place WHERE o.id = $1::bytea AND o.state = 1 ORDER BY h.place DESC",
+        base,
+    )
+    return [row[0] for row in rows]
 
 
 def given_up(bases: Iterable[bytes]) -> Operation[None]:
@@ -245,6 +270,7 @@ def given_up(bases: Iterable[bytes]) -> Operation[None]:
 
 def put_back(rows: Sequence[Entry]) -> Operation[None]:
     """These rows wait again: return those that have a key to their places in it."""
+    yield from check_rights(base for base, _ in rows)
     found = yield from digests(base for base, _ in rows)
     if not (entries := [each for each in rows if each in found]):
         return

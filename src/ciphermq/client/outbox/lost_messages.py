@@ -139,7 +139,7 @@ def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int
     later = None
     if (yield from key_order.has_table()):
         has_key = f"EXISTS (SELECT 1 FROM {key_order.TABLE} o WHERE o.id = w.id)"
-        later = Sql(f"{again} AND {has_key} AND sent_ms < {latest_ms:d}")
+        later = Sql(f"{again} AND {has_key} AND (sent_ms < {latest_ms:d} OR due_ms > {now_ms:d})")
         again += f" AND NOT {has_key}"
     yield Sql(again)
     ((count,),) = yield Sql(

@@ -85,7 +85,9 @@ def further_probes(silent: Sequence[int], policy: Receipts, now_ms: int) -> Oper
     """The overdue rows that were sent longest ago, of those silent routes that have keys."""
     routes = yield Sql(
         "SELECT DISTINCT id FROM ciphermq_outbox_route r WHERE id = ANY ($1::bigint[]) AND"
-        f" (SELECT 1 FROM {key_order.TABLE} WHERE state = 1 AND route = r.id LIMIT 1) IS NOT NULL",
+        # With `route = r.id`, PostgreSQL may search the table through other backlogs.
+        f" id = (SELECT route FROM {key_order.TABLE} WHERE state < 2 AND route >= r.id"
+        " ORDER BY route LIMIT 1)",
         list(silent),
     )
     seqs = []

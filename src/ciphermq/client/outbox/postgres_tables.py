@@ -210,6 +210,8 @@ EXECUTE 'CREATE TABLE ' || beside || '.ciphermq_outbox_order (
 )';
 EXECUTE 'CREATE INDEX ciphermq_outbox_order_new ON ' || beside
     || '.ciphermq_outbox_order (place) WHERE state = 0';
+EXECUTE 'CREATE INDEX ciphermq_outbox_order_by_route ON ' || beside
+    || '.ciphermq_outbox_order (route) WHERE state < 2';
 EXECUTE 'CREATE INDEX ciphermq_outbox_order_open ON ' || beside
     || '.ciphermq_outbox_order (digest, place) WHERE state = 1';
 END IF; END $order$"""

@@ -17,7 +17,6 @@ OUTBOX_KEY_CHECK: Final = 5.0  # limit
 """How often a relay checks some keys for messages that a process of an earlier release has ended.
 A relay that has just become active checks all keys without a pause."""
 
-_START: Final = b"", 0
 _HAS_ROWS: Final = (
     "(SELECT route FROM ciphermq_outbox_waiting WHERE again_ms = 0 ORDER BY route LIMIT 1)"
     " IS NOT NULL"
@@ -36,7 +35,8 @@ class RelayKeys:
         self._database = database
         self._keeps = False
         self._check_at = -math.inf
-        self._checked: tuple[bytes, int] = _START
+        self._checked = b""
+        """The digest up to which the present pass has checked."""
         self._is_first_pass = True
 
     def find_tables(self) -> Operation[None]:
@@ -74,13 +74,13 @@ class RelayKeys:
             _log.error("the relay can't send messages with a key", reason=key_order.NOT_MIGRATED)
 
     def _check(self) -> None:
-        database, following = self._database, None
+        database, following = self._database, b""
         if not self._is_first_pass:
             database.read(self.find_tables())
         if self.has_table:
             ended, following = database.read(key_order.ended_unnoticed(self._checked))
             if ended:
                 database.write(key_order.given_up(ended))
-        self._checked = following or _START
-        self._is_first_pass &= following is not None
+        self._checked = following
+        self._is_first_pass &= bool(following)
         self._check_at = clock.source.monotonic() + OUTBOX_KEY_CHECK

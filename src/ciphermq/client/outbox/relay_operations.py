@@ -71,7 +71,9 @@ _DELETE_SEALED: Final = "DELETE FROM ciphermq_outbox_sealed WHERE seq = ANY ($1:
 _DELETE_ROWS: Final = "DELETE FROM ciphermq_outbox_waiting WHERE seq = ANY ($1::bigint[])"
 _NOTE_SENT: Final = (
     "UPDATE ciphermq_outbox_waiting SET attempts = attempts + 1, first_number = its_first,"
-    " sent_ms = its_ms, again_ms = its_again"
+    # A `resend` may have held the row since it was read.
+    f" sent_ms = its_ms, again_ms = CASE receipts WHEN {key_order.HELD} THEN again_ms"
+    " ELSE its_again END"
     " FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::bigint[])"
     " AS t (its_seq, its_first, its_ms, its_again) WHERE seq = its_seq"
 )
@@ -258,6 +260,8 @@ class OutboxTables:
             ) from error
         # The later batches of a route go with a stale one, which they must not overtake.
         stale = {row.route for row in sealed if row.is_stale}
+        if self.keys.has_table:  # a `resend` has put other messages before a row that is held
+            stale |= yield from key_order.routes_of_held([n for row in sealed for n in row.kept])
         again = [row for row in sealed if row.route in stale and row.kept]
         for row in again:
             yield from _drop_sealed(row)

@@ -169,11 +169,13 @@ ORDER: Final = """
         PRIMARY KEY (id, route)
     ) WITHOUT ROWID;
     CREATE INDEX ciphermq_outbox_order_new ON ciphermq_outbox_order (place) WHERE state = 0;
+    CREATE INDEX ciphermq_outbox_order_by_route ON ciphermq_outbox_order (route) WHERE state < 2;
     CREATE INDEX ciphermq_outbox_order_open ON ciphermq_outbox_order (digest, place) WHERE state = 1
 """
 """The first message with a key creates this table, which has no version."""
 
 _FOUND_TABLES: Final = {
+    key_order.FIND_TABLE: key_order.TABLE,
     key_order.FIND_USABLE_TABLE: key_order.TABLE,
     failed_payloads.FIND_USABLE_TABLE: failed_payloads.TABLE,
     kept_payloads.FIND_USABLE_TABLE: kept_payloads.TABLE,
