@@ -168,8 +168,10 @@ class SqliteStore:
 
     def ask(self, query: str, values: Values = ()) -> list[tuple[Any, ...]]:
         """All rows that `query` finds."""
-        with self._explained(f"the {self._name} can't be read"):
+        try:  # `_explained` would cost as much as a small query
             return self.connection.execute(query, values).fetchall()
+        except (sqlite3.Error, OSError) as error:
+            raise self._failed(f"the {self._name} can't be read", error) from error
 
     def each(self, query: str, values: Values = ()) -> Iterator[tuple[Any, ...]]:
         """The rows that `query` finds, read on demand."""
@@ -178,8 +180,10 @@ class SqliteStore:
 
     def run(self, statement: str, values: Values = ()) -> sqlite3.Cursor:
         """Run one statement inside a `transaction`."""
-        with self._explained(f"the {self._name} can't be written"):
+        try:
             return self.connection.execute(statement, values)
+        except (sqlite3.Error, OSError) as error:
+            raise self._failed(f"the {self._name} can't be written", error) from error
 
     def wipe_log(self) -> bool:
         """Empty SQLite's log, where deleted rows may remain; False while others read from it."""
@@ -197,7 +201,10 @@ class SqliteStore:
         try:
             yield
         except (sqlite3.Error, OSError) as error:
-            raise self._failure(f"{what} ({self.place}): {error}") from error
+            raise self._failed(what, error) from error
+
+    def _failed(self, what: str, error: Exception) -> CipherMQError:
+        return self._failure(f"{what} ({self.place}): {error}")
 
     def _migrate(self, schema: Sequence[str], *, joins: bool) -> None:
         table = f"ciphermq_{self._name}_schema"

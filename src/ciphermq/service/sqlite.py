@@ -80,6 +80,7 @@ class SqliteDatabase(ServiceDatabase):
             db.isolation_level = None
             db.execute("PRAGMA synchronous = FULL")  # "done" must survive a power cut
         db.applications_rows, db.row_factory = db.row_factory, None
+        db.outbox_store = None
 
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
         if is_async:
@@ -267,13 +268,22 @@ class _SharedOutbox(Outbox):
                 "`db` is in autocommit mode and has no open transaction, so the message and your "
                 "own changes would not be committed together: execute BEGIN first"
             )
-        store = SqliteStore(
-            db, name="outbox", schema=SCHEMA, failure=StoreError, claim=self._check, joins=True
-        )
-        self._check(store.path)
+        store = self._store_on(db)
         adding = self._add_one(payload, self._adding.get(), receipts=receipts, **options)
         with store.joined():
             return ids.message_id(perform_on(store, adding)[0][0], 0)
+
+    def _store_on(self, db: Any) -> SqliteStore:
+        store: SqliteStore | None = getattr(db, "outbox_store", None)
+        if store is None:
+            store = SqliteStore(
+                db, name="outbox", schema=SCHEMA, failure=StoreError, claim=self._check, joins=True
+            )
+            # Only a service's own connection is known to have tables that no rollback removes.
+            if hasattr(db, "outbox_store"):
+                db.outbox_store = store
+        self._check(store.path)
+        return store
 
     def _place(self) -> str:
         return str(self._file)

@@ -196,7 +196,8 @@ class ApplicationSide:
             raise failures.explained(error, self._tables, "the application's database") from error
 
     def _blocking(self, connection: object) -> BlockingDriver:
-        driver = driver_of(connection, self._prepare)
+        # A pool of ours knows whether there is a pooler, and then keeps psycopg from preparing.
+        driver = driver_of(connection, self._prepare or hasattr(connection, "ciphermq_session"))
         if not isinstance(driver, BlockingDriver):
             raise UsageError(
                 f"this {type(connection).__name__} is asynchronous: use `async with`, or await the "

@@ -30,6 +30,7 @@ from ciphermq.client.sending.splitting import bodies
 from ciphermq.crypto.sealing.rows import RowClaims, RowKey
 from ciphermq.errors import UsageError, WaitTimeout
 from ciphermq.protocol import bitmap, ids
+from ciphermq.protocol.body import Body, encoded_size
 from ciphermq.protocol.message import OutgoingMessage, Payload
 
 T = TypeVar("T")
@@ -43,6 +44,9 @@ INSERT_ROW: Final = (
     " SELECT $1::bigint, $2::int, $3::bigint, $4::bigint, $5::bytea, $6::bytea, $7::bytea,"
     f" $8::int, $9::bytea, CASE WHEN $8::int = {HELD} THEN -{HELD} ELSE 0 END"
 )
+
+_LARGEST_ROW: Final = limits.COMMON_PLAINTEXT
+"""Any broker takes it: a message that is refused later would hold up those behind it."""
 
 _PENDING: Final = ("waiting", "sent")
 _RETRIED_TOGETHER: Final = 100
@@ -234,7 +238,8 @@ class OutboxBase(ABC):
         addition = self._addition(
             to, queue, exchange, routing_key, ttl, delay, at, receipts=receipts, key=key
         )
-        return self._add([message], addition, data_key)
+        encoded_size(message, _LARGEST_ROW)
+        return self._add_bodies([Body.of([message])], addition, data_key)
 
     def _add(
         self,
@@ -245,6 +250,14 @@ class OutboxBase(ABC):
         position: int = 0,
     ) -> Operation[list[tuple[bytes, int]]]:
         """Store encrypted rows. Returns each row's id and its number of messages."""
+        added = yield from self._add_bodies(bodies(messages, most=_LARGEST_ROW), addition, key)
+        if source is not None:
+            yield from marks.store(source, position)
+        return added
+
+    def _add_bodies(
+        self, plaintexts: Iterable[Body], addition: Addition, key: RowKey
+    ) -> Operation[list[tuple[bytes, int]]]:
         routes, expires_ms, due, receipts, order_key = addition
         if keyed := order_key is not None:
             yield from self._require_order_table()
@@ -256,8 +269,7 @@ class OutboxBase(ABC):
                 yield from self._capacity.check(numbers[-1], route, most, now, keyed=keyed)
         yield from self._hold_keys()
         added, new_id = [], ids.new_keyed_id if keyed else ids.new_batch_id
-        # Any broker takes it: a message that is refused later would hold up those behind it.
-        for body in bodies(messages, most=limits.COMMON_PLAINTEXT):
+        for body in plaintexts:
             base_id, asks = new_id(int(self._clock() * 1000)), receipts is not None
             everything = bitmap.full(body.count).to_bytes((body.count + 7) // 8, "little")
             for number, route in zip(numbers, routes, strict=True):
@@ -272,8 +284,6 @@ class OutboxBase(ABC):
                     yield from key_order.enter((base_id, number), seq, route, order_key)
                 self._capacity.use(route, body.count, keyed=keyed)
             added.append((base_id, body.count))
-        if source is not None:
-            yield from marks.store(source, position)
         return added
 
     def _hold_keys(self) -> Operation[None]:
