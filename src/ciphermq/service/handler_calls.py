@@ -22,7 +22,7 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client import tracing
 from ciphermq.client.receiving import handling, settlements
 from ciphermq.client.receiving.handling import HandlerFailure
-from ciphermq.client.receiving.inbox_base import InboxBase
+from ciphermq.client.receiving.inbox_base import InboxBase, refusal
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.remote_inbox import RemoteInbox
 from ciphermq.client.receiving.settlements import Disposition, Settlement
@@ -30,7 +30,9 @@ from ciphermq.client.receiving.settler import Settler
 from ciphermq.errors import (
     AlreadyDone,
     BatchTooLarge,
+    BatchTooOld,
     CertificateError,
+    DuplicateConflict,
     InboxError,
     OutboxFull,
     Requeue,
@@ -105,10 +107,8 @@ class Attempts(Settler):
             if known and (instead := self._begin(source, message)) is not None:
                 return instead
             try:
-                with self._measured(message):
-                    payload = self._decode(message)
-                    with self._database.handling(source.inbox, message) as db:
-                        self._handle(payload, db, message)
+                with self._measured(message), self._database.handling(source.inbox, message) as db:
+                    self._handle(self._decode(message), db, message)
             except ReturnsCoroutine:
                 self.on_coroutine()
                 self._end_uncounted(message)
@@ -130,9 +130,8 @@ class Attempts(Settler):
                 return instead
             try:
                 with self._measured(message):
-                    payload = self._decode(message)
                     async with self._database.handling_async(source.inbox, message) as db:
-                        await self._handle_async(payload, db, message)
+                        await self._handle_async(self._decode(message), db, message)
             except Exception as error:  # noqa: BLE001 - `_end` raises the service's own faults
                 outcome = await in_thread(self._end, source, message, error)
             else:
@@ -174,6 +173,7 @@ class Attempts(Settler):
         self._paused_until = until
 
     def _decode(self, message: HandlerMessage) -> Any:
+        """Follows the Inbox's entry, so that no duplicate and no reused id is rejected here."""
         if len(message.payload) > self._handler.max_size:
             message.reject(BatchTooLarge.code)
             raise RollBack
@@ -258,6 +258,8 @@ class Attempts(Settler):
         """Record a call that has raised `error`, and return what to do."""
         if message.settling.timed_out & message.bits:
             raise error
+        if isinstance(error, DuplicateConflict | BatchTooOld) and not message.was_handled:
+            return refusal(message.origin, message.bits, error)
         failure = (
             HandlerFailure.MESSAGE if message.wish else _diagnose(source.inbox, error, message)
         )

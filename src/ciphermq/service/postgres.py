@@ -45,6 +45,7 @@ from ciphermq.service.connections import connections_of
 from ciphermq.service.database import ServiceDatabase, claim_outbox
 from ciphermq.service.leases import APPLICATION, Lease
 from ciphermq.service.postgres_groups import KnownSettings, PostgresGroup
+from ciphermq.service.postgres_inbox import ServiceInbox
 from ciphermq.service.uncommitted_sends import note_send
 
 T = TypeVar("T")
@@ -70,7 +71,7 @@ class PostgresDatabase(ServiceDatabase):
     def __init__(self, where: object, identity: Callable[[], Identity], receipts: Receipts) -> None:
         super().__init__(identity, receipts)
         self._pool = connections_of(where)
-        self._inbox = PostgresInbox(self._pool.login)
+        self._inbox = ServiceInbox(self._pool.login, prepare=not self._pool.is_applications)
         self._settings = KnownSettings()
         self._history = OwnConnection(self._pool.login, HISTORY_TABLES)
         self._is_adopted = not self._pool.is_applications

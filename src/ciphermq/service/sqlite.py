@@ -113,6 +113,7 @@ class SqliteDatabase(ServiceDatabase):
     def inbox(self) -> Iterator[Inbox]:
         with Inbox(self._path) as inbox:
             self._set_up(inbox._store.connection)  # noqa: SLF001
+            inbox._trusts_entries = True  # noqa: SLF001
             yield inbox
 
     @contextmanager

@@ -295,13 +295,16 @@ class PostgresInbox(RemoteInbox):
 
     def admit(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
         busy = [teller.unacked(each.origin) for each in arrivals]
-        return self._filter_all(arrivals, self._find(arrivals), teller, busy)
+        asks = any(self._needs_lookup(each.origin) for each in arrivals)
+        known: Sequence[Known] = self._find(arrivals) if asks else [0] * len(arrivals)
+        return self._filter_all(arrivals, known, teller, busy)
 
     async def admit_async(
         self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher
     ) -> list[Batch]:
         busy = [teller.unacked(each.origin) for each in arrivals]
-        known = await self._find_async(arrivals)
+        asks = any(self._needs_lookup(each.origin) for each in arrivals)
+        known: Sequence[Known] = await self._find_async(arrivals) if asks else [0] * len(arrivals)
         return self._filter_all(arrivals, known, teller, busy)
 
     def _find(self, arrivals: Sequence[UnsealedBatch]) -> list[Known]:

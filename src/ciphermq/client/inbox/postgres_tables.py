@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby
 from operator import itemgetter
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from ciphermq._common import chance
 from ciphermq.client.database.operations import Operation, Sql
@@ -99,6 +99,24 @@ _MARK: Final = """
 
 A sighting's `seq` is random, and above those that older releases take from the column's sequence.
 Logical replication leaves a sequence behind, which would then give numbers that rows still have."""
+_MARK_ONE: Final = """
+    WITH sighted AS (
+        INSERT INTO ciphermq_inbox_sighting (queue, sighting, seq) OVERRIDING SYSTEM VALUE
+        SELECT $6::text, $7::bytea, $8::bigint WHERE $7::bytea <> ''
+    )
+    INSERT INTO ciphermq_inbox_done VALUES ($1::bytea, $2::text, $3::text, $4::int, $5::bytea)
+    ON CONFLICT DO NOTHING
+    RETURNING batch_id, sender, queue, place, (SELECT before_ms FROM ciphermq_inbox_forgotten)
+"""
+"""`_MARK` for one signed message. Arrays cost both sides more than the inserts."""
+_HAS_OTHERS: Final = """
+    , CASE WHEN current_setting('transaction_isolation') <> 'serializable' THEN (
+        SELECT other.place FROM ciphermq_inbox_done AS other
+        WHERE other.batch_id = ciphermq_inbox_done.batch_id ORDER BY other.sender LIMIT 1
+    ) IS NOT NULL END
+"""
+"""A further column for both: whether the id had entries before. Serialisable transactions would
+conflict over this read. The order makes a plan use the index, even one made for an empty table."""
 _WITHDRAW: Final = """
     WITH unsighted AS (
         DELETE FROM ciphermq_inbox_sighting
@@ -157,10 +175,11 @@ def find(work: Work, marked: Mapping[_Key, Bitmap] | None = None) -> Operation[l
         entries, reused = {}, False
         for _, queue, digest, places, _ in its_rows:
             same = digest == origin.digest[:SHORT_DIGEST]
-            if queue == queue_of(origin):
+            earlier = bitmap.of(places or ()) & ~(marked or {}).get(_key(origin, queue), 0)
+            if earlier and queue == queue_of(origin):
                 reused = not same  # the digest with the most messages comes last, and decides
             if same:
-                entries[queue] = bitmap.of(places) & ~(marked or {}).get(_key(origin, queue), 0)
+                entries[queue] = earlier
         done = entries.get(queue_of(origin), 0) | done_elsewhere(origin, entries)
         # Some rows of an old batch may be deleted, and others not yet.
         error = too_old(origin, rows[0][4] or 0, _PLACE) if live & ~done else None
@@ -196,18 +215,25 @@ def confirm(work: Work) -> Operation[None]:
 
 def finish(work: Work, sightings: Sequence[Sighting], now_ms: int) -> Operation[None]:
     """`mark` acked messages. Their entries are durable after the commit, whoever has made them."""
-    marked, _ = yield from mark(work, sightings, now_ms)
-    if work and not marked:
+    marks = yield from mark(work, sightings, now_ms)
+    if work and not marks.new:
         yield Sql(_LOCK_ONE, [origin.batch_id for origin, _ in work])
 
 
-def mark(
-    work: Work, sightings: Sequence[Sighting], now_ms: int, seq: int = 0
-) -> Operation[tuple[dict[_Key, Bitmap], int]]:
-    """Note that these messages are done.
+class Marks(NamedTuple):
+    """The result of `mark`."""
 
-    Returns the new entries and, if there are any, the time before which batches may be forgotten.
-    """
+    new: dict[_Key, Bitmap]
+    before_ms: int
+    """If there are new entries, the time before which batches may be forgotten."""
+    with_others: set[bytes] | None
+    """The ids of new entries that have had others before; None: that is not known."""
+
+
+def mark(
+    work: Work, sightings: Sequence[Sighting], now_ms: int, seq: int = 0, searches: bool = False
+) -> Operation[Marks]:
+    """Note that these messages are done. `searches`: whether to find `Marks.with_others`."""
     seq = seq or new_seq()
     parts = sorted(
         (*_key(origin, queue), *span, origin.digest[:SHORT_DIGEST])
@@ -215,18 +241,24 @@ def mark(
         for queue in filter(None, (queue_of(origin), retry_queue_of(origin)))
         for span in spans.of_bits(0, bits)
     )
-    rows = yield Sql(
-        _MARK,
-        *([part[column] for part in parts] for column in range(6)),
-        now_ms,
-        [each.queue for each in sightings],
-        [seen_numbers.encode(each) for each in sightings],
-        list(range(seq, seq + len(sightings))),
-    )
+    queues, encoded = [it.queue for it in sightings], list(map(seen_numbers.encode, sightings))
+    more = _HAS_OTHERS if searches else ""
+    match parts:
+        case [(batch_id, sender, queue, low, high, digest)] if (
+            sender and high - low == 1 and len(sightings) <= 1
+        ):
+            sighting = (queues[0], encoded[0]) if sightings else ("", b"")
+            rows = yield Sql(_MARK_ONE + more, batch_id, sender, queue, low, digest, *sighting, seq)
+        case _:
+            columns = ([part[column] for part in parts] for column in range(6))
+            numbers = list(range(seq, seq + len(sightings)))
+            rows = yield Sql(_MARK + more, *columns, now_ms, queues, encoded, numbers)
     marked: defaultdict[_Key, Bitmap] = defaultdict(int)
     for row in rows:
         marked[row[:3]] |= 1 << row[3]
-    return marked, rows[0][4] or 0 if rows else 0
+    has_searched = searches and rows and rows[0][5] is not None
+    with_others = {row[0] for row in rows if row[5]} if has_searched else None
+    return Marks(marked, rows[0][4] or 0 if rows else 0, with_others)
 
 
 def claim(
@@ -236,7 +268,12 @@ def claim(
 
     Raises `BatchTooOld` or `DuplicateConflict`: then the caller must roll back.
     """
-    marked, before_ms = yield from mark(work, sightings, now_ms, seq)
+    return (yield from done_before(work, (yield from mark(work, sightings, now_ms, seq))))
+
+
+def done_before(work: Work, marks: Marks) -> Operation[list[Bitmap]]:
+    """The second half of `claim`."""
+    marked, before_ms, with_others = marks
     done = []
     for origin, bits in work:
         new = marked.get(_key(origin, queue_of(origin)), 0)
@@ -244,7 +281,13 @@ def claim(
             raise error
         done.append(bits & ~new)
     # Most messages need no query, which would also make serialisable transactions conflict.
-    doubtful = [at for at, (origin, _) in enumerate(work) if done[at] or _may_be_retried(origin)]
+    doubtful = [
+        at
+        for at, (origin, _) in enumerate(work)
+        if done[at]
+        or _may_be_retried(origin)
+        or (with_others and origin.count == 1 and origin.batch_id in with_others)
+    ]
     if doubtful:
         found = yield from find([(work[at][0], 0) for at in doubtful], marked)
         for at, known in zip(doubtful, found, strict=True):

@@ -271,9 +271,13 @@ class Inbox(InboxBase):
                 batches += self._keep(list(some), teller)
                 continue
             # All are looked up first: after an error, the caller brings them all again.
-            for arrival, known in [(each, self._known(each.origin, each.live)) for each in some]:
+            for arrival, known in [(each, self._look_up(each)) for each in some]:
                 batches += self._filter(arrival, known, teller)
         return batches
+
+    def _look_up(self, arrival: UnsealedBatch) -> Known:
+        origin = arrival.origin
+        return self._known(origin, arrival.live) if self._needs_lookup(origin) else 0
 
     def knows(self, arrival: UnsealedBatch) -> bool:
         known = self._known(arrival.origin)

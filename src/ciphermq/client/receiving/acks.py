@@ -154,7 +154,15 @@ class BatchAcks:
                 self.acked |= bits
                 self._flusher.note(self)
 
-    def nack(self, bits: Bitmap, *, requeue: bool, reason: str = "", detail: str = "") -> None:
+    def nack(
+        self,
+        bits: Bitmap,
+        *,
+        requeue: bool,
+        reason: str = "",
+        detail: str = "",
+        receipt: bool = True,
+    ) -> None:
         """The application could not handle these messages now, or (not `requeue`) never will.
 
         Messages whose effect is already committed are acked: otherwise they would be handled twice.
@@ -171,7 +179,8 @@ class BatchAcks:
                     self._requeue(bits, send, None, tried=True)
                 else:
                     self._fail(bits, send)
-                    self._flusher.receipt(self.origin, bits, rejected=True)
+                    if receipt:
+                        self._flusher.receipt(self.origin, bits, rejected=True)
                 self._flusher.note(self)
 
     def _requeue(
@@ -256,8 +265,11 @@ class BatchAcks:
 
     def forget(self, bits: Bitmap) -> None:
         """Another receiver that shares the Inbox has done these messages."""
+        if not bits:
+            return
         with self._flusher.lock:
             self.committed |= bits
+            self._flusher.note_duplicate(self.origin, bits)
             self.ack(bits)
 
     def drop(self, bits: Bitmap) -> None:
@@ -367,6 +379,10 @@ class AckFlusher:
     def duplicate(self, origin: DeliveryInfo, bits: Bitmap) -> None:
         """These messages have arrived again, and the Inbox knows them as done."""
         self.receipt(origin, bits, rejected=False)
+        self.note_duplicate(origin, bits)
+
+    def note_duplicate(self, origin: DeliveryInfo, bits: Bitmap) -> None:
+        """Have the numbers stored that these duplicates have come with."""
         if origin.sighting is not None and self.numbers is not None:
             # An Outbox that was restored from a backup gives them other numbers.
             self.numbers.acked(origin, bits, stored=False)

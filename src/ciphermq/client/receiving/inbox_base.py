@@ -15,6 +15,7 @@ from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, BatchKey, Deli
 from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.seen_numbers import SeenStreams, Sighting
+from ciphermq.client.receiving.settlements import Disposition, Settlement
 from ciphermq.crypto.pki import dates
 from ciphermq.errors import (
     AlreadyDone,
@@ -49,6 +50,8 @@ class InboxBase(ABC):
 
     store_payloads: bool
     duplicates: int
+    _trusts_entries = False
+    """Whether `transaction` finds all that `admit` would, and is begun before any settlement."""
 
     def __init_subclass__(cls) -> None:
         # A method is described once, where it is declared.
@@ -120,6 +123,10 @@ class InboxBase(ABC):
         Returns the batch, or None if none is due.
         """
         return None
+
+    def _needs_lookup(self, origin: DeliveryInfo) -> bool:
+        """Whether `admit` must ask the database. For a larger batch, that is the cheaper way."""
+        return not (self._trusts_entries and origin.count == 1 and is_first_delivery(origin))
 
     def _filter(
         self, arrival: UnsealedBatch, known: Known, teller: AckFlusher, busy: Bitmap = 0
@@ -352,11 +359,17 @@ def too_old(origin: DeliveryInfo, before_ms: int, place: str) -> BatchTooOld | N
 
 def refuse(arrival: UnsealedBatch, error: BatchError) -> None:
     """Make a batch a dead letter."""
+    reason = refusal(arrival.origin, arrival.live, error).reason
+    arrival.delivery.nack(arrival.live, requeue=False, reason=reason, detail="")
+
+
+def refusal(origin: DeliveryInfo, bits: Bitmap, error: BatchError) -> Settlement:
+    """Log that messages are refused. They get no receipt: their ids may be those of done ones."""
     _log.warning(
         "the inbox refuses a batch, which becomes a dead letter",
-        queue=arrival.origin.queue,
-        messages=arrival.live.bit_count(),
+        queue=origin.queue,
+        messages=bits.bit_count(),
         code=error.code,
         reason=str(error),
     )
-    arrival.delivery.nack(arrival.live, requeue=False, reason=error.code, detail="")
+    return Settlement(Disposition.REJECT, reason=error.code, receipt=False)

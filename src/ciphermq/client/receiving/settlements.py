@@ -32,13 +32,17 @@ class Settlement(NamedTuple):
     delay: float | None = None
     reason: str = ""
     detail: str = ""
+    receipt: bool = True
+    """Whether a rejection is reported to a sender that asks for receipts."""
 
     def apply(self, settling: BatchAcks, bits: Bitmap) -> None:
         """Settle those of these messages that are still open, in the receiver's thread."""
         if self.action is Disposition.ACK:
             settling.ack(bits)
         elif self.action is Disposition.REJECT:
-            settling.nack(bits, requeue=False, reason=self.reason, detail=self.detail)
+            settling.nack(
+                bits, requeue=False, reason=self.reason, detail=self.detail, receipt=self.receipt
+            )
         else:
             settling.requeue_later(bits, delay=self.delay, tried=self.action is Disposition.NACK)
 

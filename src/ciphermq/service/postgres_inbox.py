@@ -1,0 +1,25 @@
+"""A service's Inbox in PostgreSQL, which leaves a first delivery's lookup to its entry.
+
+Other receivers can't: their application may use a message without a transaction.
+"""
+
+from __future__ import annotations
+
+from ciphermq.client.database.operations import Operation
+from ciphermq.client.inbox import postgres_tables as tables
+from ciphermq.client.inbox.postgres_inbox import PostgresInbox
+from ciphermq.client.receiving.acks import sightings_of
+from ciphermq.protocol.bitmap import Bitmap
+
+
+class ServiceInbox(PostgresInbox):
+    """Looks messages up until an entry has shown that the transactions are not serialisable."""
+
+    def _claim(self, work: tables.Work, seq: int = 0) -> Operation[list[Bitmap]]:
+        searches = any(origin.count == 1 for origin, _ in work)
+        marks = yield from tables.mark(work, sightings_of(work), self._now_ms(), seq, searches)
+        if marks.with_others is not None:
+            self._trusts_entries = True
+        elif searches and self._trusts_entries:  # this connection has another isolation level
+            marks = marks._replace(with_others={origin.batch_id for origin, _ in work})
+        return (yield from tables.done_before(work, marks))
