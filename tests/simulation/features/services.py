@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 import ciphermq
+from ciphermq.client.receiving import call_groups
 from ciphermq.errors import CipherMQError, NotFound
 from simulation.applications import Application
 from simulation.features import Feature
@@ -149,6 +150,7 @@ class ServiceProgram(Application):
         self.file = self.feature.file(name)
         self.has_tables = False
         self._resend_after = self.choices.choice((0.4, 2))
+        self.batch = self.choices.choice((1, 3, 64))
 
     def define(self, service: ciphermq.Service) -> None:
         """Give it its handler."""
@@ -197,7 +199,7 @@ class Shop(ServiceProgram):
     _placed = 0
 
     def define(self, service: ciphermq.Service) -> None:
-        @service.handler(senders=BILLING)
+        @service.handler(senders=BILLING, batch=self.batch)
         def note_invoice(order: Order, db: sqlite3.Connection) -> None:
             db.execute("INSERT INTO effects VALUES (?)", [order.number])
 
@@ -223,11 +225,15 @@ class Billing(ServiceProgram):
         self._failures: Counter[int] = Counter()
 
     def define(self, service: ciphermq.Service) -> None:
-        @service.handler(senders=SHOP, key=self._key)
+        @service.handler(senders=SHOP, key=self._key, batch=self.batch)
         def bill(order: Order, db: sqlite3.Connection) -> None:
             db.execute("INSERT INTO effects VALUES (?)", [order.number])
             service.send(db, order, to=SHOP, receipts=self.feature.invoices_have_receipts)
             luck = self.choices.random() if self.world.busy else 1
+            if call_groups.current.get() is not None:
+                self.world.timeline.counts["calls in shared transactions"] += 1
+            if 0.9 < luck < 1:
+                db.execute("SAVEPOINT left_open")  # ends a shared transaction early
             if luck < 0.05:
                 raise ciphermq.Requeue("an outage")
             is_poison = order.is_poison and not self.feature.is_repaired

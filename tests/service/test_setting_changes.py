@@ -1,0 +1,38 @@
+"""Which settings a statement is found to change."""
+
+import pytest
+
+from ciphermq.service.setting_changes import UNKNOWN, SettingChanges
+
+STATEMENTS = {
+    "UPDATE t\nSET a = 1": None,
+    "INSERT INTO t VALUES (1) ON CONFLICT (a) DO UPDATE SET a = 2": None,
+    "SELECT 1; -- why\n SET SESSION App.Tenant TO 5": "app.tenant",
+    'SET LOCAL "app.user" = 1': "app.user",
+    "SET TIME ZONE 'UTC'": "timezone",
+    "SET ROLE reader": "role",
+    "SELECT pg_catalog.set_config('app.a', $1, true)": "app.a",
+    "SELECT set_config($1, $2, true)": UNKNOWN,
+    "SET CONSTRAINTS ALL DEFERRED": UNKNOWN,
+    "SET SESSION AUTHORIZATION reader": UNKNOWN,
+    "SET TRANSACTION READ ONLY": UNKNOWN,
+    "RESET ALL": UNKNOWN,
+    "SELECT 1 INTO TEMP scratch": UNKNOWN,
+    "UPDATE pg_settings SET setting = '1' WHERE name = 'x'": UNKNOWN,
+}
+
+
+@pytest.mark.parametrize(("sql", "name"), STATEMENTS.items())
+def test_a_change_is_found_directly_and_through_functions(sql, name):
+    expected = {name} - {None}
+    assert SettingChanges().of(sql).settings == expected
+    for source in (sql, f"BEGIN IF x THEN {sql}; END IF; END", f"BEGIN EXECUTE $q$ {sql}$q$; END"):
+        for is_trigger in (False, True):
+            changes = SettingChanges([("Outer", "SELECT f()", is_trigger), ("f", source, False)])
+            assert changes.of('SELECT "Outer"()').settings == expected
+            assert changes.of("SELECT 1").settings == (expected if is_trigger else set())
+
+
+@pytest.mark.parametrize("sql", ["", "DO $$ BEGIN END $$", "SELECT 1; EXECUTE p", "DECLARE c"])
+def test_a_statement_that_hides_its_work_is_unknown(sql):
+    assert SettingChanges().of(sql).settings == {UNKNOWN}
