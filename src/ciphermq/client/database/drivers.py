@@ -26,6 +26,11 @@ from ciphermq.client.database.operations import (
 )
 from ciphermq.errors import UsageError
 
+_STATUSES: Final = ("IDLE", "ACTIVE", "INTRANS", "INERROR", "UNKNOWN")
+"""By libpq's number."""
+
+_module = lru_cache(import_module)
+
 _PROBE: Final = Sql("SELECT 1")
 """Raises the driver's own error for a lost connection."""
 
@@ -59,8 +64,11 @@ def _with_literals(statement: Sql) -> list[Any]:
 def _element(value: object) -> str:
     if value is None:
         return "NULL"
-    text = f"\\x{value.hex()}" if isinstance(value, bytes) else str(value)
-    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
+    if isinstance(value, bytes):
+        return f'"\\\\x{value.hex()}"'
+    if type(value) is int:
+        return str(value)
+    return '"' + str(value).replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
 def _plain(rows: Any) -> Rows:
@@ -84,7 +92,7 @@ class BlockingDriver:
 
     def execute(self, statement: Sql) -> Rows:
         # Not `cursor()`: the application may have chosen other kinds of cursor and row.
-        psycopg, values = import_module("psycopg"), _with_literals(statement)
+        psycopg, values = _module("psycopg"), _with_literals(statement)
         guard_hooks.announce(self._connection, statement.text)
         with psycopg.RawCursor(self._connection, row_factory=psycopg.rows.tuple_row) as cursor:
             with _synchronised(self._connection):
@@ -130,7 +138,7 @@ class BlockingDriver:
 
 
 def _psycopg_status(connection: Any) -> str:
-    return str(connection.info.transaction_status.name)
+    return _STATUSES[int(connection.pgconn.transaction_status)]
 
 
 def _psycopg_autocommits(connection: Any) -> bool:
@@ -271,7 +279,7 @@ class AsyncDriver:
         self._prepare = None if prepare else False  # None: after a few runs
 
     async def execute(self, statement: Sql) -> Rows:
-        psycopg, values = import_module("psycopg"), _with_literals(statement)
+        psycopg, values = _module("psycopg"), _with_literals(statement)
         tuples = psycopg.rows.tuple_row
         guard_hooks.announce(self._connection, statement.text)
         async with psycopg.AsyncRawCursor(self._connection, row_factory=tuples) as cursor:
@@ -370,9 +378,21 @@ class _AsyncAlchemyDriver(AsyncDriver):
 
 # --- which one ------------------------------------------------------------------------------------
 
+_DRIVERS: dict[type, type[BlockingDriver | AsyncDriver]] = {}
+
 
 def driver_of(connection: Any, prepare: bool = False) -> BlockingDriver | AsyncDriver:
     """Recognise a connection's library, or raise `UsageError`."""
+    if (known := _DRIVERS.get(type(connection))) is not None:
+        return known(connection, prepare)
+    driver = _recognise(connection, prepare)
+    # The class says nothing of what is behind a proxy, Django's connection or a scoped session.
+    if not driver.LENDS and failures.unwrapped(connection) is connection:
+        _DRIVERS[type(connection)] = type(driver)
+    return driver
+
+
+def _recognise(connection: Any, prepare: bool) -> BlockingDriver | AsyncDriver:
     library = failures.library(connection)
     if library == "psycopg" and hasattr(connection, "transaction"):
         asynchronous = inspect.iscoroutinefunction(connection.commit)

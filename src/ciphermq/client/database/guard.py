@@ -58,7 +58,7 @@ def code_of(sql: str) -> str:
 
 def ends_transaction(sql: str) -> bool:
     """Whether a statement in `sql` ends the transaction, or closes the guard's cursor."""
-    if _MAY_END.search(sql) is None:
+    if (_MAY_END.search(sql) if ";" in sql else _MAY_END.match(sql)) is None:
         return False
     return _ENDS.search(_FUNCTION_BODY.sub(" ", code_of(sql))) is not None
 

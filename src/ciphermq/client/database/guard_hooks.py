@@ -25,6 +25,8 @@ STANDBY_WAIT: Final = "SyncRepWaitForLSN"
 _IDLE: Final = 0
 """libpq's status of a connection without a transaction."""
 
+_module = lru_cache(import_module)
+
 _installed: dict[int, Hooks] = {}
 """By the connection's id."""
 _changing = threading.RLock()
@@ -216,15 +218,17 @@ class _PsycopgHooks(_CursorHooks):
         return None
 
     def _run(self, script: str) -> Generator[Any, Any, Exception | None]:
-        psycopg, connection = import_module("psycopg"), self.connection
+        psycopg, connection = _module("psycopg"), self.connection
         connection.add_notice_handler(self._notice)
         try:
-            connection.pgconn.send_query(script.encode(connection.info.encoding))
-            results = yield from import_module("psycopg.generators").execute(connection.pgconn)
+            encoding = "ascii" if script.isascii() else connection.info.encoding
+            connection.pgconn.send_query(script.encode(encoding))
+            results = yield from _module("psycopg.generators").execute(connection.pgconn)
         finally:
             connection.remove_notice_handler(self._notice)
+        failed = psycopg.pq.ExecStatus.FATAL_ERROR
         for result in results:
-            if result.status == psycopg.pq.ExecStatus.FATAL_ERROR:
+            if result.status == failed:
                 error: Exception = psycopg.errors.error_from_result(
                     result, encoding=connection.info.encoding
                 )

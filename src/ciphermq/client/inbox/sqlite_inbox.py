@@ -191,17 +191,17 @@ class Inbox(InboxBase):
         self, todo: TransactionWork, work: Sequence[Message | Batch]
     ) -> Iterator[sqlite3.Connection]:
         with todo, self._store.transaction() as connection:
-            todo.leave_out([self._done(each.settling, each.bits) for each in work])
+            carriers: sqlite_tables.Carriers = {}
+            todo.leave_out([self._done(each.settling, each.bits, carriers) for each in work])
             yield connection
-            for origin, bits in todo.fresh:
-                if bits:
-                    self._mark(origin, bits)
+            self._rows.mark_all(todo.fresh)
             sqlite_streams.add(self._store, sightings_of(todo.asked))
             todo.before_commit()
 
-    def _done(self, settling: BatchAcks, bits: Bitmap) -> Bitmap:
+    def _done(self, settling: BatchAcks, bits: Bitmap, carriers: sqlite_tables.Carriers) -> Bitmap:
         is_stored = isinstance(settling.delivery, PendingDelivery) and settling.delivery.is_stored
-        done = (self._rows.done if is_stored else self._rows.admitted)(settling.origin)
+        origin = settling.origin
+        done = self._rows.done(origin) if is_stored else self._rows.admitted(origin, carriers)
         if done & bits:
             self._store.sync_log()
         return done

@@ -21,7 +21,7 @@ can make it accept a forgotten batch.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -164,6 +164,9 @@ class _DoneBatch(NamedTuple):
     """The number of its row in `ciphermq_inbox_batch`."""
 
 
+Carriers = dict[tuple[object, ...], Bitmap]
+"""The done messages of the carriers that one transaction has looked up."""
+
 _UNKNOWN: Final = _DoneBatch(0, None)
 
 
@@ -191,7 +194,7 @@ class InboxTables:
             self._find(origin).done | self._done_elsewhere(origin) | self._done_in_carrier(origin)
         )
 
-    def admitted(self, origin: DeliveryInfo) -> Bitmap:
+    def admitted(self, origin: DeliveryInfo, carriers: Carriers | None = None) -> Bitmap:
         """Like `done`, for a batch whose messages are to be delivered or to have their effect.
 
         Raises `BatchTooOld` if it may have been forgotten.
@@ -202,7 +205,7 @@ class InboxTables:
             error = too_old(origin, self._forgotten_ms(), self._store.place)
             if error is not None:
                 raise error
-        return known.done | self._done_elsewhere(origin) | self._done_in_carrier(origin)
+        return known.done | self._done_elsewhere(origin) | self._done_in_carrier(origin, carriers)
 
     def _done_elsewhere(self, origin: DeliveryInfo) -> Bitmap:
         if not (has_named_queue(origin) or retry_queue_of(origin)):
@@ -215,14 +218,31 @@ class InboxTables:
         }
         return done_elsewhere(origin, entries)
 
-    def _done_in_carrier(self, origin: DeliveryInfo) -> Bitmap:
+    def _done_in_carrier(self, origin: DeliveryInfo, known: Carriers | None = None) -> Bitmap:
         carrier = _carrier_of(origin)
         if carrier is None or origin.carrier is None:
             return 0
-        try:
-            return self.done(carrier) >> origin.carrier.start & bitmap.full(origin.count)
-        except DuplicateConflict:
-            return 0
+        known = {} if known is None else known
+        if (key := _name_of(carrier)) not in known:
+            try:
+                known[key] = self.done(carrier)
+            except DuplicateConflict:
+                return 0
+        return known[key] >> origin.carrier.start & bitmap.full(origin.count)
+
+    def mark_all(self, work: Iterable[tuple[DeliveryInfo, Bitmap]]) -> None:
+        """`mark` each, with one write for the runs of a carrier."""
+        carriers: dict[tuple[object, ...], tuple[DeliveryInfo, Bitmap]] = {}
+        for origin, bits in work:
+            if not bits:
+                continue
+            if (carrier := _carrier_of(origin)) is not None and origin.carrier is not None:
+                _, others = carriers.get(key := _name_of(carrier), (carrier, 0))
+                carriers[key] = carrier, others | bits << origin.carrier.start
+            self.mark(replace(origin, carrier=None), bits)
+        for carrier, bits in carriers.values():
+            with suppress(DuplicateConflict):  # see `mark`
+                self.mark(carrier, bits)
 
     def mark(self, origin: DeliveryInfo, bits: Bitmap) -> int | None:
         """Note that these messages are done too.
@@ -355,6 +375,10 @@ class InboxTables:
     def _forgotten_ms(self) -> int:
         rows = self._store.ask("SELECT before_ms FROM ciphermq_inbox_forgotten")
         return int(rows[0][0]) if rows else 0
+
+
+def _name_of(carrier: DeliveryInfo) -> tuple[object, ...]:
+    return carrier.queue, carrier.receiver, carrier.sender, carrier.batch_id, carrier.digest
 
 
 def _carrier_of(origin: DeliveryInfo) -> DeliveryInfo | None:

@@ -57,6 +57,37 @@ class DeliveryHolder(Protocol):
         """The receiver is stopping: requeue these messages without counting a delivery attempt."""
 
 
+class RunDelivery:
+    """Settles a run's messages in the batch that carries them (a `DeliveryHolder`)."""
+
+    __slots__ = ("start", "whole")
+
+    def __init__(self, delivery: DeliveryHolder, start: int) -> None:
+        self.whole = delivery
+        self.start = start
+
+    @property
+    def lost(self) -> bool:
+        """See `DeliveryHolder.lost`."""
+        return self.whole.lost
+
+    def ack(self, bits: Bitmap) -> None:
+        """See `DeliveryHolder.ack`."""
+        self.whole.ack(bits << self.start)
+
+    def nack(self, bits: Bitmap, *, requeue: bool, reason: str, detail: str) -> None:
+        """See `DeliveryHolder.nack`."""
+        self.whole.nack(bits << self.start, requeue=requeue, reason=reason, detail=detail)
+
+    def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
+        """See `DeliveryHolder.requeue_later`."""
+        self.whole.requeue_later(bits << self.start, delay=delay, tried=tried)
+
+    def release(self, bits: Bitmap) -> None:
+        """See `DeliveryHolder.release`."""
+        self.whole.release(bits << self.start)
+
+
 BatchKey = tuple[str, str | None, bytes]
 """A batch's queue, sender and id."""
 
@@ -328,6 +359,7 @@ class AckFlusher:
         self._by_batch: defaultdict[BatchKey, list[BatchAcks]] = defaultdict(list)
         self._unflushed: dict[int, BatchAcks] = {}
         self._finished = 0.0
+        self._reported = 0
 
     @property
     def unflushed(self) -> bool:
@@ -402,6 +434,7 @@ class AckFlusher:
 
     def note(self, settling: BatchAcks) -> None:
         """Messages of `settling` have been settled."""
+        share = 1.0
         if not settling.open:
             origin = settling.origin
             share = 1 if origin.carrier is None else origin.count / origin.carrier.count
@@ -416,10 +449,17 @@ class AckFlusher:
                 return
             if begins:
                 self._on_unflushed()
-            if not settling.open:
-                self._on_done(sum(each.acked.bit_count() for each in self._unflushed.values()))
+            # A report for each small run would take quadratic time.
+            is_due = share > 1 / _RUNS_AS_ONE or not len(self._unflushed) % _RUNS_AS_ONE
+            if is_due and not settling.open:
+                self._report_done(sum(each.acked.bit_count() for each in self._unflushed.values()))
         elif not settling.open:
             self._let_go(settling)
+
+    def _report_done(self, count: int) -> None:
+        if count != self._reported:  # a report may wake another thread
+            self._reported = count
+            self._on_done(count)
 
     def taken_away(self, settling: BatchAcks) -> None:
         """Messages of `settling` have been settled where the Inbox can't be written."""
@@ -465,7 +505,8 @@ class AckFlusher:
         if self.memory is not None and self._unflushed:
             # A transaction of the application's may have committed some, or all.
             left = (each.acked & ~each.committed for each in self._unflushed.values())
-            self._on_done(sum(bits.bit_count() for bits in left))
+            self._report_done(sum(bits.bit_count() for bits in left))
+        carriers: dict[DeliveryHolder, Bitmap] = {}
         for key, settling in list(self._unflushed.items()):
             bits = settling.acked
             if self.memory is not None:
@@ -477,7 +518,10 @@ class AckFlusher:
             settling.acked ^= bits
             if not settling.acked:
                 del self._unflushed[key]
-            settling.delivery.ack(bits)
+            if type(run := settling.delivery) is RunDelivery:
+                carriers[run.whole] = carriers.get(run.whole, 0) | bits << run.start
+            else:
+                settling.delivery.ack(bits)
             origin = settling.origin
             if origin.receipts:
                 self.receipt(origin, bits, rejected=False)
@@ -485,6 +529,8 @@ class AckFlusher:
                 self.numbers.acked(origin, bits, stored=self.memory is not None)
             if not (settling.open or settling.acked):
                 self._let_go(settling)
+        for delivery, bits in carriers.items():  # one frame for all its runs
+            delivery.ack(bits)
         if not self._unflushed:
             self._finished = 0
 

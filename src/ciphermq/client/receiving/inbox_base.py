@@ -161,7 +161,7 @@ class TransactionWork:
     def __init__(self, inbox: InboxBase, work: Sequence[Message | Batch]) -> None:
         """Raises `UsageError` for work that came through another Inbox."""
         for each in work:
-            if not isinstance(each, Message | Batch):
+            if not isinstance(each, (Message, Batch)):
                 raise UsageError(f"a transaction's `work` is messages and batches, not {each!r}")
             if each.settling.memory not in (None, inbox):
                 raise UsageError("a message was received with another Inbox than this one")
@@ -179,6 +179,10 @@ class TransactionWork:
 
         Raises `AlreadyDone` or `PartlyDone` if the block must not run.
         """
+        batches = {origin.batch_id for origin, bits in self.asked if bits}
+        if done and not any(done) and len(batches) == len(done):  # the usual case
+            self.fresh = [*self.asked]
+            return
         known = [(each, each.bits & bits) for each, bits in zip(self._work, done, strict=True)]
         if all(bits == each.bits for each, bits in known):
             self._repeated = known

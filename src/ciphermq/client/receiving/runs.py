@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ciphermq.client.receiving.acks import Carrier, DeliveryHolder, DeliveryInfo
+from ciphermq.client.receiving.acks import Carrier, DeliveryHolder, DeliveryInfo, RunDelivery
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.body import Messages
@@ -47,35 +47,9 @@ def split(arrival: UnsealedBatch) -> list[UnsealedBatch]:
                 carrier=Carrier(whole.batch_id, whole.count, whole.digest, start, numbering.again),
             )
             messages = arrival.messages.part(start, start + run.count)
-            delivery = _RunDelivery(arrival.delivery, start)
+            delivery = RunDelivery(arrival.delivery, start)
             found.append(UnsealedBatch(messages, origin, live, delivery))
         start += run.count
     if skipped:
         arrival.delivery.ack(skipped & arrival.live)
     return found
-
-
-class _RunDelivery:
-    """Settles a run's messages in the batch that carries them (an `acks.DeliveryHolder`)."""
-
-    __slots__ = ("_delivery", "_start")
-
-    def __init__(self, delivery: DeliveryHolder, start: int) -> None:
-        self._delivery = delivery
-        self._start = start
-
-    @property
-    def lost(self) -> bool:
-        return self._delivery.lost
-
-    def ack(self, bits: Bitmap) -> None:
-        self._delivery.ack(bits << self._start)
-
-    def nack(self, bits: Bitmap, *, requeue: bool, reason: str, detail: str) -> None:
-        self._delivery.nack(bits << self._start, requeue=requeue, reason=reason, detail=detail)
-
-    def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
-        self._delivery.requeue_later(bits << self._start, delay=delay, tried=tried)
-
-    def release(self, bits: Bitmap) -> None:
-        self._delivery.release(bits << self._start)
