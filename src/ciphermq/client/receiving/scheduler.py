@@ -100,13 +100,17 @@ class HandlerScheduler:
         """Whether every slot has an overdue call. Any thread may ask."""
         return sum(call.overdue for call in list(self._calls.values())) == self._concurrency
 
-    def log_overdue(self) -> None:
-        """Log the calls that the timer misses in a blocked event loop. Any thread may call this."""
-        late = clock.source.monotonic() - _TIMER_MARGIN
+    def log_overdue(self) -> float:
+        """Log the calls that the timer misses in a blocked event loop, and return the seconds in
+        which there can be no others. Any thread may call this."""
+        late, delay = clock.source.monotonic() - _TIMER_MARGIN, self._timeout or 0.0
         with self._buffer.lock:
             for call in list(self._calls.values()):
-                if not call.overdue and late > self._deadline(call):
+                if (left := self._deadline(call) - late) >= 0:
+                    delay = min(delay, left)
+                elif not call.overdue:
                     self._log_once(call)
+        return delay
 
     def _log_once(self, call: HandlerCall) -> None:
         if call.logged:

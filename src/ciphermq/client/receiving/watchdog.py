@@ -8,17 +8,18 @@ from contextlib import contextmanager
 from typing import Final
 
 _INTERVAL: Final = 0.25
-"""Seconds between two checks."""
+"""The fewest seconds between two checks."""
 
 
 @contextmanager
-def watching(check: Callable[[], None]) -> Iterator[None]:
-    """Call `check` regularly in another thread, during the block."""
+def watching(check: Callable[[], float]) -> Iterator[None]:
+    """Call `check` in another thread during the block, again after the seconds that it returns."""
     ended = threading.Event()
 
     def watch() -> None:
-        while not ended.wait(_INTERVAL):
-            check()
+        delay = 0.0
+        while not ended.wait(min(max(delay, _INTERVAL), threading.TIMEOUT_MAX)):
+            delay = check()
 
     thread = threading.Thread(target=watch, name="ciphermq watchdog", daemon=True)
     thread.start()
