@@ -73,7 +73,7 @@ TOPICS: Final = {
     ),
     "relay": Topic(relay, "a minute"),
     "requests": Topic(requests, "a minute or two"),
-    "order": Topic(order, "20 seconds"),
+    "order": Topic(order, "four minutes", ("messages", "rounds", "systems")),
     "clients": Topic(clients, "a minute", ("messages", "rounds", "pairs")),
     "payloads": Topic(payloads, "a minute"),
     "typed-payloads": Topic(typed_payloads, "a few seconds", ("rounds",)),

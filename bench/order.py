@@ -1,7 +1,13 @@
-"""What order for each key costs: 32 handlers that wait 10 ms, with and without `key`.
+"""What order for each key costs, with the sender's `key` and with the receiver's.
 
-One receiver works through a backlog whose messages have random keys. The broker is a process of
-its own. The rounds of the variants alternate, and each variant's median is reported.
+"services": one `Service` has a backlog in its Outbox when its relay starts, and another inserts a
+row for each message with the default handler. The messages have no key, one key, or 1,000 keys in
+turn. A round has a 250th of --messages, and a 40th of those with one key.
+
+"results": 32 handlers wait 10 ms each, with and without the receiver's `key`. One receiver works
+through a backlog whose messages have random keys.
+
+The broker is a process of its own. The variants take turns, and each one's median is reported.
 """
 
 from __future__ import annotations
@@ -15,19 +21,21 @@ from pathlib import Path
 from typing import Any
 
 import ciphermq
-from bench import machine
+from bench import machine, shops
+from bench.shop_ends import PEER
 from ciphermq import sync
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 
 HANDLERS = 32
 WAIT = 0.01
 KEYS = 50
+MANY_KEYS = 1_000
 MAX_PER_ROUND = 3_500
 """About a second of work."""
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Measure the async and the blocking receiver."""
+    """Measure the async and the blocking receiver, and then the services."""
     cores = machine.two_cores()
     messages = min(options.messages, MAX_PER_ROUND)
     results = []
@@ -54,7 +62,45 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         "messages": messages,
         "cores_used": cores,
         "results": results,
+        "services": _services(directory / "services", options),
     }
+
+
+def _services(directory: Path, options: argparse.Namespace) -> list[dict[str, Any]]:
+    count = max(10, options.messages // 250)
+    variants = {0: count, 1: max(10, count // 40), MANY_KEYS: count}
+    results = []
+    with shops.opened(directory, [each for each in options.systems if each != PEER]) as (_, opened):
+        for shop in opened:
+            rounds = [
+                [_service_rate(shop, messages, keys) for keys, messages in variants.items()]
+                for _ in range(options.rounds)
+            ]
+            none, one, many = map(statistics.median, zip(*rounds, strict=True))
+            results.append(
+                {
+                    "system": shop.system,
+                    "messages": count,
+                    "per_second_without_key": round(none),
+                    "per_second_with_one_key": round(one, 1),
+                    f"per_second_with_{MANY_KEYS}_keys": round(many),
+                    "ratio": round(many / none, 2),
+                }
+            )
+    return results
+
+
+def _service_rate(shop: shops.Shop, messages: int, keys: int) -> float:
+    """Messages a second, from the first effect to the last."""
+    with shop.measurement():
+        shop["sender"].ask("store", orders := shop.new_orders(messages), keys)
+        shop.analyse()
+        shop["worker"].ask("start_worker", {})
+        shop["sender"].ask("start_sender")
+        times = shop.invoiced(orders)
+    if any(times[key::keys] != sorted(times[key::keys]) for key in range(keys)):
+        raise AssertionError(f"{shop.system}: a message has overtaken another of its key")
+    return shops.rate(times)
 
 
 def _rate(identity: Path, kind: str, messages: int, seed: int, *, keyed: bool) -> float:

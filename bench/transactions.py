@@ -75,7 +75,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         type=partial(_chosen, tuple(SYSTEMS)),
         default=tuple(SYSTEMS),
         metavar="NAME,…",
-        help=f"of transactions: which of {', '.join(SYSTEMS)} (all)",
+        help=f"of transactions and order: which of {', '.join(SYSTEMS)} (all)",
     )
     parser.add_argument(
         "--stored",

@@ -174,9 +174,12 @@ def test_requests(tmp_path: Path) -> None:
 
 @pytest.mark.soak
 def test_order(tmp_path: Path) -> None:
+    required_binaries()
     found = bench("order", 100, tmp_path)
     assert [each["receiver"] for each in found["results"]] == ["async", "blocking"]
     assert all(each["per_second_with_key"] > 0 for each in found["results"])
+    assert [each["system"] for each in found["services"]] == ["plain", "async", "sqlite"]
+    assert all(each["per_second_with_one_key"] > 0 < each["ratio"] for each in found["services"])
 
 
 @pytest.mark.soak
