@@ -15,8 +15,9 @@ from random import Random
 
 from drill.machines import Site
 from drill.nodes import Nodes
-from drill.rounds import OF_THE_DATABASE, ON_ONE_BROKER, ON_THE_CLUSTER, play
+from drill.rounds import NOT_WITH_KEYS, OF_THE_DATABASE, ON_ONE_BROKER, ON_THE_CLUSTER, play
 from drill.shop import running
+from drill.variants import Variant
 from drill.waiting import DrillFailed
 
 
@@ -25,6 +26,8 @@ def _arguments() -> argparse.Namespace:
     add = parser.add_argument
     add("rounds", nargs="*", metavar="EVENT[+EVENT][@SEED]", help="run only these rounds")
     add("--cluster", action="store_true", help="use two servers on three RabbitMQ nodes")
+    add("--batch", type=int, default=0, metavar="N", help="give every handler batch=N")
+    add("--keys", type=int, default=0, metavar="N", help="also send bookings in order, with N keys")
     add("--pairs", type=int, default=30, help="how many pairs to draw (default: 30)")
     add("--database", action="store_true", help="only rounds with a failover, crash or restore")
     add("--seed", type=int, default=1, help="the first seed (default: 1)")
@@ -33,10 +36,10 @@ def _arguments() -> argparse.Namespace:
     add("--list", action="store_true", help="print the rounds, and run none")
     arguments = parser.parse_args()
     events = list(ON_THE_CLUSTER if arguments.cluster else ON_ONE_BROKER)
+    if arguments.keys:
+        events = [each for each in events if not each.startswith(NOT_WITH_KEYS)]
     seeds = range(arguments.seed, arguments.seed + arguments.pairs)
     firsts = [each for each in events if each in OF_THE_DATABASE or not arguments.database]
-    if not firsts:
-        parser.error("the cluster has none of the events of --database")
     given = arguments.rounds or [*firsts, *(_pair(seed, firsts, events) for seed in seeds)]
     arguments.rounds = [each if "@" in each else f"{each}@{arguments.seed}" for each in given]
     for each in arguments.rounds:
@@ -71,6 +74,7 @@ async def _passes(site: Site, nodes: Nodes | None, label: str, speed: int) -> bo
     else:
         facts = [
             f"{len(shop.confirmed)} orders",
+            *outcome.coverage,
             *(f"{count} failed as {reason}" for reason, count in outcome.failures.items()),
             *(f"{name} exited {count}×" for name, count in shop.exits.items()),
             f"recovered in {outcome.recovery:.0f} s",
@@ -89,7 +93,7 @@ def main() -> int:
         return 0
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="drill-")))
-        site = Site(directory)
+        site = Site(directory, Variant(arguments.batch, arguments.keys))
         nodes = Nodes(directory / "rabbitmq", stack) if arguments.cluster else None
         speed = 1 if nodes else arguments.speed  # RabbitMQ keeps the real time
         results = []

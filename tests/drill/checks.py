@@ -7,9 +7,11 @@ import json
 import re
 import subprocess
 from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from typing import Final, NamedTuple
 
-from drill.machines import SERVICES, SUBSCRIPTION
+from drill.machines import SERVICES
 from drill.shop import SECRET, Shop
 from drill.waiting import until
 from support.pages import ROOT
@@ -70,6 +72,27 @@ async def effects(shop: Shop) -> tuple[list[str], Counter[str]]:
     return found, failures
 
 
+async def order_by_key(shop: Shop) -> list[str]:
+    """Each committed booking has one entry, made when exactly its predecessors had theirs."""
+    if not shop.site.variant.keys:
+        return []
+    sent = Counter(dict(await shop.query("shop", "SELECT account, bookings FROM accounts")))
+    entries = await shop.query("billing", "SELECT account, number, earlier FROM entries")
+    found = [] if shop.booked else ["no booking was confirmed"]
+    found += [f"account {each} has lost confirmed bookings" for each in shop.booked - sent]
+    return found + wrong_entries(sent, entries)
+
+
+def wrong_entries(sent: Mapping[int, int], entries: Sequence[tuple[int, ...]]) -> list[str]:
+    """Compare the rows of `entries` with the number of each account's bookings."""
+    found = []
+    for account in sorted({*sent, *(each[0] for each in entries)}):
+        made = sorted((earlier, number) for owner, number, earlier in entries if owner == account)
+        if made != list(pairwise(range((count := sent.get(account, 0)) + 1))):
+            found.append(f"account {account} has {count} bookings, but (earlier, number) {made}")
+    return found
+
+
 async def new_event_arrives(shop: Shop) -> None:
     """Place an order in the idle shop, and wait until the subscriber has its event."""
     count = "SELECT count(*) FROM forecasts"
@@ -93,7 +116,7 @@ def _outcome(shop: Shop, hop: Hop, message_id: str) -> str:
 async def dead_letters(shop: Shop) -> list[str]:
     """Each dead letter has an expected reason."""
     found = []
-    for queue in (*SERVICES, SUBSCRIPTION):
+    for queue in (each for service in SERVICES for each in shop.queues(service)):
         if await shop.metric("broker", "ciphermq_queue_messages_ready", queue=f"dead.{queue}"):
             listed = await shop.operate(f"ciphermq dead list {queue} --json")
             reasons = set(re.findall(r'"reason": ?"(.*?)"', listed))

@@ -30,6 +30,7 @@ class _ServerOnClock(Server):
         super().__init__()
         # Each skip of the clock would look like a standby that has gone silent.
         self.configure(wal_sender_timeout="0", wal_receiver_timeout="0")
+        self.configure(max_connections="200")  # a rolling deploy, with the handlers of --keys
 
     def _options(self, output: IO[bytes] | int = subprocess.PIPE) -> dict[str, Any]:
         options = super()._options(output)

@@ -15,8 +15,8 @@ from typing import Final
 from ciphermq.testing.processes import free_port
 from drill.clocks import TICK, Clocks
 from drill.installation import Installation
+from drill.variants import UNCHANGED, Variant
 from drill.waiting import TIMEOUT, DrillFailed
-from support.pages import ROOT
 from support.systemd import USER
 
 SERVICES: Final = ("shop", "billing", "shipping")
@@ -50,7 +50,8 @@ class CommandFailed(DrillFailed):
 class Site:
     """The directories `ca`, `broker` and `app` below `root`, with their `logs`."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, variant: Variant = UNCHANGED) -> None:
+        self.variant = variant
         directory.chmod(0o755)  # PostgreSQL's user reads the clocks
         self.clocks = Clocks(directory)
         self.root = directory / "round"
@@ -76,7 +77,7 @@ class Site:
             (self.root / name).mkdir()
         (self.root / "ca/ca.passphrase").write_text("a long random line\n")
         (self.root / "ca/ca.passphrase").chmod(0o600)
-        shutil.copytree(ROOT / "examples/shop", self.root / "app/code")
+        self.variant.write_code(self.root / "app/code")
         secret = "--passphrase-file ca.passphrase"
         await self.do(f"ciphermq init --production --port {self.ports[0]} {secret}")
         await self.do(f"ciphermq identity add {' '.join(_CLIENTS)} {secret}")

@@ -9,8 +9,8 @@ from functools import partial
 from random import Random
 from typing import Final, NamedTuple
 
-from drill import checks, emergencies, failovers, outages, restores
-from drill.machines import SERVICES, SUBSCRIPTION
+from drill import checks, emergencies, failovers, ledger, outages, restores
+from drill.machines import SERVICES
 from drill.shop import Shop
 from drill.waiting import DrillFailed, until
 
@@ -23,14 +23,18 @@ _ANYWHERE: Final[dict[str, Event]] = {
     "restart-database": outages.restart_database,
     "freeze-database": outages.freeze_database,
 }
+_FAILOVERS: Final[dict[str, Event]] = {
+    "switchover": failovers.switchover,
+    "promotion": failovers.promotion,
+}
 ON_THE_CLUSTER: Final[dict[str, Event]] = {
     **_ANYWHERE,
+    **_FAILOVERS,
     "kill-node": outages.kill_node,
     "freeze-node": outages.freeze_node,
 }
 OF_THE_DATABASE: Final[dict[str, Event]] = {
-    "switchover": failovers.switchover,
-    "promotion": failovers.promotion,
+    **_FAILOVERS,
     "unflushed-crash": failovers.unflushed_crash,
     "restore-a-service-database": partial(restores.restore_database, "billing"),
     "restore-a-service-database-sender": partial(restores.restore_database, "shop"),
@@ -56,6 +60,8 @@ ON_ONE_BROKER: Final[dict[str, Event]] = {
     "restore-the-ca": emergencies.restore_the_ca,
     "retire-a-service": emergencies.retire_a_service,
 }
+NOT_WITH_KEYS: Final = ("restore-a-service-database", "stolen-client-key")
+"""Prefixes of the events that may lose a booking or its entry, which `order_by_key` forbids."""
 
 
 class Outcome(NamedTuple):
@@ -65,6 +71,8 @@ class Outcome(NamedTuple):
     """How many messages have visibly failed, for each documented reason."""
     recovery: float
     """The shop's seconds from the end of the last event until no message was waiting."""
+    coverage: list[str]
+    """How far the round has exercised ``--batch`` and ``--keys``."""
 
 
 async def play(shop: Shop, names: Sequence[str], seed: int, speed: int) -> Outcome:
@@ -86,11 +94,27 @@ async def play(shop: Shop, names: Sequence[str], seed: int, speed: int) -> Outco
         await _wait_until_idle(shop)
         ticking.cancel()
     found, failures = await checks.effects(shop)
+    found += await checks.order_by_key(shop)
     await _give_up_expected_failures(shop)
     found += await checks.dead_letters(shop) + await checks.plaintext(shop)
     if found := found or await _lasting_alerts(shop):
         raise DrillFailed("\n".join(found))
-    return Outcome(failures, recovery)
+    return Outcome(failures, recovery, await _coverage(shop))
+
+
+async def _coverage(shop: Shop) -> list[str]:
+    found = []
+    if shop.site.variant.batch:
+        query = "SELECT count(*), count(DISTINCT xmin::text) FROM invoices"
+        ((invoices, commits),) = await shop.query("billing", query)
+        found.append(f"{invoices} invoices in {commits} commits")
+    if shop.site.variant.keys:
+        query = "SELECT count(*), count(DISTINCT transaction) FROM entries"
+        ((entries, commits),) = await shop.query("billing", query)
+        logs = (shop.site.root / "logs").glob("billing-*")
+        failed = sum(each.read_text().count(ledger.FAILURE) for each in logs)
+        found.append(f"{entries} bookings in {commits} commits with {failed} failed calls")
+    return found
 
 
 async def _tick(shop: Shop, speed: int) -> None:
@@ -110,7 +134,7 @@ async def _wait_until_idle(shop: Shop) -> None:
     """Wait for each queue and Outbox in the order of an order's way, and then once more."""
 
     async def is_idle(service: str) -> bool:
-        for queue in (service, SUBSCRIPTION) if service == "shipping" else (service,):
+        for queue in shop.queues(service):
             age = await shop.metric("broker", "ciphermq_queue_oldest_message_seconds", queue=queue)
             if age != 0:
                 return False

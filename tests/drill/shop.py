@@ -19,9 +19,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import ciphermq
 from ciphermq.testing.processes import free_port
+from drill import ledger
 from drill.clocks import HOUR, TICK
 from drill.database import query, running_database
-from drill.machines import SERVICES, CommandFailed, Site
+from drill.machines import SERVICES, SUBSCRIPTION, CommandFailed, Site
 from drill.nodes import Nodes
 from drill.units import Unit
 from drill.waiting import until
@@ -33,6 +34,7 @@ SECRET: Final = "confidential-teapot"
 
 _TIMER: Final = "ciphermq ca renew --passphrase-file ca.passphrase"
 _ORDER_INTERVAL: Final = 1.5
+_BOOKINGS_AN_ORDER: Final = 20
 _COMMAND_ATTEMPTS: Final = 8
 
 
@@ -47,6 +49,8 @@ class Shop:
         """The processes of `broker` and of each service."""
         self.confirmed: set[int] = set()
         """The orders for which a customer has got an answer."""
+        self.booked = Counter[int]()
+        """How many bookings of each account have got an answer."""
         self.lost_rows: dict[str, Counter[int]] = defaultdict(Counter)
         """The orders whose rows, with their messages, a restore has taken from each service."""
         self.may_lose_events = False
@@ -59,6 +63,7 @@ class Shop:
         self.locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         """For what two events can't do at once, such as two restarts of the database."""
         self._http = http
+        self._random = Random(0)
         self._numbers = count(1)
         self._ports = site.ports[: 2 if nodes else 1]
         self._deployed: list[Unit] = []
@@ -67,6 +72,12 @@ class Shop:
     def all_units(self) -> list[Unit]:
         """The processes of the broker and of all services."""
         return [unit for units in self.units.values() for unit in units]
+
+    def queues(self, service: str) -> tuple[str, ...]:
+        """The queues that a service consumes."""
+        if service == "billing" and self.site.variant.keys:
+            return service, *ledger.QUEUES
+        return (service, SUBSCRIPTION) if service == "shipping" else (service,)
 
     @property
     def exits(self) -> dict[str, int]:
@@ -91,9 +102,9 @@ class Shop:
     def _deploy_brokers(self) -> None:
         shared = {}
         if self.nodes:
+            servers = self.database.primary, self.database.standby
             shared = self.nodes.new_virtual_host() | {
-                "CIPHERMQ_DATABASE__HOST": "127.0.0.1",
-                "CIPHERMQ_DATABASE__PORT": str(self.database.primary.port),
+                "CIPHERMQ_DATABASE__HOST": ",".join(f"127.0.0.1:{each.port}" for each in servers),
                 "CIPHERMQ_DATABASE__USER": USER,
                 "CIPHERMQ_DATABASE__PASSWORD": PASSWORD,
                 "CIPHERMQ_DATABASE__DBNAME": "postgres",
@@ -180,6 +191,20 @@ class Shop:
 
     async def order(self) -> int | None:
         """Place an order at any replica that answers, and return its id."""
+        order_id, _ = await asyncio.gather(self._place_order(), self._book())
+        return order_id
+
+    async def _book(self) -> None:
+        """Have a random replica commit bookings, of which some usually share an account."""
+        if keys := self.site.variant.keys:
+            accounts = self._random.choices(range(keys), k=_BOOKINGS_AN_ORDER)
+            url = f"http://{self._random.choice(self.units['shop']).address}/bookings"
+            with suppress(httpx.HTTPError):
+                answer = await self._http.post(url, json={"accounts": accounts, "text": SECRET})
+                answer.raise_for_status()
+                self.booked.update(accounts)
+
+    async def _place_order(self) -> int | None:
         for unit in self.units["shop"][::-1]:
             with suppress(httpx.HTTPError):
                 url = f"http://{unit.address}/orders"
@@ -243,6 +268,8 @@ async def running(site: Site, nodes: Nodes | None = None) -> AsyncIterator[Shop]
                 await database.primary.execute(f"CREATE DATABASE {service}")
                 shop.deploy(service)
             shop.deploy("billing")
+            if site.variant.keys:
+                shop.deploy("shop")
             supervisor = asyncio.create_task(shop._supervise())
             try:
                 await until(shop.units["broker"][0].is_ready, "the broker's start")

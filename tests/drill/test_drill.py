@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from drill import checks
 from drill.machines import Site
 from drill.rounds import ON_ONE_BROKER, play
 from drill.shop import SECRET, running
+from drill.variants import Variant
 from drill.waiting import until
 from support.pages import DOCS
 
@@ -59,6 +61,22 @@ async def test_the_shop_outlasts_two_kills_and_the_checks_notice_damage(site: Si
 
         await shop.operate("ciphermq queues pause billing")
         await until(alerts_of_the_pause, "the alert")
+
+
+def test_the_only_right_entries_are_each_booking_once_and_in_order() -> None:
+    histories = [each for length in range(5) for each in product((1, 2, 3, 4), repeat=length)]
+    for history in histories:
+        entries = [(7, number, earlier) for earlier, number in enumerate(history)]
+        assert bool(checks.wrong_entries({7: 3}, entries)) == (history != (1, 2, 3))
+    assert checks.wrong_entries({7: 2}, [(7, 1, 0), (7, 2, 0)])  # both at the same time
+    assert checks.wrong_entries({}, [(7, 1, 0)])
+
+
+def test_a_variant_gives_every_handler_its_batch(tmp_path: Path) -> None:
+    Variant(batch=64, keys=50).write_code(tmp_path / "code")
+    for name in ("shop", "billing", "shipping", "ledger"):
+        compile(code := (tmp_path / f"code/{name}.py").read_text(), name, "exec")
+        assert code.count(".handler(") == code.count("batch=64") > 0
 
 
 def test_each_runbook_has_an_event() -> None:
