@@ -344,9 +344,11 @@ async def test_a_role_without_rights_on_the_order_resends_nothing(alice, bob, in
         assert stored.outbox.promised == 0
 
 
-def test_a_command_cancels_the_rest_of_a_key(steps, capsys):
-    sent = [steps.stored.add(b"x", key=key) for key in "aaaabb"]
+@pytest.mark.parametrize("seen_by_relay", [0, 1, 3, 6])
+def test_a_command_cancels_the_rest_of_a_key(steps, capsys, seen_by_relay):
+    sent = [steps.stored.add(b"x", key=key) for key in "aaaabb"[:seen_by_relay]]
     steps.released()
+    sent += [steps.stored.add(b"x", key=key) for key in "aaaabb"[seen_by_relay:]]
     assert run(["outbox", "cancel", str(steps.stored.where), sent[1], "--with-held"]) == 0
     assert "3 messages" in capsys.readouterr().out
     assert {each.message_ids[0] for each in steps.stored.outbox.failed()} == set(sent[1:4])

@@ -6,6 +6,7 @@ import asyncio
 from contextlib import AsyncExitStack
 
 import psycopg
+import psycopg_pool
 import pytest
 
 from ciphermq import Service
@@ -102,6 +103,23 @@ async def test_another_process_wakes_the_relay(other, database, no_polls, sleepi
         async with second.transaction() as db:
             await second.send_async(db, b"x", to="billing")
         await asyncio.to_thread(arrives, broker, "billing")
+
+
+@pytest.mark.parametrize("pool", ["own", "the application's"])
+def test_waking_takes_no_further_connection(pool, database, no_polls, sleeping, broker):
+    running_shop(broker, database.url, sleeping)
+    url = f"{database.url}{'&' if '?' in database.url else '?'}application_name=second"
+    those = "SELECT pid FROM pg_stat_activity WHERE application_name = 'second'"
+    those += " AND datname = current_database()"
+    with psycopg_pool.ConnectionPool(url, min_size=1, open=True) as applications:
+        applications.wait()
+        where = url if pool == "own" else applications
+        second = Service("shop", database=where, identity=broker.identity("shop"))
+        with second.transaction() as db:
+            second.send(db, b"x", to="billing")
+            before = set(database.rows(those))
+        arrives(broker, "billing")
+        assert set() < set(database.rows(those)) <= before
 
 
 @pytest.mark.parametrize("key", [None, "a"])

@@ -75,17 +75,17 @@ class ServiceDatabase(ABC):
             cancel()
 
     @contextmanager
-    def waking_relay(self) -> Iterator[None]:
+    def waking_relay(self, lease: Any = None) -> Iterator[None]:
         """A block with a transaction, after which the relay is woken if a message was added. That
         may have been another transaction's, which does no harm."""
         before = self._sends
         yield
         if self._sends != before:
-            self._wake_relay()
+            self._wake_relay(lease)
 
     @abstractmethod
-    def _wake_relay(self) -> None:
-        """See `OutboxBase._committed`."""
+    def _wake_relay(self, lease: Any) -> None:
+        """Spare the messages that `lease` has committed the wait for a poll. This doesn't block."""
 
     def enclosing(self, lease: object) -> AbstractContextManager[None]:
         """The block of a handler, whose transaction `Service.transaction` joins."""

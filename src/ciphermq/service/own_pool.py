@@ -23,7 +23,8 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database import failures
 from ciphermq.client.database.guard import PooledSession
 from ciphermq.client.database.login import DatabaseLogin, SessionInfo
-from ciphermq.client.outbox.postgres_tables import TABLES
+from ciphermq.client.database.notifications import NOTIFY_INTERVAL
+from ciphermq.client.outbox.postgres_tables import NOTIFY, TABLES
 from ciphermq.errors import CipherMQError, NotInstalled
 from ciphermq.service.leases import Lease
 from ciphermq.transport import sockets
@@ -59,7 +60,7 @@ class _Session(PooledSession):
         role = info.local.get("role", "").replace('"', '""')
         settings = _KEEPALIVE + f'; SET LOCAL ROLE "{role}"' * bool(role)
         super().__init__(settings, "; ".join([_RESET, *info.poolers_settings]))
-        self.server = info.server
+        self.server, self.has_pooler = info.server, info.has_pooler
         self.borrowed_at: float | None = None
         self.socket = sockets.duplicate(descriptor)
         """A descriptor of our own: the driver's may be closed and reused at any time."""
@@ -96,6 +97,7 @@ class OwnPool:
         """The process in which the service runs. A forked child must not use its connections."""
         self._async_pools: dict[asyncio.AbstractEventLoop, Any] = {}
         self._sessions: set[_Session] = set()
+        self._notify_at = 0.0
 
     def check(self, *, is_async: bool) -> None:
         """Raise `UsageError` unless it has such connections."""
@@ -132,6 +134,9 @@ class OwnPool:
         try:
             with self._lending(connection.ciphermq_session):
                 yield lease
+                if self._notifies(lease):
+                    with suppress(Exception):  # the commit stands, and a poll finds its messages
+                        connection.execute(NOTIFY)
         finally:
             connection.row_factory, connection.cursor_factory = rows, cursors
             is_wanted = self._process == os.getpid() and len(self._idle) < self._most_idle
@@ -148,7 +153,10 @@ class OwnPool:
         connection = await (self._connect_async() if pool is None else pool.acquire())
         try:
             with self._lending(connection.ciphermq_session):
-                yield Lease(connection, is_async=True)
+                yield (lease := Lease(connection, is_async=True))
+                if self._notifies(lease):
+                    with suppress(Exception):
+                        await connection.execute(NOTIFY)
         finally:
             if pool is None:
                 connection.terminate()
@@ -168,6 +176,15 @@ class OwnPool:
             raise
         finally:
             session.borrowed_at = None
+
+    def _notifies(self, lease: Lease) -> bool:
+        """Just after a notification none is needed: that relay looks again after its batch."""
+        if not lease.wakes_relay or lease.connection.ciphermq_session.has_pooler:
+            return False
+        if (now := clock.source.monotonic()) < self._notify_at:
+            return False
+        self._notify_at = now + NOTIFY_INTERVAL
+        return True
 
     def _take_idle(self) -> Any:
         with suppress(IndexError):

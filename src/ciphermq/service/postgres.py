@@ -198,7 +198,7 @@ class PostgresDatabase(ServiceDatabase):
         self._check_pool()
         lease = None
         try:
-            with self.waking_relay(), self._pool.lease() as lease:
+            with self._pool.lease() as lease, self.waking_relay(lease):
                 yield lease
         except Exception as error:
             if lease is None:
@@ -210,8 +210,8 @@ class PostgresDatabase(ServiceDatabase):
         self._check_pool()
         lease = None
         try:
-            with self.waking_relay():
-                async with self._pool.lease_async() as lease:
+            async with self._pool.lease_async() as lease:
+                with self.waking_relay(lease):
                     yield lease
         except Exception as error:
             if lease is None:
@@ -274,10 +274,11 @@ class PostgresDatabase(ServiceDatabase):
     @contextmanager
     def transaction(self, *, alone: bool = False) -> Iterator[Any]:
         self._pool.check(is_async=False)
-        with self.waking_relay(), ExitStack() as stack:
+        with ExitStack() as stack:
             if alone:  # its thread ends
                 stack.callback(django_connections.close_all)
             lease = stack.enter_context(self._pool.lease())
+            stack.enter_context(self.waking_relay(lease))
             db = stack.enter_context(lease.transaction())
             if alone:
                 APPLICATION.ask(db, _ONE_AT_A_TIME)
@@ -287,12 +288,13 @@ class PostgresDatabase(ServiceDatabase):
     @asynccontextmanager
     async def transaction_async(self, *, alone: bool = False) -> AsyncIterator[Any]:
         self._pool.check(is_async=True)
-        with self.waking_relay():
-            async with self._pool.lease_async() as lease, lease.transaction_async() as db:
-                if alone:
-                    await APPLICATION.ask_async(db, _ONE_AT_A_TIME)
-                with self.enclosing(lease) if alone else nullcontext():
-                    yield db
+        async with self._pool.lease_async() as lease:
+            with self.waking_relay(lease):
+                async with lease.transaction_async() as db:
+                    if alone:
+                        await APPLICATION.ask_async(db, _ONE_AT_A_TIME)
+                    with self.enclosing(lease) if alone else nullcontext():
+                        yield db
 
     def savepoint(self, lease: Lease) -> AbstractContextManager[Any]:
         if lease.is_async:
@@ -324,9 +326,14 @@ class PostgresDatabase(ServiceDatabase):
         note_send(db)
         return added
 
-    def _wake_relay(self) -> None:
-        if (outbox := self._opened_outbox) is not None:
-            outbox._committed()  # noqa: SLF001
+    def _wake_relay(self, lease: Lease) -> None:
+        if (outbox := self._opened_outbox) is None or outbox._wake_own_relay():  # noqa: SLF001
+            return
+        # Neither way takes another connection, which might be the database's last.
+        if self._pool.is_applications:
+            outbox._wake_other_process()  # noqa: SLF001 - `_adopt` has connected it
+        else:
+            lease.wakes_relay = True
 
     # --- the application's schema and role ------------------------------------------------------
 

@@ -196,8 +196,8 @@ class SqliteDatabase(ServiceDatabase):
         self._sends += 1
         return added
 
-    def _wake_relay(self) -> None:
-        self._outbox._committed()  # noqa: SLF001
+    def _wake_relay(self, lease: None) -> None:
+        self._outbox._wake_own_relay()  # noqa: SLF001
 
     def handling_async(self, inbox: Inbox, message: Message) -> NoReturn:
         _refuse_async("define the handler without `async`")

@@ -18,8 +18,9 @@ from ciphermq.client.database.login import ASYNCPG_FAILURES
 from ciphermq.client.database.operations import Rows
 from ciphermq.errors import CipherMQError
 
-_NOTIFY_INTERVAL: Final = 0.005
-"""The least time between two notifications of one process. Commits in between share the next."""
+NOTIFY_INTERVAL: Final = 0.005
+"""The least time between two notifications of one process."""
+_PAUSE_AFTER_FAILURE: Final = 5.0
 
 Ask = Callable[[str], Awaitable[Rows]]
 
@@ -66,9 +67,11 @@ class Notifier:
 
     async def _send(self) -> None:
         statement, self._wanted = self._wanted, ""
+        pause = _PAUSE_AFTER_FAILURE
         with suppress(CipherMQError):
             await self._ask(statement)
-        self._loop.call_later(_NOTIFY_INTERVAL, self._resume)
+            pause = NOTIFY_INTERVAL
+        self._loop.call_later(pause, self._resume)
 
     def _resume(self) -> None:
         self._task = None

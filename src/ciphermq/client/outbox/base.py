@@ -177,12 +177,11 @@ class OutboxBase(ABC):
         database = self._relay_database(standby=standby)
         return database, self._receipts, self._keys is not None
 
-    def _committed(self) -> None:
-        """Messages were committed: spare them the wait for a poll. This doesn't block."""
-        self._active_relays.get(os.getpid(), self._wake_other_process)()
-
-    def _wake_other_process(self) -> None:  # noqa: B027 - only PostgreSQL can
-        """Wake the active relay through the database."""
+    def _wake_own_relay(self) -> bool:
+        """Wake the active relay if it is this object's, and tell whether it is."""
+        if (wake := self._active_relays.get(os.getpid())) is not None:
+            wake()
+        return wake is not None
 
     # --- adding -----------------------------------------------------------------------------
 

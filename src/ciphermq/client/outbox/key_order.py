@@ -246,9 +246,11 @@ def behind(base: bytes) -> Operation[list[bytes]]:
     yield from check_rights([base])
     if not (yield from digests([base])):
         return []
+    # New entries are behind all open ones.
     rows = yield Sql(
-        f"SELECT h.id FROM {TABLE} o JOIN {TABLE} h ON h.digest = o.digest AND h.state = 1"
-        " AND h.place > o.place WHERE o.id = $1::bytea AND o.state = 1 ORDER BY h.place DESC",
+        f"SELECT h.id FROM {TABLE} o JOIN {TABLE} h ON h.digest = o.digest"
+        " AND (-h.state, h.place) > (-o.state, o.place)"
+        " WHERE o.id = $1::bytea AND o.state < 2 ORDER BY h.state, h.place DESC",
         base,
     )
     return [row[0] for row in rows]
