@@ -25,6 +25,7 @@ PROJECT = ROOT / "pyproject.toml"
 INTERRUPTED = 2  # pytest's status after Ctrl-C
 NEWEST = 14
 LINTERS = ("import-linter", "mypy", "ruff")
+PEERS = ("pgqueuer",)  # it needs a newer uvloop than the lowest
 
 # What meets the interpreter and the dependencies most, and takes a few seconds.
 SHORT = (
@@ -46,7 +47,7 @@ def lowest() -> list[str]:
     project = tomllib.loads(PROJECT.read_text())["project"]
     exact = [re.sub(r">=([\d.]+).*", r"==\1", each) for each in project["dependencies"]]
     tools = project["optional-dependencies"]["dev"]
-    return exact + [each for each in tools if not each.startswith(LINTERS)]
+    return exact + [each for each in tools if not each.startswith(LINTERS + PEERS)]
 
 
 def interpreters() -> dict[str, str]:

@@ -102,7 +102,9 @@ def test_every_locked_package_has_a_hash() -> None:
         if path.parent.name != "requirements":
             continue
         for block in re.split(r"\n(?=\S)", path.read_text().strip()):
-            assert re.match(r"[a-z0-9-]+==\S+ \\\n +--hash=sha256:[0-9a-f]{64}", block), block[:80]
+            assert re.match(r"[a-z0-9-]+==\S+( ; .+)? \\\n +--hash=sha256:[0-9a-f]{64}", block), (
+                block[:80]
+            )
 
 
 def test_no_machine_of_ours_is_named() -> None:
