@@ -33,7 +33,7 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
 from ciphermq.client.group_log import MAX_REMOVED, GroupLog, SigningState
 from ciphermq.client.identity.trust import KnownClient
-from ciphermq.client.peer_keys.records import client_record, group_record
+from ciphermq.client.peer_keys.records import client_record, group_record, refetching
 from ciphermq.crypto import group_records, key_records
 from ciphermq.crypto.group_records import VerifiedGroup
 from ciphermq.crypto.pki.verify import key_sha256
@@ -507,6 +507,9 @@ class Groups:
     # --- what the next record is made from --------------------------------------------------------
 
     async def _basis(self, name: str) -> _Basis:
+        return await refetching(self._context, name, lambda: self._fetch_basis(name))
+
+    async def _fetch_basis(self, name: str) -> _Basis:
         own, state = await in_thread(self._signed.read, name)
         try:
             found: bytes | None = await self._context.request(

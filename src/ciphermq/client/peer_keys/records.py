@@ -6,7 +6,7 @@ what it sends, and `ciphermq.client.identity.trust` remembers it across runs.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
@@ -15,7 +15,13 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
 from ciphermq.crypto.group_records import VerifiedGroup
 from ciphermq.crypto.key_records import VerifiedRecord
-from ciphermq.errors import ClockWrong, NotFound, RevocationListStale, UnknownReceiver
+from ciphermq.errors import (
+    ClockWrong,
+    KeyRecordRolledBack,
+    NotFound,
+    RevocationListStale,
+    UnknownReceiver,
+)
 from ciphermq.protocol.cmq2 import frames
 
 T = TypeVar("T")
@@ -39,7 +45,8 @@ async def client_record(
         "(`--queue`)"
     )
     accept = context.identity.accept
-    return await _fetch(
+    fetch = partial(
+        _fetch,
         context,
         client,
         unknown,
@@ -47,6 +54,7 @@ async def client_record(
         retry=retry,
         awaited=awaited,
     )
+    return await refetching(context, client, fetch)
 
 
 async def group_record(
@@ -66,7 +74,8 @@ async def group_record(
         f"there is no group {group!r}: {owner!r} can make it with `ciphermq groups create {group}`"
     )
     accept = partial(context.identity.accept_group, ended=ended)
-    return await _fetch(
+    fetch = partial(
+        _fetch,
         context,
         group,
         unknown,
@@ -75,6 +84,24 @@ async def group_record(
         awaited=awaited,
         revoked_ms=revoked_ms,
     )
+    return await refetching(context, group, fetch)
+
+
+async def refetching(context: ClientContext, name: str, fetch: Callable[[], Awaitable[T]]) -> T:
+    """The result of `fetch`, which asks for the record of `name` and verifies it.
+
+    Another task or process of this identity may accept a newer record while the answer is on its
+    way. So an old record shows a rollback only if the newer one was known before the request.
+    """
+    known_before = None
+    while True:
+        try:
+            return await fetch()
+        except KeyRecordRolledBack:
+            known = await in_thread(context.identity.trust.known, name)
+            if known is None or known.version == known_before:
+                raise
+            known_before = known.version
 
 
 async def _fetch(
