@@ -263,7 +263,8 @@ async def test_a_deferred_trigger_sees_the_settings_of_its_own_call(rig):
     async def act(n, db, message):
         db.execute("SELECT set_config('app.a', %s, true)", [str(n)])
 
-    assert await rig.run(4, act) == []
+    assert await rig.run(4, act, batch=2) == []
+    assert rig.calls == [0, 0, 1, 2, 3]  # no second group is tried
     assert rig.rows("SELECT seen FROM effects ORDER BY n") == list("0123")
 
 

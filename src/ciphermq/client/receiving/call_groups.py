@@ -36,6 +36,8 @@ current: ContextVar[CallGroup | None] = ContextVar("ciphermq_call_group", defaul
 class CallGroup(HandlerCall):
     """The calls of one transaction. Its `message` and its timeout are those of the running call."""
 
+    calls_took = 0.0
+    """Seconds in its calls, except the last."""
     failed = False
     """Set by the handler: the transaction has not committed."""
     needs_pause = False
@@ -56,12 +58,13 @@ class CallGroup(HandlerCall):
 
     def calls(self) -> Iterator[Message]:
         """Yield each message whose call may begin, and restart the timeout for it."""
-        deadline = clock.source.monotonic() + GROUP_COMMIT_TIME
+        start = clock.source.monotonic()
         yield self.message
         for message in self.messages[1:]:
             now = clock.source.monotonic()
+            self.calls_took = now - start
             is_lost = message.settling.delivery.lost
-            if now > deadline or is_lost or self.timed_out or self._is_ending():
+            if self.calls_took > GROUP_COMMIT_TIME or is_lost or self.timed_out or self._is_ending():
                 return
             self.began, self.message = now, message
             yield message
@@ -79,7 +82,7 @@ class GroupingScheduler(HandlerScheduler):
         super().__init__(*args)
         self._size = self._settler.group_size
         """Shrinks for slow calls, whose group would keep messages from idle slots."""
-        self._single_until = -math.inf
+        self._single_until = self._regroup_at = -math.inf
         self._buffer.open_together(self._size)
 
     def next_call(self) -> HandlerCall | None:
@@ -99,7 +102,9 @@ class GroupingScheduler(HandlerScheduler):
             self._end_group(call)
         else:
             super().returned(call, result)
-            self._grow(call.ended - call.began)
+            # A single call's time includes its commit, so slow calls get another group in time.
+            if call.ended - call.began < GROUP_COMMIT_TIME or call.ended > self._regroup_at:
+                self._size = max(self._size, 2)
 
     def raised(
         self, call: HandlerCall, error: BaseException, failure: HandlerFailure | None
@@ -150,15 +155,13 @@ class GroupingScheduler(HandlerScheduler):
             if group.needs_pause:
                 self._single_until = group.ended + GROUP_COMMIT_PAUSE
             if not left:
-                self._grow(group.ended - group.first_began)
+                if 2 * group.calls_took < GROUP_COMMIT_TIME:
+                    self._size = min(2 * self._size, self._settler.group_size)
                 return
             self._undo(left)
             if not group.failed:
                 self._size = len(group.members) - len(left)
-
-    def _grow(self, seconds: float) -> None:
-        if seconds < GROUP_COMMIT_TIME:
-            self._size = min(2 * self._size, self._settler.group_size)
+                self._regroup_at = group.ended + GROUP_COMMIT_PAUSE
 
     def _note_overdue(self, call: HandlerCall) -> None:
         if isinstance(call, CallGroup):
