@@ -90,7 +90,7 @@ class ServiceDatabase(ABC):
     def enclosing(self, lease: object) -> AbstractContextManager[None]:
         """The block of a handler, whose transaction `Service.transaction` joins."""
         outside_writes.watch_django()
-        return enclosing.inside(enclosing.EnclosingTransaction(self, lease, self._warned))
+        return enclosing.EnclosingTransaction(self, lease, self._warned)
 
     @abstractmethod
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:

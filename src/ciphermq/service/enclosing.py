@@ -5,8 +5,6 @@ A helper that began a transaction of its own would commit at each attempt of the
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -32,6 +30,14 @@ class EnclosingTransaction:
         self._warned = warned
         self._owner = thread_and_task()
 
+    def __enter__(self) -> None:
+        """Become the `present` one."""
+        self._token = _present.set(self)
+
+    def __exit__(self, *_: object) -> None:
+        self.is_open = False
+        _present.reset(self._token)
+
     @property
     def is_callers(self) -> bool:
         """Whether it belongs to this thread or task. Others can't share its connection."""
@@ -51,14 +57,3 @@ def present() -> EnclosingTransaction | None:
     """The open transaction of the handler that has called or started this code."""
     found = _present.get()
     return found if found is not None and found.is_open else None
-
-
-@contextmanager
-def inside(transaction: EnclosingTransaction) -> Iterator[None]:
-    """Make `transaction` the `present` one."""
-    token = _present.set(transaction)
-    try:
-        yield
-    finally:
-        transaction.is_open = False
-        _present.reset(token)

@@ -50,6 +50,8 @@ from ciphermq.service.unawaited import requiring_await
 _RESUMING: Final = 2.0
 """Seconds after a pause in which its message is delivered again, unless another replica has it."""
 
+_NO_SPAN: Final = nullcontext()
+
 _log = get_logger("client")
 
 
@@ -361,7 +363,7 @@ def _exit_refused() -> UsageError:
 def span_of(message: HandlerMessage) -> AbstractContextManager[None]:
     """The span of a call, if the application has spans."""
     if tracing.API not in sys.modules:
-        return nullcontext()
+        return _NO_SPAN
     error_type = partial(_error_type, message)
     return tracing.processing(message.queue, message.id, message.headers, error_type)
 

@@ -140,7 +140,7 @@ class OwnPool:
         finally:
             connection.row_factory, connection.cursor_factory = rows, cursors
             is_wanted = self._process == os.getpid() and len(self._idle) < self._most_idle
-            is_idle = connection.info.transaction_status.name == "IDLE" and not lease.is_spoilt
+            is_idle = not connection.pgconn.transaction_status and not lease.is_spoilt
             if is_wanted and is_idle and connection.ciphermq_session.is_reset:
                 self._idle.append(connection)
             else:

@@ -252,6 +252,7 @@ class _AsyncpgHooks(Hooks):
 
     def _install(self) -> None:
         self._protocol, self.connection._protocol = self.connection._protocol, self
+        self.is_connected = self._protocol.is_connected  # each statement asks several times
 
     def _remove(self) -> None:
         self.connection._protocol = self._protocol

@@ -290,6 +290,8 @@ def retry_queue_of(origin: DeliveryInfo) -> str | None:
     Releases up to 2.0.0b2 know the message by this queue. They may share the Inbox, so the message
     gets a second entry under it.
     """
+    if origin.queue == (origin.routing_key or origin.receiver):
+        return None
     delivering = _delivering_queue(origin)
     return None if delivering == queue_of(origin) else delivering
 
