@@ -318,3 +318,26 @@ def test_a_changed_max_tries_reaches_a_keyed_receiver(broker):
 
     receiver.run(handle, key=lambda message: 1)
     assert len(calls) == 5
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_calls_that_share_a_transaction_keep_their_own_traces(
+    is_async, database, broker, shop, monkeypatch
+):
+    provider = TracerProvider()
+    monkeypatch.setattr(trace, "get_tracer", provider.get_tracer)
+    service, sent, handled = billing_service(), {}, {}
+
+    def body(order, message):
+        handled[order.id] = trace.get_current_span().parent.span_id
+        return []
+
+    define(service, is_async, body, batch=8)
+    broker.run(service, database=database.url)
+    with shop.transaction() as db:
+        for number in range(3):
+            with provider.get_tracer("test").start_as_current_span("checkout") as span:
+                sent[number] = span.context.span_id
+                shop.send(db, Order(number), to="billing")
+    broker.wait_until_idle()
+    assert handled == sent

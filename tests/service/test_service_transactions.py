@@ -202,11 +202,11 @@ async def test_effects_sends_and_the_senders_state_agree(
 ):
     monkeypatch.setattr(worker, "_HUNG_CHECKS", 1000)  # a busy machine is slow to cancel
     programs = [*listed_programs(), *drawn_programs()]
-    programs += [[*before, "time out"] for before in ([], ["joined"], ["caught commit"])]
     if batch > 1:  # each program shares its transaction with a harmless call, before or after it
         programs = [
             it for at, steps in enumerate(programs) for it in ([steps, []], [[], steps])[at % 3 > 0]
         ]
+    programs += [[*before, "time out"] for before in ([], ["joined"], ["caught commit"])]
     shop, received = Service("shop", database="unused.db"), Counter()
     service = Service("billing", database="unused.db", identity=broker.identity("billing"))
     calls = defaultdict(list)
@@ -224,7 +224,7 @@ async def test_effects_sends_and_the_senders_state_agree(
     def send_and_wait():
         with shop.transaction() as db:
             for name, steps in enumerate(programs):
-                queue = "slow" if name >= len(programs) - 3 * batch else "billing"
+                queue = "slow" if "time out" in steps else "billing"
                 ids.append(shop.send(db, json.dumps([name, steps]), to="billing", queue=queue))
         broker.wait_until_idle(service, allow_errors=True, timeout=sized(220, soak=550))
         return [shop.state(each).status for each in ids]
