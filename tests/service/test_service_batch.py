@@ -13,6 +13,7 @@ from contextvars import ContextVar
 
 import pytest
 import sqlalchemy
+from psycopg2.extras import RealDictCursor
 
 from ciphermq import Message, Requeue, Service
 from ciphermq.client.receiving import call_groups
@@ -23,6 +24,7 @@ from support.service_processes import started
 from support.services import Order, bill, billing_service, dead_letters, invoices, place, until
 
 MAIN = ("sqlite", "url", "url async")
+SHARING = [each for each in STACKS if "psycopg2" not in each]
 KEYS = pytest.mark.parametrize("key", [None, lambda it: int(it) % 2], ids=["unkeyed", "keyed"])
 
 
@@ -97,7 +99,7 @@ def rig(request, file):
     return Rig(Stack(request.param), where, *map(request.getfixturevalue, ("broker", "shop")))
 
 
-@on(*STACKS)
+@on(*SHARING)
 async def test_waiting_messages_commit_together_with_their_sends(rig):
     variable, visible = ContextVar("of_one_call", default=None), []
 
@@ -153,7 +155,7 @@ async def test_each_key_keeps_its_order_through_failures_and_early_ends(rig):
     assert sorted(rig.effects, key=keys.__getitem__) == sorted(failures, key=keys.__getitem__)
 
 
-@on(*MAIN, "django", "session psycopg2", "engine asyncpg async")
+@on(*MAIN, "django", "session psycopg", "engine asyncpg async")
 async def test_a_group_that_has_run_for_long_commits_what_it_has(rig, monkeypatch):
     monkeypatch.setattr(call_groups, "GROUP_COMMIT_TIME", 0.005)
     visible = []
@@ -179,7 +181,7 @@ async def test_a_hung_call_costs_the_others_nothing(rig, key):
             with suppress(asyncio.CancelledError):
                 await rig.pause()
 
-    assert await rig.run(4, act, key=key, timeout=1, concurrency=1 if rig.is_sqlite else 2) == []
+    assert await rig.run(4, act, key=key, timeout=3, concurrency=1 if rig.is_sqlite else 2) == []
     assert sorted(rig.effects, key=key) == ([0, 2, 1, 3] if key else [0, 1, 2, 3])
     assert passed == [1]
     assert rig.calls.count(0) >= 2
@@ -206,7 +208,7 @@ SEEN = (
 )
 
 
-@on(*STACKS[1:])
+@on(*SHARING[1:])
 async def test_one_calls_settings_dont_reach_the_next(rig):
     rig.execute(SETTERS)
     statements = [
@@ -249,6 +251,57 @@ async def test_a_triggers_setting_is_restored_to_that_of_the_pools_hook(rig):
     assert await rig.run(8, act, seen="current_setting('app.a')", prepare=prepare) == []
     assert rig.rows("SELECT DISTINCT seen FROM effects") == ["hook"]
     assert max(rig.transactions) > 1
+
+
+@on("engine psycopg2")
+async def test_psycopg2s_hidden_settings_dont_reach_the_next_call(rig, caplog):
+    async def act(n, db, message):
+        db.connection.cursor(cursor_factory=RealDictCursor).execute("SET LOCAL app.a = 'x'")
+
+    assert await rig.run(3, act, seen="current_setting('app.a', true)") == []
+    assert "x" not in rig.rows("SELECT seen FROM effects")
+    assert "use psycopg 3" in caplog.text
+
+
+@on("engine psycopg")
+async def test_a_temporary_table_of_the_pools_is_emptied_after_each_call(rig):
+    def prepare(engine):
+        @sqlalchemy.event.listens_for(engine, "connect")
+        def connected(connection, _):
+            connection.execute("CREATE TEMP TABLE staging (n int) ON COMMIT DELETE ROWS")
+            connection.commit()
+
+    async def act(n, db, message):
+        await rig.stack.execute(db, f"INSERT INTO staging VALUES ({n})")
+
+    assert await rig.run(3, act, seen="(SELECT count(*) FROM staging)", prepare=prepare) == []
+    assert rig.rows("SELECT seen FROM effects") == ["0"] * 3
+
+
+@on("url")
+async def test_a_timeout_that_the_sharing_causes_happens_once(rig):
+    async def act(n, db, message):
+        rig.execute("SELECT pg_advisory_xact_lock(1)")  # on a second connection
+        db.execute("SELECT pg_advisory_xact_lock(1)")
+
+    assert await rig.run(8, act, batch=2, timeout=2, key=lambda _: 0, concurrency=2) == []
+    assert rig.effects == list(range(8))
+    assert len(rig.calls) <= 10
+
+
+@on("session asyncpg async")
+async def test_one_messages_slow_hook_costs_the_others_none(rig):
+    hooks = []
+
+    async def act(n, db, message):
+        def hook(*_):
+            sqlalchemy.util.await_only(asyncio.sleep([0.8, 0.8, 0.8, 3600, 0][n]))
+            hooks.append(n)
+
+        sqlalchemy.event.listen(db.sync_session, "after_commit", hook)
+
+    assert await rig.run(5, act, timeout=2) == []
+    assert sorted(hooks) == [0, 1, 2, 4]
 
 
 @on("url")

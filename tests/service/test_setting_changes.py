@@ -36,3 +36,17 @@ def test_a_change_is_found_directly_and_through_functions(sql, name):
 @pytest.mark.parametrize("sql", ["", "DO $$ BEGIN END $$", "SELECT 1; EXECUTE p", "DECLARE c"])
 def test_a_statement_that_hides_its_work_is_unknown(sql):
     assert SettingChanges().of(sql).settings == {UNKNOWN}
+
+
+@pytest.mark.parametrize(
+    ("source", "is_opaque"),
+    [
+        ("DECLARE q text := '\n SET LOCAL app.a = %L'; BEGIN EXECUTE format(q, t); END", True),
+        ("BEGIN x := 1; EXECUTE format('%s', q); END", True),
+        ("BEGIN RETURN QUERY EXECUTE q; END", True),
+        ("BEGIN EXECUTE format('INSERT INTO %I VALUES (1)', t); END", False),
+        ("BEGIN RAISE EXCEPTION 'Set a name, or we cannot execute it'; END", False),
+    ],
+)
+def test_a_trigger_that_hides_its_statements_is_named(source, is_opaque):
+    assert SettingChanges([("f", source, True)]).opaque == "f" * is_opaque

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    contextmanager,
+    nullcontext,
+)
 from typing import Any, ClassVar, TypeVar
 
 from ciphermq.client.database import failures
@@ -33,6 +38,8 @@ class SharedTransaction(ABC):
         """Calls that have returned."""
         self.may_go_on = True
         """False once a call has left something behind that would reach the next call."""
+        self.following: Callable[[Message], AbstractContextManager[object]] = nullcontext
+        """Makes the block for a message's hooks, after the commit."""
 
     @abstractmethod
     def call(self) -> AbstractContextManager[Any]:

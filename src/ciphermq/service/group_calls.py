@@ -6,9 +6,11 @@ writes of earlier calls that are rolled back. So the scheduler repeats each mess
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import copy_context
+from functools import partial
 
 from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
@@ -40,8 +42,9 @@ class GroupAttempts(Attempts):
         ):
             for message in self._messages(group, shared, called, is_async=False):
                 copy_context().run(self._call_in, shared, message)
-        for message in called:
-            message.send_replies(settlements.ACK)
+        for message, following in self._replying(group, called):
+            with following:
+                message.send_replies(settlements.ACK)
         return settlements.ACK
 
     async def call_async(self, source: CallSource, delivered: Message) -> Settlement:
@@ -52,8 +55,9 @@ class GroupAttempts(Attempts):
             async with self._database.sharing_async(source.inbox, messages) as shared:
                 for message in self._messages(group, shared, called, is_async=True):
                     await in_context(group, copy_context(), self._call_in_async(shared, message))
-        for message in called:
-            await message.send_replies_async(settlements.ACK)
+        for message, following in self._replying(group, called):
+            with following:
+                await message.send_replies_async(settlements.ACK)
         return settlements.ACK
 
     def _messages(
@@ -64,12 +68,32 @@ class GroupAttempts(Attempts):
         *,
         is_async: bool,
     ) -> Iterator[HandlerMessage]:
+        shared.following = partial(self._following, group)
         for delivered in group.calls():
             self.running[group] = group.began
             called.append(message := HandlerMessage(delivered, is_async=is_async))
             yield message
             if not shared.may_go_on:
                 return
+
+    def _replying(
+        self, group: CallGroup, called: list[HandlerMessage]
+    ) -> Iterator[tuple[HandlerMessage, AbstractContextManager[None]]]:
+        for message, delivered in zip(called, group.messages, strict=False):
+            yield message, self._following(group, delivered)
+
+    @contextmanager
+    def _following(self, group: CallGroup, message: Message) -> Iterator[None]:
+        """A message's hooks or replies get a timeout of their own, whose end spares the others'."""
+        had_timed_out = group.timed_out
+        group.began, group.message = clock.source.monotonic(), message
+        if group in self.running:
+            self.running[group] = group.began
+        try:
+            yield
+        except asyncio.CancelledError:
+            if had_timed_out or not group.timed_out:
+                raise
 
     def _call_in(self, shared: SharedTransaction, message: HandlerMessage) -> None:
         payload = self._decode_quietly(message)
@@ -99,8 +123,8 @@ class GroupAttempts(Attempts):
             yield called
         except Exception as error:  # noqa: BLE001 - a single call meets it again, if it lasts
             group.failed = True
-            if called and not group.timed_out:
-                self._report(group, called[-1], error)
+            if not group.timed_out:
+                self._report(group, error, was_called=bool(called))
             called.clear()
         else:
             each = (clock.source.monotonic() - group.first_began) / len(called)
@@ -109,7 +133,7 @@ class GroupAttempts(Attempts):
         finally:
             del self.running[group]
 
-    def _report(self, group: CallGroup, last: HandlerMessage, error: Exception) -> None:
+    def _report(self, group: CallGroup, error: Exception, *, was_called: bool) -> None:
         if isinstance(error, CannotShare) or handling.is_conflict(error):
             group.needs_pause = True
             _log.warning(
@@ -118,10 +142,10 @@ class GroupAttempts(Attempts):
                 reason=str(error).partition("\n")[0],
                 pause=call_groups.GROUP_COMMIT_PAUSE,
             )
-        elif not isinstance(error, RollBack | Requeue | ReturnsCoroutine):
-            self._on_error(error, last)
+        elif was_called and not isinstance(error, RollBack | Requeue | ReturnsCoroutine):
+            self._on_error(error, group.message)
             _log.warning(
                 "a shared transaction failed, so its messages are handled singly",
-                **self._names(last),
+                **self._names(group.message),
                 exc_info=error,
             )

@@ -173,7 +173,7 @@ class PostgresDatabase(ServiceDatabase):
                 yield group
                 work.keep_first(group.count)
             for part, message in zip(group.parts, messages, strict=False):
-                with _staying_done(work, message):
+                with group.following(message), _staying_done(work, message):
                     part.committed()
 
     @asynccontextmanager
@@ -190,7 +190,7 @@ class PostgresDatabase(ServiceDatabase):
                         yield group
                         work.keep_first(group.count)
                 for part, message in zip(group.parts, messages, strict=False):
-                    with _staying_done(work, message):
+                    with group.following(message), _staying_done(work, message):
                         await part.committed_async()
 
     @contextmanager

@@ -26,9 +26,12 @@ _DEPENDENCIES: Final = (
 _BEGIN: Final = f"""
     SELECT ARRAY(SELECT current_setting(unnest($1::text[]), true)), concat_ws(' ',
         (SELECT sum(xmin::text::bigint) FROM pg_catalog.pg_proc WHERE oid >= 16384),
-        (SELECT sum(xmin::text::bigint) FROM {_DEPENDENCIES}))
+        (SELECT sum(xmin::text::bigint) FROM {_DEPENDENCIES})),
+        (SELECT count(*) FROM pg_catalog.pg_depend WHERE refobjid = pg_catalog.pg_my_temp_schema()
+            AND refclassid = 'pg_catalog.pg_namespace'::regclass)
 """  # noqa: S608 - constants
-"""The settings' values, and a version of the functions and of what depends on them."""
+"""The settings' values, a version of the functions and of what depends on them, and the number of
+the session's temporary objects."""
 _FUNCTIONS: Final = f"""
     SELECT proname::text, CASE WHEN prosrc = '' THEN pg_get_functiondef(oid) ELSE prosrc END,
         oid IN (SELECT refobjid FROM {_DEPENDENCIES})
@@ -73,13 +76,20 @@ class PostgresGroup(SharedTransaction):
     def begin(self) -> Operation[None]:
         """Note the settings with which each call begins."""
         names, catalog = self._known.names, self._known.catalog
-        ((values, version),) = yield Sql(_BEGIN, list(names))
+        ((values, version, temporary),) = yield Sql(_BEGIN, list(names))
+        if temporary:  # no catalog says which of them are emptied at each commit
+            raise CannotShare("the connection has temporary tables, which the calls would share")
         if version != catalog[0]:
             changes = SettingChanges((yield Sql(_FUNCTIONS)))
             catalog = self._known.catalog = version, changes, bool((yield Sql(_DEFERRED)))
         _, self._changes, self._has_deferred = catalog
         self._values = dict(zip(names, values, strict=True))
-        self.may_go_on = guard_hooks.observe(self._lease.raw(), self._note)
+        if opaque := self._changes.opaque:
+            raise CannotShare(
+                f"any statement may call {opaque}, whose changes of settings are unknown"
+            )
+        if not guard_hooks.observe(self._lease.raw(), self._note):
+            raise CannotShare("the driver hides changes of settings: use psycopg 3 or asyncpg")
 
     @contextmanager
     def call(self) -> Iterator[Any]:

@@ -29,7 +29,7 @@ _SET: Final = r"""(?:re)?set\b\s*(?:(?:local|session)\s+)?+
     (?: (role|time\s+zone|schema)\s | ([\w."]+)(?:\s*=|\s+to\b) )?"""
 _STATEMENT_SETS: Final = re.compile(rf"(?:^|;){_GAP}{_SET}", re.S | re.X)
 _FUNCTION_SETS: Final = re.compile(
-    rf"""(?: (?:^|;|\b(?:begin|else|loop|then)\b){_GAP} | ['$]
+    rf"""(?: (?:^|;|\b(?:begin|else|loop|then)\b){_GAP}
     | \b(?:execute|format)[\s(]*(?:e?'|\$\w*\$)\s* ){_SET}""",
     re.S | re.X,
 )
@@ -37,6 +37,13 @@ _SET_CONFIG: Final = re.compile(r"\bset_config\b(?:\s*\(\s*'([\w.]+)'\s*(?:::\s*
 _OTHER_STATE: Final = re.compile(
     r"\b(?:create|into)\s+(?:\w+\s+)?(?:temp|temporary|pg_temp)\b|\bupdate\s+\S*pg_settings\b"
 )
+_HIDDEN_STATEMENT: Final = re.compile(
+    r"(?:;|\b(?:begin|else|in|for|loop|query|then))"
+    + _GAP
+    + r"execute\b(?![\s(]*(?:format[\s(]*)?(?:e?'|\$\w*\$)[\s(]*[a-z])",
+    re.S,
+)
+"""An ``EXECUTE`` in a function, unless a literal shows how its statement begins."""
 _ALIASES: Final = {"role": "role", "time": "timezone", "sche": "search_path"}
 
 
@@ -66,6 +73,8 @@ class SettingChanges:
         for given, source, has_dependants in functions:
             name = given.lower()
             changes.setdefault(name, set()).update(_names(source.lower(), _FUNCTION_SETS))
+            if _HIDDEN_STATEMENT.search(source.lower()):
+                changes[name].add(UNKNOWN)
             words.setdefault(name, set()).update(_WORD.findall(source.lower()))
             if has_dependants or not _WORD.fullmatch(name):
                 implicit.add(name)
@@ -79,6 +88,8 @@ class SettingChanges:
         self._functions = {name: names for name, names in changes.items() if names}
         self._always = {each for name in implicit for each in changes[name]}
         """Triggers, views, defaults and policies call functions that no statement names."""
+        self.opaque = min((name for name in implicit if UNKNOWN in changes[name]), default="")
+        """One such function whose changes can't be restored."""
         self._cached = lru_cache(maxsize=512)(self._of)
 
     def of(self, statement: str) -> Changes:

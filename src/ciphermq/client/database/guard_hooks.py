@@ -55,7 +55,8 @@ def observe(connection: Any, observer: Callable[[str], None]) -> bool:
     """Show `observer` each statement of a guarded transaction, or an empty text for one that can't
     be read. Returns whether the driver allows that."""
     hooks = _installed.get(id(inner(connection)))
-    if hooks is None or type(hooks) is Hooks:
+    # A cursor of psycopg2 with a `cursor_factory` of its own passes all hooks.
+    if hooks is None or type(hooks) in (Hooks, _Psycopg2Hooks):
         return False
     hooks.observer = observer
     return True

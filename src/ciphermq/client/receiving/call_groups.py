@@ -29,6 +29,8 @@ GROUP_COMMIT_PAUSE: Final = 30.0  # limit
 """How long a service's handler shares no transaction after a deadlock or a serialisation failure in
 one. PostgreSQL takes a second to find each deadlock."""
 
+_PAUSE_IN_TIMEOUTS: Final = 10
+
 current: ContextVar[CallGroup | None] = ContextVar("ciphermq_call_group", default=None)
 """Tells the scheduler's handler that it is called for a group, with the first message."""
 
@@ -64,7 +66,12 @@ class CallGroup(HandlerCall):
             now = clock.source.monotonic()
             self.calls_took = now - start
             is_lost = message.settling.delivery.lost
-            if self.calls_took > GROUP_COMMIT_TIME or is_lost or self.timed_out or self._is_ending():
+            if (
+                self.calls_took > GROUP_COMMIT_TIME
+                or is_lost
+                or self.timed_out
+                or self._is_ending()
+            ):
                 return
             self.began, self.message = now, message
             yield message
@@ -165,6 +172,9 @@ class GroupingScheduler(HandlerScheduler):
 
     def _note_overdue(self, call: HandlerCall) -> None:
         if isinstance(call, CallGroup):
+            # The sharing may be the cause: a call's second connection waits for the group's locks.
+            pause = max(GROUP_COMMIT_PAUSE, _PAUSE_IN_TIMEOUTS * (self._timeout or 0))
+            self._single_until = clock.source.monotonic() + pause
             for member in reversed(call.members):  # a key's retries are added at its front
                 member.timed_out = True
                 for message in (member.message, *member.redeliveries):
