@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from typing import Any, Final
 
 from ciphermq.client.database.schema import TableSet
@@ -82,7 +83,12 @@ def causes(error: BaseException) -> list[BaseException]:
 
 def library(instance: object) -> str | None:
     """The database library that defines its class, or a base class of it."""
-    packages = (kind.__module__.partition(".")[0] for kind in type(unwrapped(instance)).__mro__)
+    return _library_of(type(unwrapped(instance)).__mro__)
+
+
+@lru_cache(maxsize=256)
+def _library_of(classes: tuple[type, ...]) -> str | None:
+    packages = (kind.__module__.partition(".")[0] for kind in classes)
     return next((package for package in packages if package in _LIBRARIES), None)
 
 

@@ -289,6 +289,11 @@ class ReceiveBuffer:
             if self._flusher.unflushed:
                 self._flusher.flush()
 
+    def has_uncommitted(self) -> bool:
+        """Whether an ack waits for a commit of the Inbox."""
+        with self.lock:
+            return self.inbox is not None and bool(self._flusher.uncommitted())
+
     def flush_committed(self) -> bool:
         """Send the acks that need no commit of the Inbox; return whether others wait."""
         self._flusher.flush_committed()

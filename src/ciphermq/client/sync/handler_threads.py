@@ -11,6 +11,8 @@ from ciphermq.client.receiving.scheduler import HandlerCall, HandlerScheduler
 
 _POLL = 0.1
 """Seconds between checks whether a thread that is waited for has timed out."""
+_IDLE_POLL = 1.0
+"""Seconds between checks whether the receiver is over."""
 
 
 class HandlerThreads:
@@ -66,7 +68,7 @@ class HandlerThreads:
 
         def join() -> None:
             for slot in range(count):
-                while not ended[slot].wait(_POLL):
+                while not ended[slot].wait(_POLL if is_over() else _IDLE_POLL):
                     if is_over() and (call := self._calls.get(slot)) and call.timed_out:
                         break
 

@@ -29,6 +29,9 @@ from ciphermq.protocol.bitmap import Bitmap
 
 T = TypeVar("T")
 
+_COMMITTED_LINGER = 0.02
+"""Seconds in which the acks of committed calls share a frame, and one wake-up of the event loop."""
+
 
 class Receiver:
     """Receives the messages of one queue, one by one, in batches or with a handler.
@@ -325,7 +328,9 @@ class Receiver:
 
         def next_call() -> HandlerCall | None:
             if timeout is not None and self._buffer.inbox is not None:
-                self._flush_acks()  # no thread would commit them once all handlers hang
+                is_due = clock.source.monotonic() - self._flushed_at > _COMMITTED_LINGER
+                if is_due or self._buffer.has_uncommitted():
+                    self._flush_acks()  # no thread would commit them once all handlers hang
             if key is not None and (call := self._look_at_once(scheduler.next_call)) is not None:
                 return call  # its last call has freed a key
             return self._next(scheduler.next_call)
