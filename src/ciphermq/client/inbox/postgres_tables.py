@@ -110,7 +110,8 @@ _MARK_ONE: Final = """
 """
 """`_MARK` for one signed message. Arrays cost both sides more than the inserts."""
 _HAS_OTHERS: Final = """
-    , CASE WHEN current_setting('transaction_isolation') <> 'serializable' THEN (
+    , CASE WHEN current_setting('transaction_isolation')
+        IN ('read uncommitted', 'read committed', 'repeatable read') THEN (
         SELECT other.place FROM ciphermq_inbox_done AS other
         WHERE other.batch_id = ciphermq_inbox_done.batch_id ORDER BY other.sender LIMIT 1
     ) IS NOT NULL END

@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from ciphermq.client.receiving.seen_numbers import Sighting
-from ciphermq.protocol import retry_policy, spans
+from ciphermq.protocol import ids, retry_policy, spans
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.message import Payload
 from ciphermq.protocol.topology import DeadInfo
@@ -134,6 +134,7 @@ class BatchAcks:
     __slots__ = (
         "_flusher",
         "acked",
+        "answered",
         "committed",
         "delivery",
         "in_transaction",
@@ -152,6 +153,8 @@ class BatchAcks:
         """Messages that the application has not settled."""
         self.acked: Bitmap = 0
         """Acked by the application, and not flushed."""
+        self.answered: Bitmap = 0
+        """Messages whose receipts have gone ahead of their acks."""
         self.committed: Bitmap = 0
         """Messages that the Inbox has recorded as done."""
         self.in_transaction: Bitmap = 0
@@ -440,6 +443,8 @@ class AckFlusher:
             share = 1 if origin.carrier is None else origin.count / origin.carrier.count
             self._finished += max(share, 1 / _RUNS_AS_ONE)
         if settling.acked:
+            if settling.committed and settling.origin.receipts:
+                self._answer_key(settling)
             begins = not self._unflushed
             self._unflushed[id(settling)] = settling
             # SQLite can't commit other acks inside the application's transaction.
@@ -455,6 +460,13 @@ class AckFlusher:
                 self._report_done(sum(each.acked.bit_count() for each in self._unflushed.values()))
         elif not settling.open:
             self._let_go(settling)
+
+    def _answer_key(self, settling: BatchAcks) -> None:
+        """An ack may wait behind other messages' calls, but not a receipt that a key waits for."""
+        if ids.is_keyed(settling.origin.batch_id):
+            bits = settling.acked & settling.committed & ~settling.answered
+            settling.answered |= bits
+            self.receipt(settling.origin, bits, rejected=False)
 
     def _report_done(self, count: int) -> None:
         if count != self._reported:  # a report may wake another thread
@@ -524,7 +536,7 @@ class AckFlusher:
                 settling.delivery.ack(bits)
             origin = settling.origin
             if origin.receipts:
-                self.receipt(origin, bits, rejected=False)
+                self.receipt(origin, bits & ~settling.answered, rejected=False)
             if origin.sighting is not None and self.numbers is not None:
                 self.numbers.acked(origin, bits, stored=self.memory is not None)
             if not (settling.open or settling.acked):
