@@ -18,7 +18,7 @@ from psycopg2.extras import RealDictCursor
 from ciphermq import Message, Requeue, Service
 from ciphermq.client.receiving import call_groups
 from ciphermq.errors import UsageError
-from ciphermq.service import worker
+from ciphermq.service import uncommitted_sends, worker
 from support.handler_stacks import STACKS, Stack
 from support.service_processes import started
 from support.services import Order, bill, billing_service, dead_letters, invoices, place, until
@@ -289,19 +289,24 @@ async def test_a_timeout_that_the_sharing_causes_happens_once(rig):
     assert len(rig.calls) <= 10
 
 
-@on("session asyncpg async")
-async def test_one_messages_slow_hook_costs_the_others_none(rig):
-    hooks = []
+@on("django", "session psycopg", "session asyncpg async")
+async def test_a_hook_finds_the_state_of_its_own_call(rig):
+    variable, local, hooks = ContextVar("tenant"), threading.local(), []
+    uncommitted_sends._listen()  # our own listener is no reason to commit
+
+    def hook(*_):
+        hooks.append((variable.get(), local.tenant))
 
     async def act(n, db, message):
-        def hook(*_):
-            sqlalchemy.util.await_only(asyncio.sleep([0.8, 0.8, 0.8, 3600, 0][n]))
-            hooks.append(n)
+        variable.set(n)
+        local.tenant = n
+        if n in (2, 3) and rig.stack.kind == "django":
+            db.on_commit(hook)
+        elif n in (2, 3):
+            sqlalchemy.event.listen(getattr(db, "sync_session", db), "after_commit", hook)
 
-        sqlalchemy.event.listen(db.sync_session, "after_commit", hook)
-
-    assert await rig.run(5, act, timeout=2) == []
-    assert sorted(hooks) == [0, 1, 2, 4]
+    assert await rig.run(6, act) == []
+    assert (hooks, rig.transactions[0]) == ([(2, 2), (3, 3)], 3)
 
 
 @on("url")
@@ -446,7 +451,7 @@ def test_after_a_crash_only_its_message_is_rejected(broker, shop, tmp_path):
     assert invoices(Service("billing", database=tmp_path / "billing.db")) == [0, 1, 3, 4]
 
 
-@pytest.mark.parametrize("batch", [0, -1, 1025, 1.5, "8", None])
+@pytest.mark.parametrize("batch", [True, 0, -1, 1025, 1.5, "8", None])
 def test_a_wrong_batch_is_refused(batch):
     with pytest.raises(UsageError, match="batch"):
         billing_service().handler(senders="shop", batch=batch)(bill)

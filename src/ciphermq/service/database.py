@@ -8,7 +8,6 @@ from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
     contextmanager,
-    nullcontext,
 )
 from typing import Any, ClassVar, TypeVar
 
@@ -38,8 +37,6 @@ class SharedTransaction(ABC):
         """Calls that have returned."""
         self.may_go_on = True
         """False once a call has left something behind that would reach the next call."""
-        self.following: Callable[[Message], AbstractContextManager[object]] = nullcontext
-        """Makes the block for a message's hooks, after the commit."""
 
     @abstractmethod
     def call(self) -> AbstractContextManager[Any]:

@@ -6,11 +6,9 @@ writes of earlier calls that are rolled back. So the scheduler repeats each mess
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from contextvars import copy_context
-from functools import partial
 
 from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
@@ -42,9 +40,9 @@ class GroupAttempts(Attempts):
         ):
             for message in self._messages(group, shared, called, is_async=False):
                 copy_context().run(self._call_in, shared, message)
-        for message, following in self._replying(group, called):
-            with following:
-                message.send_replies(settlements.ACK)
+        for message in called:
+            group.began = clock.source.monotonic()  # each message's replies have a timeout
+            message.send_replies(settlements.ACK)
         return settlements.ACK
 
     async def call_async(self, source: CallSource, delivered: Message) -> Settlement:
@@ -55,9 +53,9 @@ class GroupAttempts(Attempts):
             async with self._database.sharing_async(source.inbox, messages) as shared:
                 for message in self._messages(group, shared, called, is_async=True):
                     await in_context(group, copy_context(), self._call_in_async(shared, message))
-        for message, following in self._replying(group, called):
-            with following:
-                await message.send_replies_async(settlements.ACK)
+        for message in called:
+            group.began = clock.source.monotonic()  # each message's replies have a timeout
+            await message.send_replies_async(settlements.ACK)
         return settlements.ACK
 
     def _messages(
@@ -68,32 +66,12 @@ class GroupAttempts(Attempts):
         *,
         is_async: bool,
     ) -> Iterator[HandlerMessage]:
-        shared.following = partial(self._following, group)
         for delivered in group.calls():
             self.running[group] = group.began
             called.append(message := HandlerMessage(delivered, is_async=is_async))
             yield message
             if not shared.may_go_on:
                 return
-
-    def _replying(
-        self, group: CallGroup, called: list[HandlerMessage]
-    ) -> Iterator[tuple[HandlerMessage, AbstractContextManager[None]]]:
-        for message, delivered in zip(called, group.messages, strict=False):
-            yield message, self._following(group, delivered)
-
-    @contextmanager
-    def _following(self, group: CallGroup, message: Message) -> Iterator[None]:
-        """A message's hooks or replies get a timeout of their own, whose end spares the others'."""
-        had_timed_out = group.timed_out
-        group.began, group.message = clock.source.monotonic(), message
-        if group in self.running:
-            self.running[group] = group.began
-        try:
-            yield
-        except asyncio.CancelledError:
-            if had_timed_out or not group.timed_out:
-                raise
 
     def _call_in(self, shared: SharedTransaction, message: HandlerMessage) -> None:
         payload = self._decode_quietly(message)

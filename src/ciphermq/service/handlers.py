@@ -90,6 +90,8 @@ def define(
     slots = None if concurrency is None else arguments.count("concurrency", concurrency, 1)
     if slots is not None and slots > SERVICE_MAX_CONCURRENCY:
         raise arguments.wrong("concurrency", f"at most {SERVICE_MAX_CONCURRENCY}", concurrency)
+    if isinstance(batch, bool):  # True would count as 1
+        raise arguments.wrong("batch", "a number of messages, such as 64", batch)
     if (together := arguments.count("batch", batch, 1)) > SERVICE_MAX_BATCH:
         raise arguments.wrong("batch", f"at most {SERVICE_MAX_BATCH}", batch)
     definition = HandlerDefinition(

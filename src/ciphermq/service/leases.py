@@ -119,6 +119,10 @@ class Lease:
         """Do what `working` does, on an asynchronous connection."""
         return nullcontext(self.connection)
 
+    def has_hooks(self) -> bool:
+        """Whether `committed` would run code of the application's."""
+        return False
+
     def committed(self) -> None:
         """The transaction around `working` has been committed."""
 
@@ -154,7 +158,7 @@ class DjangoLease(Lease):
     """This thread's connection of Django's."""
 
     _hooks: tuple[object, ...] = ()
-    """The `on_commit` hooks of a `part`. Django would drop other calls' hooks if one raised."""
+    """The `on_commit` hooks of a `part`. Django would run them outside of their call's context."""
 
     @contextmanager
     def part(self) -> Iterator[Lease]:
@@ -165,6 +169,9 @@ class DjangoLease(Lease):
             raise guard.broken()
         part._hooks = tuple(db.run_on_commit[before:])
         del db.run_on_commit[before:]
+
+    def has_hooks(self) -> bool:
+        return bool(self._hooks)
 
     def committed(self) -> None:
         if self._hooks:

@@ -172,8 +172,8 @@ class PostgresDatabase(ServiceDatabase):
                 lease.perform(group.begin(), prepare=not self._pool.is_applications)
                 yield group
                 work.keep_first(group.count)
-            for part, message in zip(group.parts, messages, strict=False):
-                with group.following(message), _staying_done(work, message):
+            for part, message in zip(group.committed_parts(), messages, strict=False):
+                with _staying_done(work, message):
                     part.committed()
 
     @asynccontextmanager
@@ -189,8 +189,8 @@ class PostgresDatabase(ServiceDatabase):
                         await lease.perform_async(group.begin())
                         yield group
                         work.keep_first(group.count)
-                for part, message in zip(group.parts, messages, strict=False):
-                    with group.following(message), _staying_done(work, message):
+                for part, message in zip(group.committed_parts(), messages, strict=False):
+                    with _staying_done(work, message):
                         await part.committed_async()
 
     @contextmanager

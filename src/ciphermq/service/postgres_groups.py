@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
+from contextvars import Context, copy_context
 from typing import Any, Final
 
 from ciphermq.client.database import guard_hooks
@@ -70,8 +71,9 @@ class PostgresGroup(SharedTransaction):
         self._values: dict[str, str | None] = {}
         self._changed: set[str] = set()
         self._savepoints = 0
-        self.parts: list[Lease] = []
+        self._parts: list[Lease] = []
         """A lease for each call, with what is to follow the commit."""
+        self._context_of_hooks = Context()
 
     def begin(self) -> Operation[None]:
         """Note the settings with which each call begins."""
@@ -106,16 +108,24 @@ class PostgresGroup(SharedTransaction):
         if self._needs_restoring(part):
             await part.perform_async(self._restore())
 
+    def committed_parts(self) -> list[Lease]:
+        """The calls' leases, after the commit. This sets the context variables for their hooks."""
+        for variable, value in self._context_of_hooks.items():
+            variable.set(value)
+        return self._parts
+
     def _note(self, statement: str) -> None:
         settings, savepoints = self._changes.of(statement)
         self._changed |= settings
         self._savepoints += savepoints
 
     def _needs_restoring(self, ended: Lease) -> bool:
-        self.parts.append(ended)
+        self._parts.append(ended)
         self.count += 1
         if self._savepoints:  # the next call could roll back to one, and undo this call's writes
             self.may_go_on = False
+        if ended.has_hooks():  # they may read a thread's state, which the next call would change
+            self.may_go_on, self._context_of_hooks = False, copy_context()
         return bool(self._changed)
 
     def _restore(self) -> Operation[None]:

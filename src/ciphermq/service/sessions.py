@@ -21,6 +21,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from ciphermq.service.leases import APPLICATION, Lease
+from ciphermq.service.uncommitted_sends import note_decision
 
 _OF_TRANSACTION: Final = ("isolation_level", "postgresql_deferrable", "postgresql_readonly")
 """Execution options that can't be set again inside a transaction."""
@@ -54,6 +55,9 @@ class SessionLease(Lease):
             with suppress(Exception):  # the connection may be lost
                 session.rollback()
             raise
+
+    def has_hooks(self) -> bool:
+        return any(each is not note_decision for each in self._after_commit.listeners)
 
     def committed(self) -> None:
         try:

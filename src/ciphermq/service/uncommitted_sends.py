@@ -32,12 +32,13 @@ def note_send(db: Any) -> None:
 @cache
 def _listen() -> None:
     event, sessions = import_module("sqlalchemy.event"), import_module("sqlalchemy.orm").Session
-    event.listen(sessions, "after_commit", _decided)
-    event.listen(sessions, "after_rollback", _decided)
+    event.listen(sessions, "after_commit", note_decision)
+    event.listen(sessions, "after_rollback", note_decision)
     event.listen(sessions, "after_transaction_end", _ended)
 
 
-def _decided(session: Any) -> None:
+def note_decision(session: Any) -> None:
+    """The listener for a commit or a rollback."""
     if not session.in_nested_transaction():
         session.info.pop(_HAS_SEND, None)
 
