@@ -257,7 +257,7 @@ async def test_an_absent_receiver_holds_only_its_own_copies(
     assert (state.status, "held" in state.detail) == ("waiting", True)
     assert (status.held, status.owed, status.oldest_held_age > 0) == (2, 1, True)
     assert await asyncio.to_thread(run, ["outbox", "status", str(stored.where)]) == 0
-    assert f"2 behind {sent[0]} (sent)" in capsys.readouterr().out
+    assert f"\n  2 behind {sent[0]} (sent)" in capsys.readouterr().out
     monitor = RelayMonitor(stored.outbox)
     assert b"\nciphermq_outbox_held_messages 2.0\n" in await monitor.metrics()
     await monitor.close()

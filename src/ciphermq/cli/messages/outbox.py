@@ -15,7 +15,7 @@ import typer
 from ciphermq._common import limits
 from ciphermq.cli.common.connection_options import ConnectionOptions, with_access
 from ciphermq.cli.common.options import JsonOption
-from ciphermq.cli.common.output import counted, print_json, print_table, report
+from ciphermq.cli.common.output import counted, print_json, print_table, printable, report
 from ciphermq.cli.common.values import DurationParser, TimeParser
 from ciphermq.errors import StoreError, Unfinished, UsageError
 
@@ -31,6 +31,12 @@ group = typer.Typer(
     no_args_is_help=True,
     help="Relay an Outbox, and retry, resend or cancel its messages.",
 )
+
+_WHERE_TO_LOOK = {
+    "waiting": ": see the relay's log",
+    "sent": ": see the logs of the receiver and the relay",
+    "failed": ": see `ciphermq outbox failed`",
+}
 
 DatabaseArgument = Annotated[
     str,
@@ -138,19 +144,21 @@ def status(database: DatabaseArgument, as_json: JsonOption = False) -> None:
     said = f"{found.waiting:,} waiting, {found.owed:,} without a receipt, {found.failed:,} failed"
     if found.waiting or found.owed:
         said += f"; the oldest has waited for {found.oldest_age:,.0f} s"
-    if found.held:
-        said += (
-            f"\n{found.held:,} held for their keys, the oldest for {found.oldest_held_age:,.0f} s"
-        )
-    for key, first in zip(keys, firsts, strict=True):
-        said += f"\n  {key.held:,} behind {key.first_id} ({first.status})"
-    for reader, count in found.left_out.items():
-        said += f"\n{reader} was left out of {counted(count, 'message')}, because it was revoked"
     data = msgspec.to_builtins(found) | msgspec.to_builtins(
         {"destinations": backlogs, "keys": keys}
     )
     report(said, data, as_json=as_json)
-    if backlogs and not as_json:
+    if as_json:
+        return
+    if found.held:
+        print(f"{found.held:,} held for their keys, the oldest for {found.oldest_held_age:,.0f} s")
+    for key, first in zip(keys, firsts, strict=True):
+        hint = _WHERE_TO_LOOK.get(first.status, "")
+        print(f"  {key.held:,} behind {key.first_id} ({first.status}){hint}")
+    for reader, count in found.left_out.items():
+        missed = counted(count, "message")
+        print(f"{printable(reader)} was left out of {missed}, because it was revoked")
+    if backlogs:
         print_table(
             ("to", "exchange", "queue or key", "messages", "oldest id"),
             ((",".join(to), *rest) for to, *rest in map(msgspec.structs.astuple, backlogs)),
@@ -214,6 +222,7 @@ def retry(
 def _not_retried(count: int) -> str:
     return (
         f"{counted(count, 'message')} can't be retried: `ciphermq outbox failed` lists which can. "
+        "A message that only lacks its receipt is sent again without a retry. "
         "Only an Outbox with an identity keeps failed payloads, until they expire or are cancelled"
     )
 

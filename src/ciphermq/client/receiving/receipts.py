@@ -146,7 +146,7 @@ class ReceiptSender:
             except CipherMQError as error:
                 self._warn(address, error)
             if owed.keys > 1:
-                await asyncio.sleep(min((owed.keys - 1) * _LINGER_PER_KEY, RECEIPT_LINGER))
+                await asyncio.sleep(min((owed.keys - 1) * _LINGER_PER_KEY, 2 * RECEIPT_LINGER))
 
     async def _linger(self, owed: _Owed) -> None:
         for _ in range(_MOST_LINGERS):
