@@ -279,14 +279,14 @@ async def test_a_temporary_table_of_the_pools_is_emptied_after_each_call(rig):
 
 
 @on("url")
-async def test_a_timeout_that_the_sharing_causes_happens_once(rig):
+async def test_a_timeout_that_the_sharing_causes_happens_once(rig, caplog):
     async def act(n, db, message):
         rig.execute("SELECT pg_advisory_xact_lock(1)")  # on a second connection
         db.execute("SELECT pg_advisory_xact_lock(1)")
 
     assert await rig.run(8, act, batch=2, timeout=2, key=lambda _: 0, concurrency=2) == []
     assert rig.effects == list(range(8))
-    assert len(rig.calls) <= 10
+    assert caplog.text.count("a timeout pauses") == 1
 
 
 @on("django", "session psycopg", "session asyncpg async")

@@ -50,3 +50,14 @@ def test_a_statement_that_hides_its_work_is_unknown(sql):
 )
 def test_a_trigger_that_hides_its_statements_is_named(source, is_opaque):
     assert SettingChanges([("f", source, True)]).opaque == "f" * is_opaque
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "DECLARE q text := 'SET LOCAL app.a = 1'; BEGIN EXECUTE 'SELECT 1; ' || q; END",
+        r"BEGIN EXECUTE E'SELECT 1;\nSET app.a=1'; END",
+    ],
+)
+def test_a_change_in_any_literal_is_found(source):
+    assert SettingChanges([("f", source, False)]).of("SELECT f()").settings == {"app.a"}

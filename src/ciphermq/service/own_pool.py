@@ -178,7 +178,7 @@ class OwnPool:
             session.borrowed_at = None
 
     def _notifies(self, lease: Lease) -> bool:
-        """Just after a notification none is needed: that relay looks again after its batch."""
+        """Just after a notification none is needed: that relay looks once more anyway."""
         if not lease.wakes_relay or lease.connection.ciphermq_session.has_pooler:
             return False
         if (now := clock.source.monotonic()) < self._notify_at:

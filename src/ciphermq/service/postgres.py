@@ -329,7 +329,7 @@ class PostgresDatabase(ServiceDatabase):
     def _wake_relay(self, lease: Lease) -> None:
         if (outbox := self._opened_outbox) is None or outbox._wake_own_relay():  # noqa: SLF001
             return
-        # Neither way takes another connection, which might be the database's last.
+        # Each way uses a connection that the process has anyway: another might be the last.
         if self._pool.is_applications:
             outbox._wake_other_process()  # noqa: SLF001 - `_adopt` has connected it
         else:

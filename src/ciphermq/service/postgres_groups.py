@@ -34,10 +34,13 @@ _BEGIN: Final = f"""
 """The settings' values, a version of the functions and of what depends on them, and the number of
 the session's temporary objects."""
 _FUNCTIONS: Final = f"""
-    SELECT proname::text, CASE WHEN prosrc = '' THEN pg_get_functiondef(oid) ELSE prosrc END,
+    SELECT proname::text, CASE WHEN prosrc = '' THEN pg_get_functiondef(oid)
+        WHEN prolang IN (SELECT oid FROM pg_catalog.pg_language
+            WHERE lanname IN ('sql', 'plpgsql', 'c', 'internal')) THEN prosrc ELSE 'RESET ALL' END,
         oid IN (SELECT refobjid FROM {_DEPENDENCIES})
     FROM pg_catalog.pg_proc WHERE oid >= 16384
 """  # noqa: S608 - constants
+"""A function in a language that we can't read counts as one that changes everything."""
 _DEFERRED: Final = "SELECT 1 FROM pg_catalog.pg_trigger WHERE tgdeferrable AND tgfoid >= 16384"
 _RESTORE: Final = """
     SELECT pg_catalog.set_config(name, value, true)

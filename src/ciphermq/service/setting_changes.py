@@ -30,6 +30,7 @@ _SET: Final = r"""(?:re)?set\b\s*(?:(?:local|session)\s+)?+
 _STATEMENT_SETS: Final = re.compile(rf"(?:^|;){_GAP}{_SET}", re.S | re.X)
 _FUNCTION_SETS: Final = re.compile(
     rf"""(?: (?:^|;|\b(?:begin|else|loop|then)\b){_GAP}
+    | (?:['$]|\\n)\s*(?= (?:re)?set\s+(?:local|session|role|all)\b | set\s+[\w."]+(?:\s*=|\s+to\b) )
     | \b(?:execute|format)[\s(]*(?:e?'|\$\w*\$)\s* ){_SET}""",
     re.S | re.X,
 )
@@ -40,7 +41,7 @@ _OTHER_STATE: Final = re.compile(
 _HIDDEN_STATEMENT: Final = re.compile(
     r"(?:;|\b(?:begin|else|in|for|loop|query|then))"
     + _GAP
-    + r"execute\b(?![\s(]*(?:format[\s(]*)?(?:e?'|\$\w*\$)[\s(]*[a-z])",
+    + r"execute\b(?![\s(]*(?:[\w.]*format[\s(]*)?(?:e?'|\$\w*\$)[\s(]*[a-z])",
     re.S,
 )
 """An ``EXECUTE`` in a function, unless a literal shows how its statement begins."""

@@ -246,14 +246,15 @@ def behind(base: bytes) -> Operation[list[bytes]]:
     yield from check_rights([base])
     if not (yield from digests([base])):
         return []
-    # New entries are behind all open ones.
-    rows = yield Sql(
-        f"SELECT h.id FROM {TABLE} o JOIN {TABLE} h ON h.digest = o.digest"
-        " AND (-h.state, h.place) > (-o.state, o.place)"
-        " WHERE o.id = $1::bytea AND o.state < 2 ORDER BY h.state, h.place DESC",
-        base,
-    )
-    return [row[0] for row in rows]
+    found = []
+    for state in (0, 1):  # new entries are behind all open ones
+        found += yield Sql(
+            f"SELECT h.id FROM {TABLE} o JOIN {TABLE} h ON h.digest = o.digest"
+            f" AND h.state = {state} AND (-h.state, h.place) > (-o.state, o.place)"
+            " WHERE o.id = $1::bytea AND o.state < 2 ORDER BY h.place DESC",
+            base,
+        )
+    return [row[0] for row in found]
 
 
 def given_up(bases: Iterable[bytes]) -> Operation[None]:

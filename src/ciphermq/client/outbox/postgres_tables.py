@@ -243,8 +243,9 @@ _SERVER: Final = (
 _CHANNEL: Final = "'ciphermq_outbox_' || 'ciphermq_outbox_waiting'::regclass::oid"
 """A database has one set of channels, and may have an Outbox in each schema."""
 
-NOTIFY: Final = f"SELECT pg_notify({_CHANNEL}, '')"
-"""It never runs in the application's transaction: transactions that notify commit one at a time."""
+NOTIFY: Final = f"SELECT pg_notify({_CHANNEL}, ''), set_config('lock_timeout', '20', true)"
+"""It never runs in the application's transaction: transactions that notify commit one at a time.
+It gives up if another that notifies is slow to commit."""
 
 
 class PostgresRelayDatabase:

@@ -31,6 +31,7 @@ from ciphermq._common.signals import stopping_on_signals
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.outbox.active_relay import ActiveRelay, RelayParts
 from ciphermq.client.outbox.base import OutboxBase
+from ciphermq.client.outbox.polling import OUTBOX_BUSY_POLL
 from ciphermq.client.outbox.relay_operations import (
     OutboxTables,
 )
@@ -119,6 +120,7 @@ class Relay:
         self._loop = asyncio.get_running_loop()
         self._thread = threads.Threads(1, "ciphermq outbox")
         self._changed = asyncio.Event()
+        self._looks_again = False
         self._round = 0
         self._waiters: list[tuple[int, asyncio.Future[CipherMQError | None]]] = []
         """Calls of `drained`: each waits for a round, from that number on, that ends with empty
@@ -355,7 +357,7 @@ class Relay:
             self._active = ActiveRelay(self._parts, state)
             self._active.closing = self._closing
             self._outbox._active_relays[os.getpid()] = self._wake  # noqa: SLF001
-            self._database.listen(self._wake)
+            self._database.listen(self._notified)
             log = _log.debug if resumes else _log.info
             log("this relay is the active one", outbox=self._database.place)
 
@@ -391,11 +393,18 @@ class Relay:
     async def _pause(self) -> None:
         if (active := self._active) is None:
             await _wait_for(self._changed, OUTBOX_STANDBY)
+        elif self._looks_again:
+            self._looks_again = False
+            await _wait_for(self._changed, OUTBOX_BUSY_POLL)
         elif active.is_idle and not self._waiters:
             with self._database.watching(self._rows.keys.has_rows, self._wake) as longest:
                 await _wait_for(self._changed, min(longest, active.tracker.interval))
         else:
             await _wait_for(self._changed, active.polls.pause(self._loop.time()))
+
+    def _notified(self) -> None:
+        self._looks_again = True  # that process reports no commit that follows at once
+        self._wake()
 
     def _wake(self) -> None:
         """Rows were committed. Any thread may call this."""

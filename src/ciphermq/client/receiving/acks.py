@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from ciphermq.client.receiving.seen_numbers import Sighting
-from ciphermq.protocol import ids, retry_policy, spans
+from ciphermq.protocol import retry_policy, spans
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.message import Payload
 from ciphermq.protocol.topology import DeadInfo
@@ -444,7 +444,7 @@ class AckFlusher:
             self._finished += max(share, 1 / _RUNS_AS_ONE)
         if settling.acked:
             if settling.committed and settling.origin.receipts:
-                self._answer_key(settling)
+                self._answer(settling)
             begins = not self._unflushed
             self._unflushed[id(settling)] = settling
             # SQLite can't commit other acks inside the application's transaction.
@@ -461,12 +461,11 @@ class AckFlusher:
         elif not settling.open:
             self._let_go(settling)
 
-    def _answer_key(self, settling: BatchAcks) -> None:
-        """An ack may wait behind other messages' calls, but not a receipt that a key waits for."""
-        if ids.is_keyed(settling.origin.batch_id):
-            bits = settling.acked & settling.committed & ~settling.answered
-            settling.answered |= bits
-            self.receipt(settling.origin, bits, rejected=False)
+    def _answer(self, settling: BatchAcks) -> None:
+        """An ack may wait behind other messages' calls. A receipt must not: a key may need it."""
+        bits = settling.acked & settling.committed & ~settling.answered
+        settling.answered |= bits
+        self.receipt(settling.origin, bits, rejected=False)
 
     def _report_done(self, count: int) -> None:
         if count != self._reported:  # a report may wake another thread

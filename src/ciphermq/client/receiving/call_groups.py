@@ -15,6 +15,7 @@ from contextvars import Context, ContextVar
 from typing import Any, Final
 
 from ciphermq._common import clock
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.handling import HandlerFailure
 from ciphermq.client.receiving.inbox_base import is_first_delivery
@@ -30,6 +31,8 @@ GROUP_COMMIT_PAUSE: Final = 30.0  # limit
 one. PostgreSQL takes a second to find each deadlock."""
 
 _PAUSE_IN_TIMEOUTS: Final = 10
+
+_log = get_logger("client")
 
 current: ContextVar[CallGroup | None] = ContextVar("ciphermq_call_group", default=None)
 """Tells the scheduler's handler that it is called for a group, with the first message."""
@@ -160,7 +163,7 @@ class GroupingScheduler(HandlerScheduler):
                     settling.ungrouped |= bits if group.failed else 0
                     left.append(member)
             if group.needs_pause:
-                self._single_until = group.ended + GROUP_COMMIT_PAUSE
+                self._single_until = max(self._single_until, group.ended + GROUP_COMMIT_PAUSE)
             if not left:
                 if 2 * group.calls_took < GROUP_COMMIT_TIME:
                     self._size = min(2 * self._size, self._settler.group_size)
@@ -170,11 +173,17 @@ class GroupingScheduler(HandlerScheduler):
                 self._size = len(group.members) - len(left)
                 self._regroup_at = group.ended + GROUP_COMMIT_PAUSE
 
-    def _note_overdue(self, call: HandlerCall) -> None:
-        if isinstance(call, CallGroup):
-            # The sharing may be the cause: a call's second connection waits for the group's locks.
+    def _pause_after_timeout(self, group: CallGroup) -> None:
+        """The sharing may be the cause: a call's second connection waits for an earlier's locks."""
+        message = group.message
+        if message is not group.messages[0] and not message.settling.committed & message.bits:
             pause = max(GROUP_COMMIT_PAUSE, _PAUSE_IN_TIMEOUTS * (self._timeout or 0))
             self._single_until = clock.source.monotonic() + pause
+            _log.warning("a timeout pauses a handler's `batch`", queue=message.queue, pause=pause)
+
+    def _note_overdue(self, call: HandlerCall) -> None:
+        if isinstance(call, CallGroup):
+            self._pause_after_timeout(call)
             for member in reversed(call.members):  # a key's retries are added at its front
                 member.timed_out = True
                 for message in (member.message, *member.redeliveries):
