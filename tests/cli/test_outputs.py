@@ -56,7 +56,7 @@ def test_an_error_leaves_the_file_as_the_inbox_knows_it(
             if when == "after it":
                 patch.setattr(BatchAcks, "forget", fails)
             else:
-                patch.setattr(inbox, "_mark", fails)
+                patch.setattr(inbox._rows, "mark_all", fails)
             with pytest.raises(InboxError, match="full"):
                 output.write(batches)
         if when == "before the commit":

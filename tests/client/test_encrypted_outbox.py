@@ -20,7 +20,7 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, query
 from ciphermq.client.identity import enrol
-from ciphermq.client.outbox import postgres_tables, relay, relay_operations, row_reader
+from ciphermq.client.outbox import postgres_tables, relay, relay_keys, relay_operations, row_reader
 from ciphermq.client.outbox import sqlite_outbox as outboxes
 from ciphermq.errors import (
     CertificateError,
@@ -278,14 +278,14 @@ async def test_many_routes_are_not_listed_for_each_commit_and_can_be_deleted(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, join: Join, make_outbox: MakeOutbox
 ) -> None:
     listed: list[int] = []
-    routes_where = relay_operations.routes_where
+    routes_where = relay_keys.routes_where
 
-    def listing(condition: str) -> Operation[list[int]]:
-        found = yield from routes_where(condition)
+    def listing(condition: str, **options: str) -> Operation[list[int]]:
+        found = yield from routes_where(condition, **options)
         listed.extend(found)
         return found
 
-    monkeypatch.setattr(relay_operations, "routes_where", listing)
+    monkeypatch.setattr(relay_keys, "routes_where", listing)
     monkeypatch.setattr(relay_operations, "_FEW_ROUTES", 0)
     await alice.declare_exchange("orders", "topic")
     await (await join("admin")).bind("orders", "bob", "#")

@@ -48,7 +48,7 @@ _HIDDEN_STATEMENT: Final = re.compile(
 _ALIASES: Final = {"role": "role", "time": "timezone", "sche": "search_path"}
 
 
-class Changes(NamedTuple):
+class StatementChanges(NamedTuple):
     """What a statement leaves for the following ones."""
 
     settings: frozenset[str]
@@ -93,11 +93,11 @@ class SettingChanges:
         """One such function whose changes can't be restored."""
         self._cached = lru_cache(maxsize=512)(self._of)
 
-    def of(self, statement: str) -> Changes:
+    def of(self, statement: str) -> StatementChanges:
         """An empty `statement` is one whose text is not known."""
         return (self._cached if len(statement) < _CACHED_LENGTH else self._of)(statement)
 
-    def _of(self, statement: str) -> Changes:
+    def _of(self, statement: str) -> StatementChanges:
         text = statement.lower()
         verbs = _VERB.findall(code_of(text))
         names = self._always | _names(text, _STATEMENT_SETS)
@@ -105,4 +105,4 @@ class SettingChanges:
             names.add(UNKNOWN)
         for word in _WORD.findall(text) if self._functions else ():
             names.update(self._functions.get(word, ()))
-        return Changes(frozenset(names), verbs.count("savepoint") - verbs.count("release"))
+        return StatementChanges(frozenset(names), verbs.count("savepoint") - verbs.count("release"))

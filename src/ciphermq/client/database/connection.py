@@ -36,7 +36,7 @@ from ciphermq.client.database.login import (
     DatabaseLogin,
     is_read_only,
 )
-from ciphermq.client.database.notifications import Listener, Notifier, Watch
+from ciphermq.client.database.notifications import ChannelListener, Notifier, Watch
 from ciphermq.client.database.operations import Operation, Rows, Sql, perform_async, query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import InboxError, StoreError, UsageError
@@ -97,7 +97,7 @@ class OwnConnection:
         with self._starting:
             session = self._started()
         if session.listener is None or session.listener.channel != channel:
-            session.listener = Listener(channel, on_notify)
+            session.listener = ChannelListener(channel, on_notify)
 
     def notify(self, statement: str) -> None:
         """Run a ``SELECT pg_notify(…)`` soon, without waiting for it, unless there is a pooler."""
@@ -180,7 +180,7 @@ class _DatabaseSession:
     ) -> None:
         self.interrupted_at = -math.inf
         self.has_connected = self.has_pooler = False
-        self.listener: Listener | None = None
+        self.listener: ChannelListener | None = None
         self._timeout = timeout
         self._has_ended = False
         self._login = login

@@ -25,7 +25,7 @@ _PAUSE_AFTER_FAILURE: Final = 5.0
 Ask = Callable[[str], Awaitable[Rows]]
 
 
-class Listener:
+class ChannelListener:
     """Listens on a channel, on each connection that follows."""
 
     def __init__(self, channel: str, on_notify: Callable[[], None]) -> None:
