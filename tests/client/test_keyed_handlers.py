@@ -13,7 +13,8 @@ import pytest
 from ciphermq import Client, Inbox, Message, Outbox, Receipts, Requeue
 from ciphermq._common import limits
 from ciphermq.client.receiving.acks import AckFlusher
-from ciphermq.errors import InboxError, UsageError, WaitTimeout
+from ciphermq.errors import InboxError, Unavailable, UsageError, WaitTimeout
+from ciphermq.server.engine.embedded.engine import EmbeddedEngine
 from support.broker import Broker
 from support.handler_worker import Handler, Worker, kind, take, url, worker
 from support.pages import DOCS, blocks
@@ -422,3 +423,28 @@ async def test_what_could_not_keep_the_order_is_refused(bob: Client, worker: Wor
         await start(worker, succeed)
     with pytest.raises(UsageError, match="bind"):
         await bob.subscribe("news", exclusive=True)
+
+
+async def test_a_key_does_not_go_on_after_a_reject_that_the_broker_refuses(
+    alice: Client, bob: Client, broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls: list[str] = []
+
+    def refuse(*_: object, **__: object) -> Awaitable[None]:
+        answer = asyncio.get_running_loop().create_future()
+        answer.set_exception(Unavailable("the journal can't be written"))
+        return answer
+
+    async def handle(message: Message) -> None:
+        calls.append(message.text)
+        if len(calls) == 1:
+            message.reject()
+
+    monkeypatch.setattr(EmbeddedEngine, "nack", refuse)
+    await alice.sender("bob").send_many(["a1", "a2"])
+    receiver = bob.receiver(exclusive=True)
+    running = asyncio.create_task(receiver.run(handle, key=letter))
+    await broker.until(lambda _: "a2" in calls)
+    receiver.stop()
+    await running
+    assert calls == ["a1", "a1", "a2"]

@@ -136,6 +136,7 @@ class BrokerConnection:
         self._acks_sent = 0
         self._acks_confirmed = 0
         self._nacks: set[asyncio.Future[Any]] = set()
+        self._has_refused_nack = False
         self._settled = asyncio.Event()
         self.skew_ms = 0
         """How far the broker's clock was ahead of this machine's at its last reading."""
@@ -354,6 +355,7 @@ class BrokerConnection:
         self._nacks.discard(answer)
         if not answer.cancelled() and (error := answer.exception()) is not None:
             _log.debug("a nack was not accepted", error=str(error))
+            self._has_refused_nack = True
         self._settled.set()
 
     @property
@@ -362,9 +364,12 @@ class BrokerConnection:
         return self._acks_confirmed >= self._acks_sent and not self._nacks
 
     async def wait_for_nacks(self) -> None:
-        """Wait until the nacks so far are answered, or the connection has ended."""
+        """Wait until the nacks so far are stored, or the connection has ended."""
         if self._nacks:
             await asyncio.wait(list(self._nacks))
+        if self._has_refused_nack and self.alive:
+            # That message may come again, so the deliveries behind it must not be handled first.
+            self.close("a nack was not stored")
 
     async def wait_settled(self, limit: float) -> None:
         """Wait until `settled`.

@@ -159,7 +159,7 @@ class QueueSubscription:
                 consumer.renew()
 
     async def wait_for_nacks(self) -> None:
-        """Wait until the nacks so far are answered, or their connections have ended."""
+        """Wait until the nacks so far are stored, or their connections have ended."""
         for consumer in list(self._consumers):
             await consumer.connection.wait_for_nacks()
 
