@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 
@@ -17,6 +17,7 @@ from ciphermq.client.group_log import GroupLog
 from ciphermq.crypto import group_records
 from ciphermq.crypto.sealing.groups import open_keys
 from ciphermq.errors import (
+    KeyRecordRevoked,
     KeyRecordRolledBack,
     NotFound,
     PreconditionFailed,
@@ -28,7 +29,7 @@ from ciphermq.protocol import grouprecord
 from ciphermq.protocol.grouprecord import GroupRecord
 from ciphermq.server.key_directory import KeyDirectory
 from support.broker import Broker
-from support.deployment import Deployment
+from support.deployment import Deployment, now_ms
 from support.retries import without_retries
 
 Join = Callable[..., Awaitable[Client]]
@@ -45,14 +46,17 @@ async def carol(deployment: Deployment, join: Join) -> Client:
 
 @contextmanager
 def refusing(
-    broker: Broker, error: type[Exception] = Unavailable, *, stores: bool = False
+    broker: Broker, error: type[Exception] = Unavailable, *, stores: bool = False, after: int = 0
 ) -> Iterator[list[GroupRecord]]:
-    """The broker answers each group record with `error`, and keeps it in the list."""
+    """The broker takes `after` group records, and answers later ones with `error`. The list gets
+    all of them."""
     keys, kept = broker.server.context.keys, []
     honest = keys.put_group
 
     async def put_group(group: str, record: bytes, *rest: int) -> bool:
         kept.append(grouprecord.parse(record).record)
+        if len(kept) <= after:
+            return await honest(group, record, *rest)
         if stores:
             await honest(group, record, *rest)
         raise error("says the broker")
@@ -61,6 +65,21 @@ def refusing(
         without_retries(patch)
         patch.setattr(keys, "put_group", put_group)
         yield kept
+
+
+@contextmanager
+def hiding(broker: Broker, client: str) -> Iterator[None]:
+    """The broker says that `client` has no key record."""
+    honest = broker.server.context.keys.get
+
+    async def get(name: str) -> bytes:
+        if name == client:
+            raise NotFound("says the broker")
+        return await honest(name)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(broker.server.context.keys, "get", get)
+        yield
 
 
 def keys_of(client: Client, *records: GroupRecord) -> set[bytes]:
@@ -76,20 +95,13 @@ def keys_of(client: Client, *records: GroupRecord) -> set[bytes]:
 
 
 async def test_a_member_without_the_secret_is_removed(
-    broker: Broker, alice: Client, bob: Client, carol: Client, monkeypatch: pytest.MonkeyPatch
+    broker: Broker, alice: Client, bob: Client, carol: Client
 ) -> None:
     await alice.groups.create(GROUP, ["bob", "carol"])
-    get = broker.server.context.keys.get
-
-    async def hide_bob(name: str) -> bytes:
-        if name == "bob":
-            raise NotFound("says the broker")
-        return await get(name)
-
-    monkeypatch.setattr(broker.server.context.keys, "get", hide_bob)
-    before = await alice.groups.remove(GROUP, "carol")
-    assert before.member("bob").secret is None
-    assert (await alice.groups.remove(GROUP, "bob")).key_id != before.key_id
+    with hiding(broker, "bob"):
+        before = await alice.groups.remove(GROUP, "carol")
+        assert before.member("bob").secret is None
+        assert (await alice.groups.remove(GROUP, "bob")).key_id != before.key_id
 
 
 @pytest.mark.parametrize("stores", [False, True])
@@ -98,13 +110,70 @@ async def test_an_unconfirmed_addition_can_be_undone_after_a_restart(
     broker: Broker, alice: Client, bob: Client, join: Join, error: type[Exception], stores: bool
 ) -> None:
     first = await alice.groups.create(GROUP)
-    with refusing(broker, error, stores=stores) as kept:
+    with refusing(broker, error, stores=stores, after=1) as kept:
         await alice.groups.add(GROUP, "bob")
     assert first.public_key in keys_of(bob, *kept)
     await alice.close()
     last = await (await join("alice")).groups.remove(GROUP, "bob")
     assert last.clients == ("alice",)
     assert last.public_key not in keys_of(bob, *kept)
+
+
+@pytest.fixture(params=["new", "without the secret"])
+async def before_bob(request, broker, alice, bob, carol) -> None:
+    """A group whose record doesn't list bob's certificate."""
+    if request.param == "new":
+        await alice.groups.create(GROUP)
+        return
+    await alice.groups.create(GROUP, ["bob", "carol"])
+    with hiding(broker, "bob"):
+        await alice.groups.remove(GROUP, "carol")
+
+
+@pytest.mark.parametrize("stores", [False, True])
+@pytest.mark.parametrize("after", [0, 1])
+async def test_nothing_is_sealed_to_a_revoked_member_whose_addition_was_refused(
+    deployment, broker, alice, bob, join, before_bob, stores, after
+) -> None:
+    records = []
+    for taken in (after, 0):
+        with refusing(broker, stores=stores, after=taken) as kept:
+            await alice.groups.add(GROUP, "bob")
+        records += kept
+    await alice.close()
+    stolen = keys_of(bob, *records)
+    serial = bob.identity.certificate.serial_number
+    crl = deployment.authority.issue_crl(now_ms=now_ms(), revoke=[serial])
+    deployment.load("admin").install_crl(crl.der)
+    with suppress(KeyRecordRevoked):
+        (key,) = await (await join("admin"))._key_cache.keys([GROUP])
+        assert key.public_key not in stolen
+    assert bool(stolen) == bool(stores or after)
+
+
+@pytest.mark.parametrize("stop", ["first refused", "first unanswered", "between", "second refused"])
+async def test_an_interrupted_addition_is_finished_at_the_owners_next_start(
+    broker, alice, bob, join, before_bob, stop
+) -> None:
+    with refusing(
+        broker, stores=stop in ("first unanswered", "between"), after=stop == "second refused"
+    ):
+        await alice.groups.add(GROUP, "bob")
+    await alice.close()
+    if stop == "between":
+        log = GroupLog(alice.identity)
+        log.confirm(GROUP, log.read(GROUP)[1])
+    await (await join("alice")).close()
+    last = await bob.groups.show(GROUP)
+    assert last.public_key in keys_of(bob, last)
+
+
+async def test_a_member_without_a_usable_key_causes_no_records(broker, alice, bob, carol) -> None:
+    await alice.groups.create(GROUP, ["bob", "carol"])
+    with hiding(broker, "bob"):
+        last = await alice.groups.remove(GROUP, "carol")
+        await alice.groups.keep()
+    assert (await bob.groups.show(GROUP)).version == last.version
 
 
 @pytest.mark.parametrize("stores", [False, True])

@@ -9,11 +9,14 @@ the place of the one that the owner has last seen there, so an honest broker let
 another. When the records of two machines have diverged, the next one has the members of the
 broker's record without those that were removed here, and the keys of both.
 
-A new member gets the present secret. When a member leaves, the group gets a new secret for those
-who stay. It also gets one when a certificate is revoked that a member has had since the last new
-secret. If one of them has no valid key record at that moment, it stays a member and gets the secret
-with a later record. The client makes a new record every day. An owner with a rotation schedule also
-makes new secrets and deletes old ones: see `ciphermq.client.rotation.group_schedule`.
+Adding a member takes two records. The first lists the member's certificate. Once the broker has
+confirmed it, the second gives the member the present secret.
+
+When a member leaves, the group gets a new secret for those who stay. It also gets one when a
+certificate is revoked that a member has had since the last new secret. If one of them has no valid
+key record at that moment, it stays a member and later gets the secret as a new member does. The
+client makes a new record every day. An owner with a rotation schedule also makes new secrets and
+deletes old ones: see `ciphermq.client.rotation.group_schedule`.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
@@ -127,6 +131,19 @@ class _Basis(NamedTuple):
             and not (self.state.pending or self.has_two_keys)
             and self.holders == self.clients
         )
+
+    def withholds_secret(self, client: str, key: _MemberKey | KeyRecordError) -> bool:
+        """Whether the broker must confirm a record with this member's certificate first.
+
+        A refused record would give the member the group's keys, while senders still get the record
+        before it. If the certificate were then revoked, they would seal to a key that a thief has.
+        """
+        if self.record is None or isinstance(key, KeyRecordError):
+            return False
+        if (member := self.record.member(client)) is not None and member.secret is not None:
+            return False
+        is_registered = self.registered == self.record.version
+        return not (is_registered and key.certificate in self.record.certificates)
 
 
 class Groups:
@@ -315,7 +332,7 @@ class Groups:
         Cancellation:
             A change that was already signed still counts.
         """
-        return await self._change(name, lambda basis: _clients(name, basis), days)
+        return await self._change(name, partial(_clients, name), days)
 
     async def delete(self, name: str) -> int:
         """Delete a group, and its queue with its messages.
@@ -359,7 +376,8 @@ class Groups:
                 own, state = await in_thread(self._signed.read, name)
                 is_stale = self._schedule is not None and self._schedule.needs_former_key(own)
                 is_stale = is_stale or await self._is_withheld(name, own)
-                if not starting or state.pending or is_stale or self._is_due(own):
+                is_unfinished = state.pending or bool(_without_secret(own))
+                if not starting or is_unfinished or is_stale or self._is_due(own):
                     await self._renew_if_due(name, anyway=is_stale)
             except (CipherMQError, OSError) as error:
                 _log.warning("a group's record was not renewed", group=name, reason=str(error))
@@ -383,8 +401,14 @@ class Groups:
             if name not in await self.names():
                 return  # deleted while this task waited for the lock
             basis = await self._basis(name)
-            if anyway or not basis.settled or self._is_due(basis.record):
-                await self._publish(name, basis, lambda basis: _clients(name, basis), None)
+            is_due = anyway or not basis.settled or self._is_due(basis.record)
+            if is_due or await self._owes_secret(basis.record):
+                await self._publish(name, basis, partial(_clients, name), None)
+
+    async def _owes_secret(self, record: GroupRecord | None) -> bool:
+        """Whether a member lacks the secret, and has a key to wrap it for."""
+        keys = await self._keys(_without_secret(record), record)
+        return any(isinstance(key, _MemberKey) for key in keys.values())
 
     def _is_due(self, record: GroupRecord | None) -> bool:
         identity = self._context.identity
@@ -445,10 +469,9 @@ class Groups:
     async def _publish(
         self, name: str, basis: _Basis, change: Callable[[_Basis], set[str]], days: int | None
     ) -> VerifiedGroup:
-        attempt = 0
+        attempt = 1
+        keys = await self._keys(change(basis), basis.record)
         while True:
-            attempt += 1
-            keys = await self._keys(change(basis), basis.record)
             cut_off_ms = await self._cut_off(name, basis)
             record, state = await in_thread(self._sign, name, basis, keys, days, cut_off_ms)
             try:
@@ -463,6 +486,8 @@ class Groups:
                 if isinstance(error, PreconditionFailed) and attempt < _ATTEMPTS:
                     replaced, basis = basis.registered, await self._basis(name)
                     if basis.registered != replaced:
+                        attempt += 1
+                        keys = await self._keys(change(basis), basis.record)
                         continue
                 if not withdrawn:
                     _log.warning(
@@ -471,9 +496,12 @@ class Groups:
                         group=name,
                     )
                 raise
-            verified = await in_thread(self._confirm, name, record, state)
+            verified, state = await in_thread(self._confirm, name, record, state)
             self._discard_key(name)
-            return verified
+            if not any(basis.withholds_secret(*each) for each in keys.items()):
+                return verified
+            # Nothing is fetched again: a broker's answers could keep this loop going.
+            basis, change = _Basis(verified, state, verified.version), partial(_clients, name)
 
     async def _cut_off(self, name: str, basis: _Basis) -> int:
         """The next record leaves out the keys that were replaced before this time."""
@@ -489,10 +517,10 @@ class Groups:
             with suppress(KeyRecordError):  # its certificate is void, and so is the record
                 self._verify(name, record)
 
-    def _confirm(self, name: str, record: bytes, state: SigningState) -> VerifiedGroup:
-        verified = self._verify(name, record)
-        self._signed.confirm(name, state)
-        return verified
+    def _confirm(
+        self, name: str, record: bytes, state: SigningState
+    ) -> tuple[VerifiedGroup, SigningState]:
+        return self._verify(name, record), self._signed.confirm(name, state)
 
     def _verify(self, name: str, record: bytes) -> VerifiedGroup:
         """Verify an own group's record, and remember its version unless a higher one was seen."""
@@ -699,7 +727,9 @@ class Groups:
             not_after_ms=now + lifetime * _DAY_MS,
             certificate_sha256=identity.signer.certificate_sha256,
             members=tuple(
-                _member(name, present, client, key, known.get(client))
+                GroupMember(client, None)
+                if basis.withholds_secret(client, key)
+                else _member(name, present, client, key, known.get(client))
                 for client, key in sorted(keys.items())
             ),
             former_keys=former_keys,
@@ -735,6 +765,11 @@ def _clients(name: str, basis: _Basis) -> set[str]:
     if basis.record is None:
         raise UnknownReceiver(f"there is no group {name!r}: make it with `ciphermq groups create`")
     return basis.clients
+
+
+def _without_secret(record: GroupRecord | None) -> set[str]:
+    members = () if record is None else record.members
+    return {member.client for member in members if member.secret is None}
 
 
 def _days(record: GroupRecord) -> int:
