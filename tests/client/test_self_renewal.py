@@ -202,6 +202,18 @@ async def test_a_broker_with_read_only_files_keeps_its_certificate_with_its_data
     assert not is_fresh(certificate_of(made, "server"))
 
 
+async def test_a_broker_writes_its_own_file_again_once_it_can(tmp_path: Path) -> None:
+    made = enrolled_deployment(tmp_path, [], days_ago=42)
+    signer = signer_of(made.server_dir / "server.crt", made.server_dir / "server.key")
+    request = renewal_request.make(signer, [certificate_of(made, "server")], ago(21))
+    (last,) = renewing.decide(made.authority, request, ago(21)).certificates
+    (made.server_dir / "data").mkdir(mode=0o700, exist_ok=True)
+    (made.server_dir / "data/renewed-server.crt").write_bytes(last.public_bytes(Encoding.PEM))
+    async with running_broker(made, on=taking_crls()) as broker:
+        await timer_until(made, broker)
+    assert is_fresh(certificate_of(made, "server"))
+
+
 @pytest.mark.parametrize("zmq", [False, pytest.param(True, marks=pytest.mark.needs("zmq"))])
 async def test_one_command_recovers_when_everything_has_expired(tmp_path: Path, zmq: bool) -> None:
     made = enrolled_deployment(tmp_path, ["alice", "bob"], days_ago=45, crl_days=7)

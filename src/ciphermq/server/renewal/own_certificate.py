@@ -87,7 +87,7 @@ class OwnCertificate:
         (new,) = renewal_request.check_answer(
             answer.certificates, [state.certificate], state.verifier, self._now_ms()
         )
-        await in_thread(self._store, new, state)
+        await in_thread(self._store, new)
         _log.info(
             "the server's certificate is renewed",
             valid_until=dates.to_text(dates.validity_ms(new)[1]),
@@ -101,13 +101,15 @@ class OwnCertificate:
         signer = FileSigner(key, (state.certificate.public_bytes(Encoding.DER),))
         return renewal_request.make(signer, [state.certificate], self._now_ms())
 
-    def _store(self, new: x509.Certificate, state: TlsState) -> None:
+    def _store(self, new: x509.Certificate) -> None:
         """Prefer `cert_path`, which backups and older releases read."""
         path = self._files.cert_path
-        # A link, or a file that has been replaced meanwhile, is somebody else's.
         with suppress(OSError):  # a read-only mount
-            in_use = certificate_file.in_use(path, self._now_ms())
-            if not path.is_symlink() and first_certificate(in_use) == state.certificate:
+            # The file need not have the loaded certificate: the last one may be in the spare file.
+            stored = first_certificate(certificate_file.in_use(path, self._now_ms()))
+            is_own = renewal_request.holder_of(stored) == renewal_request.holder_of(new)
+            # A link, or a file that has been replaced meanwhile, is somebody else's.
+            if is_own and not path.is_symlink() and not renewal_request.is_later(stored, new):
                 certificate_file.replace(path, new)
                 return
         with disk.writing(self._spare):
