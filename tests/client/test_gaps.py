@@ -630,6 +630,24 @@ async def test_what_a_predecessor_has_left_is_no_start_after_the_brokers_restart
     assert gaps == []
 
 
+@pytest.mark.parametrize("left", ["unacked", "redriven"])
+@pytest.mark.parametrize("settle", ["ack", "reject"])
+async def test_a_first_message_that_a_predecessor_has_left_is_no_start_after_a_restart(
+    broker: Broker, alice: Client, bob: Client, gaps: Reports, left: str, settle: str
+) -> None:
+    await send(alice, "1", "2", "3")
+    first, second = await bob.fetch(messages=2)
+    first.reject() if left == "redriven" else first.release()
+    await broker.reaches("bob", 1 if left == "redriven" else 2, 1)
+    getattr(second, settle)()
+    await broker.reaches("bob", 1 if left == "redriven" else 2, 0)
+    await broker.restart()
+    if left == "redriven":
+        assert await bob.redrive("dead.bob", 1) == 1
+    assert sorted(await receive(bob, 2, on_gap=gaps)) == ["1", "3"]
+    assert gaps == []
+
+
 async def test_an_outbox_that_another_identity_relays_leaves_no_gap(
     alice: Client, bob: Client, gaps: Reports, tmp_path: Path
 ) -> None:

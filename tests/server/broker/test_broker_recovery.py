@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from ciphermq.errors import BadRequest, JournalDamaged
@@ -68,6 +69,24 @@ def test_what_waited_over_a_restart_may_have_been_delivered() -> None:
     first, second = rig.fetch(Connection(), messages=2)
     assert (first.redelivered, first.redeliveries) == (True, 0)
     assert not second.redelivered
+
+
+@pytest.mark.parametrize("source", ["records", "snapshot", "snapshot of 2.0.0b3"])
+def test_a_restart_remembers_from_which_queues_messages_were_taken(source: str) -> None:
+    rig, names = Rig(), ("acked", "rejected", "untouched")
+    for name in names:
+        rig.queue(name)
+        rig.publish(name)
+    rig.ack(*rig.fetch(Connection(), "acked"))
+    rig.nack(*rig.fetch(Connection(), "rejected"), requeue=False)
+    is_old = source == "snapshot of 2.0.0b3"
+    for _ in range(2):
+        if source != "records":
+            kind, meta = rig.broker.topology.snapshot()
+            rig.log.records.clear()
+            rig.log.append(kind, encode(msgspec.msgpack.decode(meta)[:4]) if is_old else meta)
+        rig.restart()
+        assert [rig.info(name).switches for name in names] == ([0, 0, 0] if is_old else [1, 1, 0])
 
 
 def test_a_late_ack_from_before_the_restart_settles_nothing() -> None:

@@ -71,7 +71,7 @@ class QueueEvidence:
             self.switches_before, self.untouched = switches or 0, not switches
             self.since_ms = now_ms()
         elif self._had_others or (switches or 0) > former:
-            # A broker that has restarted counts from 0, and has forgotten the others.
+            # A broker that has restarted counts from 0 or 1, and has forgotten the others.
             self.contested = True
 
     @property

@@ -64,6 +64,8 @@ class TopologyRecord(msgspec.Struct, frozen=True, array_like=True):
     queues: list[tuple[int, QueueSpec]]
     exchanges: list[ExchangeSpec]
     bindings: list[Binding]
+    consumed: list[int] = []
+    """The queues from which messages were taken. Versions up to 2.0.0b3 ignore it."""
 
 
 class UpdateRecord(msgspec.Struct, frozen=True, array_like=True):

@@ -169,6 +169,13 @@ class Recovery:
             self._add_exchange(each)
         for binding in snapshot.bindings:
             self._add_binding(binding)
+        for queue_id in snapshot.consumed:
+            self._note_consumed(queue_id)
+
+    def _note_consumed(self, queue_id: int) -> None:
+        """Otherwise a new receiver would report what earlier consumers have settled as lost."""
+        if (queue := self._state.queues_by_id.get(queue_id)) is not None:
+            queue.switches = 1
 
     def _add_queue(self, queue_id: int, spec: QueueSpec) -> None:
         """Add a queue in place of one of the same name, whose deletion a repair has lost."""
@@ -357,6 +364,7 @@ class Recovery:
 
     def _ack(self, lsn: int, meta: bytes, size: int, place: int) -> None:
         record = records.decode_ack(meta)
+        self._note_consumed(record.queue)
         entry = self._find(record.queue, record.pos)
         if entry is not None:
             self._remove(entry, bitmap.decode(record.bits, entry.batch.count))
@@ -373,6 +381,7 @@ class Recovery:
 
     def _dead(self, lsn: int, meta: bytes, size: int, place: int) -> None:
         record = records.decode_dead(meta)
+        self._note_consumed(record.queue)
         entry = self._find(record.queue, record.pos)
         if entry is None:
             return
