@@ -14,9 +14,12 @@ import pytest
 from ciphermq import connect
 from ciphermq.client import Client
 from ciphermq.client.group_log import GroupLog
-from ciphermq.crypto import group_records
+from ciphermq.crypto import fips, group_records, key_records
+from ciphermq.crypto.keystore.keys import load_public
 from ciphermq.crypto.sealing.groups import open_keys
 from ciphermq.errors import (
+    AlgorithmNotApproved,
+    KeyRecordMalformed,
     KeyRecordRevoked,
     KeyRecordRolledBack,
     NotFound,
@@ -25,8 +28,9 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
-from ciphermq.protocol import grouprecord
+from ciphermq.protocol import grouprecord, keyrecord
 from ciphermq.protocol.grouprecord import GroupRecord
+from ciphermq.protocol.suites import Suite
 from ciphermq.server.key_directory import KeyDirectory
 from support.broker import Broker
 from support.deployment import Deployment, now_ms
@@ -168,6 +172,39 @@ async def test_an_interrupted_addition_is_finished_at_the_owners_next_start(
     assert last.public_key in keys_of(bob, last)
 
 
+@pytest.mark.parametrize("error", [KeyRecordMalformed, AlgorithmNotApproved])
+async def test_a_key_that_nothing_can_be_sealed_to_stops_only_its_own_addition(
+    deployment, broker, join, bob, monkeypatch, error
+) -> None:
+    deployment.suite = Suite.P256
+    for name in ("owner", "dave"):
+        deployment.add(name)
+    await (await join("dave")).register_key()
+    groups = (await join("owner")).groups
+    await groups.create("owner/with", ["bob", "dave"])
+    await groups.create("owner/without")
+    if error is AlgorithmNotApproved:
+        monkeypatch.setattr(fips, "active", lambda: True)
+        load_public.cache_clear()  # a real process has its mode from the start
+    else:
+        said = keyrecord.parse(bob.identity.make_key_record(now_ms())).record
+        record = key_records.make(
+            bob.identity.signer,
+            client="bob",
+            suite=said.suite,
+            public_key=bytes(len(said.public_key)),
+            version=said.version,
+            not_before_ms=said.not_before_ms,
+            not_after_ms=said.not_after_ms,
+        )
+        await broker.server.context.keys.put("bob", record, now_ms())
+    with pytest.raises(error, match="'bob'"):
+        await groups.add("owner/without", "bob")
+    assert (await groups.renew("owner/without")).clients == ("owner",)
+    last = await groups.remove("owner/with", "dave")
+    assert (last.clients, last.member("bob").secret) == (("bob", "owner"), None)
+
+
 async def test_a_member_without_a_usable_key_causes_no_records(broker, alice, bob, carol) -> None:
     await alice.groups.create(GROUP, ["bob", "carol"])
     with hiding(broker, "bob"):
@@ -275,9 +312,11 @@ async def test_a_refused_group_is_not_made_later(
 async def test_an_earlier_unconfirmed_record_brings_nobody_back(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
-    first = await alice.groups.create(GROUP)
-    with refusing(broker) as kept:
+    await alice.groups.create(GROUP)
+    with refusing(broker, after=1) as kept:
         await alice.groups.add(GROUP, "bob")
+    first = kept[0]
+    assert first.public_key in keys_of(bob, *kept)
     with_bob = alice.identity.groups.read(GROUP)
     with refusing(broker):
         await alice.groups.remove(GROUP, "bob")
@@ -333,6 +372,23 @@ async def test_two_machines_whose_records_have_diverged(
     assert keys_of(alice, last) >= {record.public_key for record in signed}
     for client in (bob, carol):
         assert (last.public_key in keys_of(client, last, *signed)) == (client.name in members)
+
+
+@pytest.mark.parametrize("there", [("renew",), ("remove", "bob")])
+async def test_another_machine_goes_on_from_the_first_record_of_an_addition(
+    deployment, broker, alice, bob, tmp_path, there
+) -> None:
+    first = await alice.groups.create(GROUP)
+    copy = shutil.copytree(deployment.identity("alice"), tmp_path / "other machine")
+    with refusing(broker, after=1) as kept:
+        await alice.groups.add(GROUP, "bob")
+    assert first.public_key in keys_of(bob, *kept)
+    async with connect(broker.url, identity=copy) as twin:
+        await getattr(twin.groups, there[0])(GROUP, *there[1:])
+    await alice.groups.keep()
+    last = await bob.groups.show(GROUP)
+    stays = there == ("renew",)
+    assert ("bob" in last.clients, last.public_key in keys_of(bob, last, *kept)) == (stays, stays)
 
 
 async def test_a_removal_that_the_broker_lost_is_made_again(

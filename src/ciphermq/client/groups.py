@@ -46,9 +46,11 @@ from ciphermq.crypto.sealing.groups import GroupKey
 from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.errors import (
     AccessRefused,
+    AlgorithmNotApproved,
     BadRequest,
     CipherMQError,
     KeyRecordError,
+    KeyRecordMalformed,
     KeyRecordRevoked,
     KeyRecordRolledBack,
     NotFound,
@@ -85,7 +87,9 @@ class _MemberKey(NamedTuple):
     """The serial number of the member's certificate."""
 
 
-MemberKeys = Mapping[str, _MemberKey | KeyRecordError]
+_Unusable = KeyRecordError | AlgorithmNotApproved
+
+MemberKeys = Mapping[str, _MemberKey | _Unusable]
 """The members' sealing keys, or why one can't be used now."""
 
 
@@ -132,13 +136,13 @@ class _Basis(NamedTuple):
             and self.holders == self.clients
         )
 
-    def withholds_secret(self, client: str, key: _MemberKey | KeyRecordError) -> bool:
+    def withholds_secret(self, client: str, key: _MemberKey | _Unusable) -> bool:
         """Whether the broker must confirm a record with this member's certificate first.
 
         A refused record would give the member the group's keys, while senders still get the record
         before it. If the certificate were then revoked, they would seal to a key that a thief has.
         """
-        if self.record is None or isinstance(key, KeyRecordError):
+        if self.record is None or isinstance(key, _Unusable):
             return False
         if (member := self.record.member(client)) is not None and member.secret is not None:
             return False
@@ -614,11 +618,11 @@ class Groups:
         found = await asyncio.gather(*(self._key(client) for client in sorted(clients)))
         keys = dict(zip(sorted(clients), found, strict=True))
         for client, key in keys.items():
-            if isinstance(key, KeyRecordError) and client not in known:
+            if isinstance(key, _Unusable) and client not in known:
                 raise key
         return keys
 
-    async def _key(self, client: str) -> _MemberKey | KeyRecordError:
+    async def _key(self, client: str) -> _MemberKey | _Unusable:
         identity = self._context.identity
         if client == identity.name:
             own = identity.current_key
@@ -629,6 +633,11 @@ class Groups:
         except KeyRecordError as error:
             return error
         key = ReceiverKey(client, record.key_id, record.suite, record.public_key)
+        try:
+            # Otherwise one member's key would stop each new record, also another's removal.
+            groups.check_wrappable(key)
+        except (KeyRecordMalformed, AlgorithmNotApproved) as error:
+            return type(error)(f"the key of {client!r} can't be used: {error}")
         return _MemberKey(key, record.certificate_serial)
 
     def _sign(
@@ -789,14 +798,14 @@ def _member(
     name: str,
     present: GroupKey,
     client: str,
-    key: _MemberKey | KeyRecordError,
+    key: _MemberKey | _Unusable,
     before: GroupMember | None,
 ) -> GroupMember:
     """A member, with the `present` secret if the member has a key to wrap it for.
 
     `before`: the same member with that secret in the last record.
     """
-    if isinstance(key, KeyRecordError):
+    if isinstance(key, _Unusable):
         if before is not None and before.secret is not None:
             return before
         _log.warning("a member of a group has no key that can be used", group=name, reason=str(key))

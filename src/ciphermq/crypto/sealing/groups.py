@@ -82,6 +82,11 @@ def wrap(group: str, key: GroupKey, member: ReceiverKey) -> GroupMember:
     return GroupMember(member.client, WrappedSecret(member.suite, member.key_id, wrapped))
 
 
+def check_wrappable(member: ReceiverKey) -> None:
+    """Raise what `wrap` would for this key: `KeyRecordMalformed` or `AlgorithmNotApproved`."""
+    keys.wrap(member.suite, member.public_key, bytes(SECRET_SIZE), b"")
+
+
 def encrypt_former(group: str, present: GroupKey, former: Sequence[GroupKey]) -> bytes:
     """Encrypt the `former` keys, the newest first, for those who have the `present` one. It has to
     be new: no key may encrypt two lists."""
