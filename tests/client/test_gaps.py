@@ -532,7 +532,7 @@ async def test_an_inbox_stores_any_count_of_switches_that_a_broker_gives(
     alice: Client, bob: Client, gaps: Reports, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started = ConsumerDeliveries.started
-    monkeypatch.setattr(ConsumerDeliveries, "started", lambda *it: started(*it[:-1], 2**64 - 1))
+    monkeypatch.setattr(ConsumerDeliveries, "started", lambda *it: started(*it[:4], 2**64 - 1))
     await send(alice, "1")
     with Inbox(tmp_path / "inbox") as inbox:
         assert await receive(bob, 1, inbox=inbox, on_gap=gaps) == ["1"]
@@ -646,6 +646,22 @@ async def test_a_first_message_that_a_predecessor_has_left_is_no_start_after_a_r
         assert await bob.redrive("dead.bob", 1) == 1
     assert sorted(await receive(bob, 2, on_gap=gaps)) == ["1", "3"]
     assert gaps == []
+
+
+@pytest.mark.parametrize("consumed", [False, True])
+async def test_a_restart_hides_no_loss_in_a_stream_that_no_predecessor_can_have_had(
+    broker: Broker, alice: Client, bob: Client, join: Join, gaps: Reports, consumed: bool
+) -> None:
+    if consumed:
+        await send(alice, "earlier")
+        await receive(bob, 1)
+        await broker.restart()
+    await send(await join("alice"), "1", "-2", "3")
+    if not consumed:
+        await broker.restart()
+    await asyncio.sleep(0.05)  # so that the receiver is clearly younger than these batches
+    await receive(bob, 2, on_gap=gaps)
+    assert gaps == [[2]]
 
 
 async def test_an_outbox_that_another_identity_relays_leaves_no_gap(

@@ -94,8 +94,9 @@ class QueueInfo(msgspec.Struct, frozen=True):
     """Messages that were sent with a delay and are not due yet. They don't count as ready."""
     switches: int = 0
     """Deliveries since the broker started that went to another consumer than the one before, or to
-    a fetch. A receiver sees from it whether it has had the queue to itself. The count begins at 1
-    if messages were taken from the queue before that start."""
+    a fetch. A receiver sees from it whether it has had the queue to itself."""
+    consumed_ms: int = 0
+    """When the broker started, if messages were taken from the queue before that; otherwise 0."""
 
 
 class DeadPart(msgspec.Struct, frozen=True, array_like=True):

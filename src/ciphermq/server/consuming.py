@@ -281,6 +281,7 @@ class ConsumerHandler:
             ack_timeout_ms=info.spec.ack_timeout_ms,
             max_tries=info.spec.max_tries,
             switches=switches,
+            consumed_ms=info.consumed_ms,
         )
 
     def consumer_confirmed(self, number: int, frame: Consume) -> None:

@@ -130,7 +130,9 @@ async def _look(connection: BrokerConnection, switches: int | None) -> None:
     link = SimpleNamespace(alive=True, skew_ms=0, hello=hello, request=connection.request)
     evidence = QueueEvidence("orders")
     for _ in range(2):
-        evidence.follow(SimpleNamespace(connection=link, switches=switches, had_delivery=False))
+        evidence.follow(
+            SimpleNamespace(connection=link, switches=switches, consumed_ms=0, had_delivery=False)
+        )
         assert all(isinstance(each, bool) for each in await evidence.look())
 
 

@@ -73,12 +73,14 @@ def test_what_waited_over_a_restart_may_have_been_delivered() -> None:
 
 @pytest.mark.parametrize("source", ["records", "snapshot", "snapshot of 2.0.0b3"])
 def test_a_restart_remembers_from_which_queues_messages_were_taken(source: str) -> None:
-    rig, names = Rig(), ("acked", "rejected", "untouched")
+    rig, names = Rig(), ("acked", "rejected", "damaged", "untouched")
     for name in names:
         rig.queue(name)
         rig.publish(name)
     rig.ack(*rig.fetch(Connection(), "acked"))
     rig.nack(*rig.fetch(Connection(), "rejected"), requeue=False)
+    (entry,) = rig.broker.peek("damaged", 1)
+    rig.broker.batch_damaged(entry.batch, "unreadable", rig.now)
     is_old = source == "snapshot of 2.0.0b3"
     for _ in range(2):
         if source != "records":
@@ -86,7 +88,8 @@ def test_a_restart_remembers_from_which_queues_messages_were_taken(source: str) 
             rig.log.records.clear()
             rig.log.append(kind, encode(msgspec.msgpack.decode(meta)[:4]) if is_old else meta)
         rig.restart()
-        assert [rig.info(name).switches for name in names] == ([0, 0, 0] if is_old else [1, 1, 0])
+        start_ms = 0 if is_old else rig.now
+        assert [rig.info(name).consumed_ms for name in names] == [start_ms, start_ms, 0, 0]
 
 
 def test_a_late_ack_from_before_the_restart_settles_nothing() -> None:

@@ -78,11 +78,16 @@ class DeliverySink(Protocol):
     """Where the deliveries of one consumer go."""
 
     def started(
-        self, consumer: int, ack_timeout_ms: int | None, max_tries: int | None, switches: int | None
+        self,
+        consumer: int,
+        ack_timeout_ms: int | None,
+        max_tries: int | None,
+        switches: int | None,
+        consumed_ms: int,
     ) -> None:
         """The broker has given the consumer this number. Deliveries may follow at once.
 
-        `ack_timeout_ms`, `max_tries`, `switches`: see `Ok`; None from an older broker.
+        The other arguments are those of `Ok`. An older broker leaves them at their defaults.
         """
 
     def deliver(self, frame: DeliverFrame) -> None: ...
@@ -476,7 +481,13 @@ class BrokerConnection:
         if sink is not None:
             # Now, not when the waiting task runs: the first deliveries may follow directly.
             self._sinks[frame.result] = sink
-            sink.started(frame.result, frame.ack_timeout_ms, frame.max_tries, frame.switches)
+            sink.started(
+                frame.result,
+                frame.ack_timeout_ms,
+                frame.max_tries,
+                frame.switches,
+                frame.consumed_ms,
+            )
         answer = self._requests.pop(frame.request, None)
         if answer is not None and not answer.done():
             answer.set_result(frame.result)

@@ -59,6 +59,8 @@ class ConsumerDeliveries:
         """The queue's limit of delivery attempts; None: not known."""
         self.switches: int | None = None
         """See `Ok.switches`."""
+        self.consumed_ms = 0
+        """See `Ok.consumed_ms`."""
         self.had_delivery = False
         self._on_started = on_started
         self._ack_timeout_ms: int | None = None
@@ -83,6 +85,7 @@ class ConsumerDeliveries:
         ack_timeout_ms: int | None,
         max_tries: int | None = None,
         switches: int | None = None,
+        consumed_ms: int = 0,
     ) -> None:
         """The consumer has this number at the broker, which redelivers what is neither acked nor
         renewed for `ack_timeout_ms`."""
@@ -90,6 +93,7 @@ class ConsumerDeliveries:
         self.max_tries = max_tries
         self._ack_timeout_ms = ack_timeout_ms
         self.switches = switches
+        self.consumed_ms = consumed_ms
         if self._on_started is not None:
             self._on_started(self)
 

@@ -194,7 +194,7 @@ class GapWatch:
             first,
             sealed_ms,
             0 if origin.exchange else sealed_ms - age_ms,  # the binding may be younger
-            _begins_stream(arrival, first),
+            _begins_stream(arrival, first) and origin.published_ms > counts.consumed_ms,
             counts.untouched,
             self._reader,
             counts.since_ms,

@@ -43,6 +43,8 @@ class QueueEvidence:
         """Whether the queue had delivered nothing before that, as far as the broker knows."""
         self.switches_before = 0
         """The queue's switches before that."""
+        self.consumed_ms = 0
+        """What was published until then may have gone to consumers before the broker's start."""
         self.contested = False
         """Whether others may have had deliveries. The reader of this flag resets it."""
         self.skew_ms = 0
@@ -69,9 +71,9 @@ class QueueEvidence:
         self._most = (switches or 0) + 1
         if first:
             self.switches_before, self.untouched = switches or 0, not switches
-            self.since_ms = now_ms()
+            self.since_ms, self.consumed_ms = now_ms(), consumer.consumed_ms
         elif self._had_others or (switches or 0) > former:
-            # A broker that has restarted counts from 0 or 1, and has forgotten the others.
+            # A broker that has restarted counts from 0, and has forgotten the others.
             self.contested = True
 
     @property

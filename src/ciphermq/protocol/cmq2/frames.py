@@ -201,6 +201,9 @@ class Ok(Packed, frozen=True):
     switches: int | None = None
     """Answers CONSUME, on an engine with exact counts: the queue's `switches` before this consumer,
     less one if it had others then. One more is this consumer's own."""
+    consumed_ms: int = 0
+    """Answers CONSUME: consumers that `switches` doesn't count may have had what was published
+    until then."""
 
 
 class Error(Packed, frozen=True):

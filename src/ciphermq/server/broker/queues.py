@@ -59,6 +59,8 @@ class Queue:
         message is received when it is durable."""
         self.switches = 0
         """See `QueueInfo.switches`."""
+        self.consumed_ms = 0
+        """See `QueueInfo.consumed_ms`."""
         self.last_consumer = 0
         """The number of the consumer that has had the last delivery; 0: none."""
         self.consumers: ConsumerRotation[Consumer] = ConsumerRotation()
@@ -95,6 +97,7 @@ class Queue:
             acked=self.acked,
             messages_delayed=self.delayed,
             switches=self.switches,
+            consumed_ms=self.consumed_ms,
         )
 
     def oldest_ready_ms(self) -> int:

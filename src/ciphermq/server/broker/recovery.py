@@ -22,6 +22,7 @@ from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.broker import records
+from ciphermq.server.broker.dead_letters import DAMAGED
 from ciphermq.server.broker.history import DeliveryHistory
 from ciphermq.server.broker.packing import pack
 from ciphermq.server.broker.pages import Pager
@@ -61,6 +62,8 @@ class Recovery:
         self._most_replayed = sys.maxsize
         self._most: dict[int, int] = {}
         """Paging thresholds by queue id, where they have grown above `_most_replayed`."""
+        self._consumed: set[int] = set()
+        """The ids of the queues from which messages were taken; used only during a replay."""
         self._last = 0
         self._forget_before = 0
         self._steps: Final[dict[int, Step]] = {
@@ -122,6 +125,9 @@ class Recovery:
         state = self._state
         for queue in state.queues.values():
             queue.restore(self._due(self._entries.get(queue.id, {}).values(), now))
+            if queue.id in self._consumed:
+                queue.consumed_ms = state.times.of_day(now)
+        self._consumed.clear()
         self._entries.clear()
         self._most.clear()
         state.not_durable.clear()
@@ -169,13 +175,7 @@ class Recovery:
             self._add_exchange(each)
         for binding in snapshot.bindings:
             self._add_binding(binding)
-        for queue_id in snapshot.consumed:
-            self._note_consumed(queue_id)
-
-    def _note_consumed(self, queue_id: int) -> None:
-        """Otherwise a new receiver would report what earlier consumers have settled as lost."""
-        if (queue := self._state.queues_by_id.get(queue_id)) is not None:
-            queue.switches = 1
+        self._consumed.update(snapshot.consumed)
 
     def _add_queue(self, queue_id: int, spec: QueueSpec) -> None:
         """Add a queue in place of one of the same name, whose deletion a repair has lost."""
@@ -364,7 +364,7 @@ class Recovery:
 
     def _ack(self, lsn: int, meta: bytes, size: int, place: int) -> None:
         record = records.decode_ack(meta)
-        self._note_consumed(record.queue)
+        self._consumed.add(record.queue)
         entry = self._find(record.queue, record.pos)
         if entry is not None:
             self._remove(entry, bitmap.decode(record.bits, entry.batch.count))
@@ -381,7 +381,8 @@ class Recovery:
 
     def _dead(self, lsn: int, meta: bytes, size: int, place: int) -> None:
         record = records.decode_dead(meta)
-        self._note_consumed(record.queue)
+        if record.info.reason not in ("expired", DAMAGED):
+            self._consumed.add(record.queue)
         entry = self._find(record.queue, record.pos)
         if entry is None:
             return

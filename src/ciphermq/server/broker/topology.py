@@ -311,7 +311,7 @@ class Topology:
             [(queue.id, queue.spec) for queue in state.queues.values()],
             [exchange.spec for exchange in state.exchanges.values()],
             self.bindings(),
-            [queue.id for queue in state.queues.values() if queue.switches],
+            [queue.id for queue in state.queues.values() if queue.switches or queue.consumed_ms],
         )
         return RecordKind.SNAPSHOT, encode(record)
 
