@@ -373,6 +373,8 @@ class BrokerConnection:
         if self._nacks:
             await asyncio.wait(list(self._nacks))
         if self._has_refused_nack and self.alive:
+            _log.warning("the broker has refused a nack, so the client reconnects")
+            self.useful = False  # the back-off grows while the broker goes on refusing
             # That message may come again, so the deliveries behind it must not be handled first.
             self.close("a nack was not stored")
 
