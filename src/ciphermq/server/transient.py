@@ -127,7 +127,10 @@ class TransientQueues:
         info = self._engine.queue(name)
         # After a loss of data, another client may have declared a queue with an inbox's name.
         if not header.routing_key and (info is None or not info.spec.inbox):
-            raise Unroutable(f"client {name!r} has no inbox here: it has not registered a key yet")
+            raise Unroutable(
+                f"client {name!r} has no inbox here: it has not registered a key yet, or its "
+                "inbox was deleted"
+            )
         if info is None:
             raise Unroutable(f"there is no queue {name!r}")
         queue = self._queues.get(name) or _TransientQueue(name)

@@ -219,7 +219,8 @@ class Broker:
             queue = self.state.queues.get(receiver.client)
             if queue is None or not queue.spec.inbox:
                 raise Unroutable(
-                    f"client {receiver.client!r} has no inbox here: it has not registered a key yet"
+                    f"client {receiver.client!r} has no inbox here: it has not registered a key "
+                    "yet, or its inbox was deleted"
                 )
             queues.append(queue)
         return tuple(queues)
