@@ -7,13 +7,14 @@ import shutil
 from collections.abc import Awaitable, Callable
 
 import pytest
+from cryptography.x509 import ReasonFlags
 
 from ciphermq import Client
 from ciphermq.cli.main import run
 from ciphermq.client.outbox import revoked_readers
 from ciphermq.client.outbox.monitoring import RelayMonitor
 from ciphermq.crypto.pki.verify import key_sha256
-from ciphermq.errors import KeyRecordError, KeyRecordRevoked, NotFound
+from ciphermq.errors import KeyRecordError, KeyRecordRevoked, NotFound, Unavailable
 from support.adversary_kit import flipped, key_record
 from support.broker import TIMEOUT, Broker
 from support.clients import Join
@@ -56,7 +57,13 @@ def revoke(deployment: Deployment, join: Join, monkeypatch: pytest.MonkeyPatch) 
     return revoke
 
 
-def serve(broker: Broker, patch: pytest.MonkeyPatch, name: str, record: bytes | None) -> None:
+def serve(
+    broker: Broker,
+    patch: pytest.MonkeyPatch,
+    name: str,
+    record: bytes | None,
+    error: type[Exception] = NotFound,
+) -> None:
     """Have the broker answer with this record for a client, or say that it has none."""
     directory = broker.server.context.keys
     honest = directory.get
@@ -65,7 +72,7 @@ def serve(broker: Broker, patch: pytest.MonkeyPatch, name: str, record: bytes | 
         if client != name:
             return await honest(client)
         if record is None:
-            raise NotFound("no such client")
+            raise error("no such client")
         return record
 
     patch.setattr(directory, "get", get)
@@ -135,6 +142,52 @@ async def test_a_reader_stays_left_out_until_its_new_key_is_trusted(
     assert stored.outbox.status().left_out == {"carol": 3}
     assert [each.payload for each in await carol.fetch("carol")] == [b"event"]
     assert "new key" in stored.outbox.failed()[0].detail
+
+
+@pytest.mark.parametrize("answer", [NotFound, Unavailable])
+@pytest.mark.parametrize("last_event", ["before", "after", "forgotten"])
+async def test_a_revoked_reader_whose_record_the_broker_has_lost_holds_up_nobody(
+    broker, alice, carol, revoke, make_outbox, monkeypatch, answer, last_event
+) -> None:
+    stored = make_outbox()
+
+    async def send(client: Client) -> None:
+        stored.add(b"event", BOTH, **EVENT)
+        assert await client.drain(stored.outbox, limit=TIMEOUT) == 1
+
+    if last_event != "after":
+        await send(alice)
+        await carol.rotate_key()
+        await alice.key_record("carol")
+        await send(alice)
+    alice = await revoke("carol")
+    if last_event != "before":
+        await send(alice)
+    if last_event == "forgotten":
+        stored.outbox.forget_failed(now_ms() + 1)
+    serve(broker, monkeypatch, "carol", None, answer)
+    await send(alice)
+    assert stored.outbox.status().left_out == {"carol": 2 if last_event == "after" else 1}
+
+
+@pytest.mark.parametrize("state", ["valid", "superseded", "replaced"])
+async def test_a_lost_record_of_a_reader_that_can_return_leaves_nobody_out(
+    deployment, broker, alice, carol, join, make_outbox, monkeypatch, state
+) -> None:
+    stored = make_outbox()
+    stored.add(b"event", BOTH, **EVENT)
+    await alice.drain(stored.outbox, limit=TIMEOUT)
+    serials = [] if state == "valid" else [carol.identity.certificate.serial_number]
+    reason = ReasonFlags.superseded if state == "superseded" else ReasonFlags.key_compromise
+    crl = deployment.authority.issue_crl(now_ms=now_ms(), revoke=serials, reason=reason)
+    alice.identity.install_crl(crl.der)
+    if state == "replaced":
+        alice.identity.trust.trust("carol", bytes(range(32)), now_ms())
+    serve(broker, monkeypatch, "carol", None)
+    stored.add(b"event", BOTH, **EVENT)
+    with pytest.raises(KeyRecordError):
+        await (await join("alice")).drain(stored.outbox, limit=TIMEOUT)
+    assert (stored.outbox.promised, stored.codes()) == (1, [])
 
 
 @pytest.mark.parametrize("lie", ["unknown", "another's", "in her name", "damaged", "replaced"])

@@ -124,7 +124,9 @@ class ActiveRelay:
             parts.client, parts.tables, parts.in_thread, policy, state, parts.wake
         )
         self._parts = parts
-        self._readers = RevokedReaders(parts.client.context, parts.sealer, state.left_out)
+        self._readers = RevokedReaders(
+            parts.client.context, parts.sealer, state.left_out, state.certificates
+        )
         self._rows = parts.tables
         self._in_thread = parts.in_thread
         self._loop = asyncio.get_running_loop()
@@ -330,8 +332,7 @@ class ActiveRelay:
         Returns the new rows.
         """
         confirmed, failed = self._confirmed.copy(), self._failed.copy()
-        returned = sorted(self._readers.returned)
-        with self.tracker.saving() as receipts:
+        with self.tracker.saving() as receipts, self._readers.saving() as readers:
             rows = await self._in_thread(
                 self._rows.move,
                 sealed=sealed,
@@ -339,9 +340,8 @@ class ActiveRelay:
                 failed=failed,
                 lost=lost,
                 receipts=receipts,
-                returned=returned,
+                readers=readers,
             )
-        self._readers.returned.clear()
         del self._confirmed[: len(confirmed)], self._failed[: len(failed)]
         self._written_at = self._loop.time()
         return rows

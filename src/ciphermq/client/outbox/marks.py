@@ -29,6 +29,9 @@ PRUNED: Final = "ciphermq: pruned until"
 LAST_PLACE: Final = "ciphermq: last place"
 """The highest place that a relay has given: see `key_order`."""
 
+READER: Final = "ciphermq: reader "
+"""With a reader's name and certificate, which no number could hold: see `reader_certificates`."""
+
 
 def read(name: str) -> Operation[int | None]:
     """The number with this name."""

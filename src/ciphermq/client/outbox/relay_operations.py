@@ -36,7 +36,13 @@ from ciphermq._common import chance, limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, query, together
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.outbox import kept_payloads, key_order, marks, revoked_readers
+from ciphermq.client.outbox import (
+    kept_payloads,
+    key_order,
+    marks,
+    reader_certificates,
+    revoked_readers,
+)
 from ciphermq.client.outbox.base import RelayDatabase
 from ciphermq.client.outbox.outcomes import fail_where, numbers
 from ciphermq.client.outbox.relay_keys import RelayKeys
@@ -182,6 +188,7 @@ class RelayState(NamedTuple):
     awaits_receipts: bool
     left_out: Mapping[str, RevokedKey]
     """The revoked readers."""
+    certificates: Mapping[str, reader_certificates.ReaderCertificate]
 
 
 class OutboxTables:
@@ -270,7 +277,10 @@ class OutboxTables:
         awaiting = yield Sql("SELECT 1 FROM ciphermq_outbox_waiting WHERE again_ms > 0 LIMIT 1")
         self._last_sealed = max((row.seq for row in sealed), default=0)
         left_out = yield from revoked_readers.read_left_out()
-        return RelayState(sorted({*sealed} - {*again}), token, store, bool(awaiting), left_out)
+        certificates = yield from reader_certificates.read()
+        return RelayState(
+            sorted({*sealed} - {*again}), token, store, bool(awaiting), left_out, certificates
+        )
 
     def _last_restore(self) -> Operation[int]:
         is_new = yield from self.database.may_be_restored()
@@ -350,10 +360,10 @@ class OutboxTables:
         failed: Sequence[FailedBatch] = (),
         lost: Sequence[FailedRows] = (),
         receipts: Operation[None] | None = None,
-        returned: Sequence[str] = (),
+        readers: Operation[None] | None = None,
     ) -> list[SealedRow]:
-        """Commit together what was sealed, confirmed, and can't be sent, and the operation that
-        settles `receipts`. `returned`: readers that are no longer left out.
+        """Commit together what was sealed, confirmed, and can't be sent, and the operations that
+        settle `receipts` and store what is known of `readers`.
 
         Returns the new rows.
         """
@@ -370,7 +380,8 @@ class OutboxTables:
                 yield from _skip_to(route, first)
             added = yield from self._store(sealed, confirmed, now)
             yield from revoked_readers.count_missed(_missed(sealed), now)
-            yield from revoked_readers.note_returned(returned)
+            if readers is not None:
+                yield from readers
             if receipts is not None:
                 yield from receipts
             for seqs, error in lost:

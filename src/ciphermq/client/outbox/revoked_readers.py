@@ -15,7 +15,8 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Final
 
 from ciphermq._common.clock import now_ms
@@ -24,10 +25,12 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.outbox import reader_certificates
+from ciphermq.client.outbox.reader_certificates import ReaderCertificate
 from ciphermq.client.sending.sealing import Route, Sealer
 from ciphermq.crypto import key_records
 from ciphermq.crypto.sealing.seal import ReceiverKey
-from ciphermq.errors import KeyRecordError, KeyRecordRevoked, NotFound
+from ciphermq.errors import KeyRecordError, KeyRecordRevoked, NotFound, Unavailable
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 
@@ -88,9 +91,10 @@ def count_missed(missed: Mapping[str, tuple[int, RevokedKey, int]], at_ms: int) 
         )
 
 
-def note_returned(readers: Iterable[str]) -> Operation[None]:
-    """These readers have usable keys again. Their entries stay until `forget_failed`."""
-    for reader in readers:
+def _store(returned: Iterable[str], seen: Mapping[str, ReaderCertificate]) -> Operation[None]:
+    """The entries of the `returned` readers stay until `forget_failed`."""
+    yield from reader_certificates.store(seen)
+    for reader in returned:
         yield Sql(
             f"UPDATE ciphermq_outbox_failed SET detail = $3::text WHERE {_ENTRY}",
             *(CODE, f"{reader} {_LEFT_OUT}", f"{reader} {_RETURNED}"),
@@ -101,11 +105,17 @@ class RevokedReaders:
     """Chooses the keys of one active relay's batches."""
 
     def __init__(
-        self, context: ClientContext, sealer: Sealer, left_out: Mapping[str, RevokedKey]
+        self,
+        context: ClientContext,
+        sealer: Sealer,
+        left_out: Mapping[str, RevokedKey],
+        certificates: Mapping[str, ReaderCertificate],
     ) -> None:
         """`left_out`: the result of `read_left_out`."""
-        self.returned: set[str] = set()
-        """The readers for `note_returned`, which the relay's next commit takes."""
+        self._returned: set[str] = set()
+        """The readers that have usable keys again, until the relay's next commit."""
+        self._certificates = dict(certificates)
+        self._unsaved: dict[str, ReaderCertificate] = {}
         self._context = context
         self._sealer = sealer
         self._loop = asyncio.get_running_loop()
@@ -118,11 +128,29 @@ class RevokedReaders:
 
         Raises as `Sealer.keys` does, also if no reader would be left.
         """
+        keys = await self._choose(route)
+        for name in route.to if len(route.to) > 1 else ():
+            if isinstance(record := self._sealer.last_record(name), key_records.VerifiedRecord):
+                key = _packed(record.certificate_key_sha256, record.version)
+                seen = ReaderCertificate(record.certificate_serial, key)
+                if seen != self._certificates.get(name):
+                    self._certificates[name] = self._unsaved[name] = seen
+        return keys
+
+    @contextmanager
+    def saving(self) -> Iterator[Operation[None]]:
+        """Yield the operation that stores what has changed. The block commits it."""
+        yield _store(sorted(self._returned), self._unsaved.copy())
+        self._returned.clear()
+        self._unsaved.clear()
+
+    async def _choose(self, route: Route) -> list[ReceiverKey]:
         if self._left_out.keys().isdisjoint(route.to):
             try:
                 return await self._sealer.keys(route.to)
-            except KeyRecordRevoked:
-                if len(route.to) == 1:
+            except (KeyRecordError, Unavailable) as error:
+                is_revoked = isinstance(error, KeyRecordRevoked)
+                if len(route.to) == 1 or not (is_revoked or any(map(self._last_revoked, route.to))):
                     raise
         readers = [name for name in route.to if not await self._leaves_out(name)]
         keys = await self._sealer.keys(readers or route.to)
@@ -146,20 +174,25 @@ class RevokedReaders:
             return True
         try:
             await self._sealer.keys([name])
-        except KeyRecordError as error:
+        except (KeyRecordError, Unavailable) as error:  # the broker may await a lost record
             key = await self._revoked_key(name) if isinstance(error, KeyRecordRevoked) else None
-            key = max(key or b"", self._left_out.get(name, b""))
+            key = max(key or b"", self._left_out.get(name, b""), self._last_revoked(name))
             is_latest = await in_thread(_is_latest, self._context.identity, name, key)
             if not (key and is_latest):
                 raise
             self._left_out[name], self._asked_at[name] = key, now
-            self.returned.discard(name)
+            self._returned.discard(name)
             return True
         if self._left_out.pop(name, None) is not None:
             self._logged.discard(name)
-            self.returned.add(name)
+            self._returned.add(name)
             _log.info("a reader that was revoked gets messages again", reader=name)
         return False
+
+    def _last_revoked(self, name: str) -> RevokedKey:
+        """The reader's key that was last sealed to, if the CRL revokes it; otherwise empty."""
+        last, crls = self._certificates.get(name), self._context.identity.verifier.revocation_lists
+        return last.key if last is not None and last.is_revoked(crls) else b""
 
     async def _revoked_key(self, name: str) -> RevokedKey | None:
         """The key in a reader's record, if the record is its own and the CRL revokes it."""
@@ -173,7 +206,11 @@ class RevokedReaders:
         except NotFound:
             return None
         found = key_records.revoked_key(record, name, context.identity.verifier, now_ms())
-        return None if found is None else found[1].to_bytes(8, "big") + found[0]
+        return None if found is None else _packed(*found)
+
+
+def _packed(certificate_key_sha256: bytes, version: int) -> RevokedKey:
+    return version.to_bytes(8, "big") + certificate_key_sha256
 
 
 def _is_latest(identity: Identity, name: str, key: RevokedKey) -> bool:

@@ -68,6 +68,11 @@ class KeyCache:
             keys.append(cached.key)
         return keys
 
+    def last_record(self, client: str) -> VerifiedRecord | VerifiedGroup | None:
+        """The record behind the key that `keys` has just returned, unless it was discarded."""
+        cached = self._cache.get(client)
+        return None if cached is None else cached.record
+
     def _cached(self, client: str) -> _VerifiedKey | None:
         cached = self._cache.get(client)
         return cached if cached is not None and self._is_current(cached) else None

@@ -145,6 +145,7 @@ class Sealer:
         self._streams = SenderStreams()
         self._recent: dict[tuple[tuple[str, ...], str, str], _PreparedRoute] = {}
         self.keys = key_cache.keys
+        self.last_record = key_cache.last_record
 
     @property
     def numbers(self) -> bool:

@@ -1,0 +1,62 @@
+"""The certificate behind the key to which a relay has last sealed, for each of several readers.
+
+A CRL has serial numbers, and no names. A revoked reader can't register its record again at a broker
+that has lost it, so only this memory shows `revoked_readers` whom the CRL means.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from cryptography import x509
+
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.outbox import marks
+from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.crypto.pki.revoked_keys import reason_in
+
+# ruff: noqa: S608 - only constants are put into statements
+
+_HAS_PREFIX: Final = "substr(source, 1, length($1::text)) = $1::text"
+
+
+class ReaderCertificate(NamedTuple):
+    """What a verified key record says of its signer."""
+
+    serial: int
+    key: bytes
+    """The record's version and certificate key, as in `revoked_readers.RevokedKey`."""
+
+    def is_revoked(self, crls: Iterable[RevocationList]) -> bool:
+        """Whether a CRL revokes it, other than as superseded: that reader has a newer one."""
+        entries = (
+            x509.load_der_x509_crl(each.der).get_revoked_certificate_by_serial_number(self.serial)
+            for crl in crls
+            if self.serial in crl.serials
+            for each in (crl, *crl.set_aside)
+        )
+        return any(
+            entry is not None and reason_in(entry) is not x509.ReasonFlags.superseded
+            for entry in entries
+        )
+
+
+def read() -> Operation[dict[str, ReaderCertificate]]:
+    """The stored certificate of each reader."""
+    rows = yield Sql(f"SELECT source FROM ciphermq_outbox_source WHERE {_HAS_PREFIX}", marks.READER)
+    found = {}
+    for (name,) in rows:
+        with suppress(ValueError):  # a damaged row must not stop the relay
+            reader, serial, key = name.removeprefix(marks.READER).split(" ")
+            found[reader] = ReaderCertificate(int(serial, 16), bytes.fromhex(key))
+    return found
+
+
+def store(certificates: Mapping[str, ReaderCertificate]) -> Operation[None]:
+    """Replace the stored certificates of these readers."""
+    for reader, (serial, key) in certificates.items():
+        prefix = f"{marks.READER}{reader} "
+        yield Sql(f"DELETE FROM ciphermq_outbox_source WHERE {_HAS_PREFIX}", prefix)
+        yield from marks.store(f"{prefix}{serial:x} {key.hex()}", 0)
