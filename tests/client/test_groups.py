@@ -162,7 +162,7 @@ async def test_a_removed_member(
     (row,) = await bob.peek("dead.bob")
     assert row["dead"]["reason"] == "not-for-this-receiver"
     # Added again, it has the key, too. It doesn't ask for the record twice in a second.
-    bob._unsealer._groups._newest.discard(GROUP)
+    bob._unsealer.groups._newest.discard(GROUP)
     await alice.groups.add(GROUP, "bob")
     await bob.redrive("dead.bob")
     assert await some(bob, 1, "bob") == ["after"]

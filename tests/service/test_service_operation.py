@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import shlex
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from ciphermq import Receipts, Service
 from ciphermq.cli.main import run
+from ciphermq.errors import NotFound
+from ciphermq.server.key_directory import KeyDirectory
 from support import runbooks
 from support.services import Order, bill, billing_service, place, until
 
@@ -83,3 +86,38 @@ def test_a_member_names_the_binding_that_its_groups_owner_must_make(file, broker
     billing.handler(senders="shop", group="shop/orders", exchange="orders", routing_key="a")(bill)
     broker.run(billing, database=file)
     until(lambda: "command=ciphermq bind orders shop/orders --key a" in caplog.text)
+
+
+@pytest.mark.parametrize("since", ["its start", "a new key"])
+def test_a_member_without_its_groups_key_is_not_ready(file, broker, caplog, monkeypatch, since):
+    monkeypatch.setattr("ciphermq.service.group_key._POLL", 0.01)
+    owner, billing = broker.connect_sync("shop"), billing_service()
+    broker.connect_sync("leaver").register_key()
+    owner.groups.create("shop/orders", ["billing", "leaver"])
+    handled, honest = [], KeyDirectory.get
+
+    @billing.handler(senders="shop", group="shop/orders")
+    def handle(payload: bytes, db):
+        handled.append(payload)
+
+    async def get(directory, name):
+        if name == "billing":
+            raise NotFound("the record is lost")
+        return await honest(directory, name)
+
+    if since == "a new key":
+        broker.run(billing, database=file)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(KeyDirectory, "get", get)
+        owner.groups.remove("shop/orders", "leaver")
+    with ThreadPoolExecutor() as threads:
+        if since == "its start":
+            threads.submit(broker.run, billing, database=file)
+        else:
+            owner.sender("shop/orders").send(b"waits")
+        until(lambda: "until the group's owner gives it the key" in caplog.text)
+        assert billing.why_not_ready() == "the service lacks the key of the group shop/orders"
+        owner.groups.renew("shop/orders")
+        until(lambda: billing.why_not_ready() is None)
+    owner.sender("shop/orders").send(b"later")
+    until(lambda: len(handled) == (1 if since == "its start" else 2))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
 
@@ -16,6 +17,7 @@ from ciphermq.errors import AccessRefused, Refused, Unfinished
 from ciphermq.service import topology
 from ciphermq.service.borrowed_loop import BorrowedLoop
 from ciphermq.service.database import ServiceDatabase
+from ciphermq.service.group_key import GroupKeyWatch
 from ciphermq.service.handler_calls import Attempts, CallSource
 from ciphermq.service.handlers import SERVICE_MAX_SIZE, HandlerDefinition, naming, starts_async
 from ciphermq.service.metrics import ServiceMetrics
@@ -55,6 +57,7 @@ class QueueWorker:
         self._database = database
         self._metrics = metrics
         self._receiver: Receiver | sync.Receiver | None = None
+        self._group_key: GroupKeyWatch | None = None
         self._receiving = False
         self._stopping = False
         self._hung_checks = 0
@@ -62,7 +65,12 @@ class QueueWorker:
         attempts.on_coroutine = self._switch_to_async
 
     def why_not_ready(self) -> str | None:
-        """None if it consumes, or stands by for an exclusive queue, and can use its database."""
+        """None if it consumes, or stands by for an exclusive queue, and can use its database and
+        its group's key."""
+        key = self._group_key
+        return self._why_not_consuming() or (None if key is None else key.why_missing())
+
+    def _why_not_consuming(self) -> str | None:
         receiver, queue = self._receiver, self.handler.queue
         if receiver is None or receiver.closed:
             return f"the service doesn't consume from {queue}"
@@ -114,7 +122,13 @@ class QueueWorker:
             await asyncio.wait((task,), timeout=_LAST_ACKS)
 
     async def _receive(self, client: Client) -> None:
-        async with topology.declared(client, self.handler):
+        if self.handler.is_group:
+            keys = client._unsealer.groups  # noqa: SLF001
+            self._group_key = GroupKeyWatch(
+                keys, self.handler.queue, lambda: not self._why_not_consuming()
+            )
+        watching = nullcontext() if self._group_key is None else self._group_key.running()
+        async with topology.declared(client, self.handler), watching:
             await self._consume(client)
 
     async def _consume(self, client: Client) -> None:

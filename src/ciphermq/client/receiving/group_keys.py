@@ -88,6 +88,12 @@ class GroupKeys:
         self._newest = FetchCache(self._fetch, GROUP_RECORD_FRESH, limits.MAX_GROUPS)
         self._logged: set[str] = set()
         """Groups for which it was logged that a key is missing."""
+        self.opened: set[str] = set()
+        """The groups whose last fetched record has given this client their keys."""
+
+    async def refresh(self, group: str) -> None:
+        """Fetch a group's keys without waiting for a batch. Raises a `ReceiverFault`."""
+        await self._newest.fetch(group)
 
     def addressee(self, receivers: Sequence[ReceiverRef]) -> Addressee | None:
         """Choose among a batch's receivers the one whose key this client already has.
@@ -147,6 +153,15 @@ class GroupKeys:
             )
 
     async def _fetch(self, group: str) -> _Membership:
+        before = self._keyrings.get(group)
+        membership = await self._read_record(group)
+        if self._keyrings.get(group) is not before:
+            self.opened.add(group)
+        else:
+            self.opened.discard(group)
+        return membership
+
+    async def _read_record(self, group: str) -> _Membership:
         identity = self._context.identity
         try:
             # Accept an expired record too: batches sealed while it was valid may still wait.

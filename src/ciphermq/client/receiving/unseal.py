@@ -80,7 +80,7 @@ class Unsealer:
 
     def __init__(self, context: ClientContext) -> None:
         self._context = context
-        self._groups = GroupKeys(context)
+        self.groups = GroupKeys(context)
         self._gate = SenderGate(context)
         self._session_keys = SessionKeys(TOKEN_SESSION_KEYS, TOKEN_SESSION_KEY_LIFETIME)
         self.refused = 0
@@ -228,7 +228,7 @@ class Unsealer:
         self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance | None
     ) -> OpenedBatch | Postponed:
         session_keys = self._session_keys
-        addressee = self._groups.addressee(delivery.receivers)
+        addressee = self.groups.addressee(delivery.receivers)
         # Verified first: only a genuine batch makes this client ask for a group's record.
         name = addressee.name if addressee else _first_group(delivery)
         verified = self._verify(delivery, name)
@@ -237,7 +237,7 @@ class Unsealer:
         ):
             return Postponed(counted=False)
         if addressee is None:
-            found = await self._groups.find(verified.header, queue)
+            found = await self.groups.find(verified.header, queue)
             if isinstance(found, Postponed):
                 return found
             addressee = found
