@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -105,3 +106,16 @@ def test_completion(deployment: Deployment) -> None:
 
     assert complete("al") == [GROUP]
     assert complete("bo") == complete("", "nobody") == []
+
+
+def test_a_mounted_owner_lists_the_groups_in_its_state(deployment, capsys, tmp_path, monkeypatch):
+    monkeypatch.setenv("CIPHERMQ_STATE_HOME", str(tmp_path / "state"))
+    _, made = run_json(capsys, "groups", "create", GROUP, "bob")
+    assert run_json(capsys, "groups", "list") == (0, [made])
+
+
+def test_the_owner_is_shown_the_record_that_its_connection_makes(deployment, capsys):
+    run_json(capsys, "groups", "create", GROUP, "bob")
+    deployment.revoke("bob")
+    shutil.copy(deployment.ca_dir / "crl.pem", deployment.identity("alice"))
+    assert run_json(capsys, "groups", "show", GROUP)[1]["without_key"] == ["bob"]

@@ -197,7 +197,9 @@ class Groups:
             Has no effect on the broker.
         """
         name = arguments.name("name", name)
-        ids.check_group(name)
+        if ids.check_group(name) == self._context.name:
+            # A client that has just connected may be about to replace this record.
+            await self._context.maintenance.started(self._context.timeouts.request)
         record = await group_record(self._context, name)
         self._discard_key(name)
         return record

@@ -187,11 +187,13 @@ def delete(
 
 def _files(identity: str | None, home: Path | None) -> GroupFiles:
     from ciphermq.client.identity import lookup
+    from ciphermq.client.identity.directory import IdentityDirectory
     from ciphermq.client.identity.files import GROUPS, IdentitySettings
     from ciphermq.client.identity.group_files import GroupFiles
 
     path = lookup.find_for_client(identity, home_directory(home))
-    return GroupFiles(path / GROUPS, IdentitySettings.read(path).name)
+    where, owner = IdentityDirectory(path), IdentitySettings.read(path).name
+    return GroupFiles(where.state / GROUPS, owner, lambda: where.mounted_files(GROUPS))
 
 
 def _with_groups(access: ConnectionOptions, work: Callable[[Groups], Awaitable[T]]) -> T:
@@ -228,8 +230,8 @@ def _report(done: str, record: GroupRecord, *, as_json: bool) -> None:
     )
     if about["without_key"] and not as_json:
         print(
-            f"Without a valid key now: {', '.join(about['without_key'])}. The group's next record "
-            "after they have connected gives them its key."
+            f"Without a valid key now: {', '.join(about['without_key'])}. Run `ciphermq groups "
+            "renew` once they have connected, and after `ciphermq keys trust` for a new key."
         )
 
 
