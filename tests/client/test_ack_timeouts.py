@@ -10,7 +10,7 @@ from ciphermq.client import Client, Message
 from ciphermq.client.receiving.deliveries import ConsumerDeliveries
 from ciphermq.errors import WaitTimeout
 from ciphermq.protocol import envelope, ids
-from ciphermq.protocol.cmq2.frames import DeliverFrame
+from ciphermq.protocol.cmq2.frames import DeliverFrame, Ok
 from ciphermq.protocol.envelope import Header, ReceiverRef
 from ciphermq.protocol.suites import Suite
 from ciphermq.server.broker.deliveries import Deliveries
@@ -136,7 +136,7 @@ def test_an_ack_that_crosses_a_redelivery_is_sent_again() -> None:
     """The broker gives the messages out again before it hears of it: they are done."""
     session, seen = Session(), []
     consumer = ConsumerDeliveries(session, on_delivery=seen.append)  # type: ignore[arg-type]
-    consumer.started(1, 100)
+    consumer.started(Ok(request=1, result=1, ack_timeout_ms=100))
     batch_id = ids.new_batch_id(1)
     alices = batch_of("alice", batch_id)
     consumer.deliver(DeliverFrame(1, 1, 0, False, 0, b"", b"", alices))
@@ -160,7 +160,7 @@ def test_an_old_broker_gets_a_renewal_for_each_delivery(
 ) -> None:
     session = Session()
     consumer = ConsumerDeliveries(session)  # type: ignore[arg-type]
-    consumer.started(1, ack_timeout_ms)
+    consumer.started(Ok(request=1, result=1, ack_timeout_ms=ack_timeout_ms))
     for tag in range(1, 5):
         consumer.deliver(DeliverFrame(1, tag, 0, False, 0, b"", b"", b""))
     consumer.held[1].ack(1)
@@ -172,7 +172,7 @@ def test_a_transient_request_does_not_take_the_renewal_of_stored_messages() -> N
     """It has no ack timeout, so renewing it tells the broker nothing about those behind it."""
     session = Session()
     consumer = ConsumerDeliveries(session)  # type: ignore[arg-type]
-    consumer.started(1, 300_000)
+    consumer.started(Ok(request=1, result=1, ack_timeout_ms=300_000))
     for tag in (FIRST_TAG, 1, 2):
         consumer.deliver(DeliverFrame(1, tag, 0, False, 0, b"", b"", b""))
     consumer.renew()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
+import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
 from itertools import permutations
@@ -20,7 +21,7 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.receiving import gaps as gap_watch
-from ciphermq.client.receiving import seen_numbers
+from ciphermq.client.receiving import queue_evidence, seen_numbers
 from ciphermq.client.receiving.deliveries import ConsumerDeliveries
 from ciphermq.client.receiving.queue_evidence import QueueEvidence
 from ciphermq.errors import BadRequest, Unroutable, UsageError
@@ -532,7 +533,9 @@ async def test_an_inbox_stores_any_count_of_switches_that_a_broker_gives(
     alice: Client, bob: Client, gaps: Reports, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started = ConsumerDeliveries.started
-    monkeypatch.setattr(ConsumerDeliveries, "started", lambda *it: started(*it[:4], 2**64 - 1))
+    monkeypatch.setattr(
+        ConsumerDeliveries, "started", lambda it, ok: started(it, replace(ok, switches=2**64 - 1))
+    )
     await send(alice, "1")
     with Inbox(tmp_path / "inbox") as inbox:
         assert await receive(bob, 1, inbox=inbox, on_gap=gaps) == ["1"]
@@ -662,6 +665,47 @@ async def test_a_restart_hides_no_loss_in_a_stream_that_no_predecessor_can_have_
     await asyncio.sleep(0.05)  # so that the receiver is clearly younger than these batches
     await receive(bob, 2, on_gap=gaps)
     assert gaps == [[2]]
+
+
+@pytest.mark.parametrize("step", ["receiver back", "sender back", "the others ahead"])
+async def test_a_step_of_a_clock_makes_no_gap_of_a_predecessors_messages(
+    alice: Client, bob: Client, gaps: Reports, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    with monkeypatch.context() as patch:
+        if step == "sender back":
+            patch.setattr("ciphermq.client.sending.streams.now_ms", lambda: now_ms() + 140_000)
+        await send(alice, "1")
+    await receive(bob, 1)
+    await asyncio.sleep(0.05)  # so that the receiver is clearly younger than the stream
+    if step == "receiver back":
+        monkeypatch.setattr(queue_evidence, "now_ms", lambda: now_ms() - 140_000)
+    async with bob.receiver(limit=1, on_gap=gaps) as receiver:
+        counts = receiver.source.counts
+        await idle(receiver, lambda: counts.since_ms)
+        if step == "the others ahead":  # as seen from clocks that have stepped since the start
+            counts.since_ms -= 140_000
+            behind = SimpleNamespace(now_ms=lambda: now_ms() - 140_000, source=time)
+            monkeypatch.setattr(gap_watch, "clock", behind)
+        await send(alice, "2")
+        assert await take(receiver, 1) == ["2"]
+    assert gaps == []
+
+
+@pytest.mark.parametrize("predecessor", [False, True])
+async def test_a_delayed_batch_from_a_clock_that_is_ahead_makes_no_stream_look_younger(
+    alice: Client, bob: Client, gaps: Reports, monkeypatch: pytest.MonkeyPatch, predecessor: bool
+) -> None:
+    sealed_ms = now_ms() + 140_000
+    for module in ("streams", "sealing"):
+        monkeypatch.setattr(f"ciphermq.client.sending.{module}.now_ms", lambda: sealed_ms)
+    if predecessor:
+        await send(alice, "1")
+        await receive(bob, 1)
+    async with bob.receiver(limit=1, on_gap=gaps) as receiver:
+        await idle(receiver, lambda: 0 < receiver.source.counts.since_ms < now_ms() - 50)
+        await send(alice, *(() if predecessor else ("-1",)), "2")
+        assert await take(receiver, 1) == ["2"]
+    assert gaps == ([] if predecessor else [[1]])
 
 
 async def test_an_outbox_that_another_identity_relays_leaves_no_gap(

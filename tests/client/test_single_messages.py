@@ -16,7 +16,7 @@ from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.receiving.deliveries import BrokerDelivery, ConsumerDeliveries
 from ciphermq.client.sending import sealing
 from ciphermq.client.sending.window import InFlightBatch
-from ciphermq.protocol.cmq2.frames import DeliverFrame
+from ciphermq.protocol.cmq2.frames import DeliverFrame, Ok
 from ciphermq.server.journal import OsFiles
 
 
@@ -68,7 +68,7 @@ def test_a_lone_ack_lingers_only_shortly_after_another(monkeypatch: pytest.Monke
     monkeypatch.setattr(clock, "source", SimpleNamespace(monotonic=lambda: now))
     deliveries: list[BrokerDelivery] = []
     consumer = ConsumerDeliveries(connection, on_delivery=deliveries.append)
-    consumer.started(1, None)
+    consumer.started(Ok(request=1, result=1, ack_timeout_ms=None))
     for tag, pause in enumerate((0, 0.5, 0.5, 2), 1):
         now += pause * limits.ACK_LINGER
         consumer.deliver(DeliverFrame(1, tag, 0, False, 0, b"", b"", b"a batch"))
@@ -81,7 +81,7 @@ def test_the_last_ack_of_a_backlog_does_not_linger() -> None:
     connection = Mock()
     deliveries: list[BrokerDelivery] = []
     consumer = ConsumerDeliveries(connection, on_delivery=deliveries.append)
-    consumer.started(1, None)
+    consumer.started(Ok(request=1, result=1, ack_timeout_ms=None))
     for tag in (1, 2, 3):
         consumer.deliver(DeliverFrame(1, tag, 0, False, 0, b"", b"", b"a batch"))
     for delivery in deliveries:

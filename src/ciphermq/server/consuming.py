@@ -282,6 +282,7 @@ class ConsumerHandler:
             max_tries=info.spec.max_tries,
             switches=switches,
             consumed_ms=info.consumed_ms,
+            now_ms=self._context.now_ms(),
         )
 
     def consumer_confirmed(self, number: int, frame: Consume) -> None:

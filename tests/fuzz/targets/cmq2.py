@@ -131,7 +131,9 @@ async def _look(connection: BrokerConnection, switches: int | None) -> None:
     evidence = QueueEvidence("orders")
     for _ in range(2):
         evidence.follow(
-            SimpleNamespace(connection=link, switches=switches, consumed_ms=0, had_delivery=False)
+            SimpleNamespace(
+                connection=link, switches=switches, consumed_ms=0, started_ms=0, had_delivery=False
+            )
         )
         assert all(isinstance(each, bool) for each in await evidence.look())
 

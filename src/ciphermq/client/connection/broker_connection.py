@@ -77,18 +77,8 @@ there, and ``bytes()`` of a number is as many zeros."""
 class DeliverySink(Protocol):
     """Where the deliveries of one consumer go."""
 
-    def started(
-        self,
-        consumer: int,
-        ack_timeout_ms: int | None,
-        max_tries: int | None,
-        switches: int | None,
-        consumed_ms: int,
-    ) -> None:
-        """The broker has given the consumer this number. Deliveries may follow at once.
-
-        The other arguments are those of `Ok`. An older broker leaves them at their defaults.
-        """
+    def started(self, answer: Ok) -> None:
+        """The broker has answered CONSUME. Deliveries may follow at once."""
 
     def deliver(self, frame: DeliverFrame) -> None: ...
     def cancelled(self, error: Refused) -> None:
@@ -483,13 +473,7 @@ class BrokerConnection:
         if sink is not None:
             # Now, not when the waiting task runs: the first deliveries may follow directly.
             self._sinks[frame.result] = sink
-            sink.started(
-                frame.result,
-                frame.ack_timeout_ms,
-                frame.max_tries,
-                frame.switches,
-                frame.consumed_ms,
-            )
+            sink.started(frame)
         answer = self._requests.pop(frame.request, None)
         if answer is not None and not answer.done():
             answer.set_result(frame.result)

@@ -18,7 +18,7 @@ from ciphermq.client.receiving.credit import CreditWindow
 from ciphermq.errors import BatchError, Refused, RemoteProtocolError
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
-from ciphermq.protocol.cmq2.frames import FIRST_TRANSIENT_TAG, DeliverFrame, ReadPiece
+from ciphermq.protocol.cmq2.frames import FIRST_TRANSIENT_TAG, DeliverFrame, Ok, ReadPiece
 from ciphermq.protocol.envelope import ReceiverRef, read_header
 
 _NOTHING: Final = b"\0"
@@ -61,6 +61,8 @@ class ConsumerDeliveries:
         """See `Ok.switches`."""
         self.consumed_ms = 0
         """See `Ok.consumed_ms`."""
+        self.started_ms = 0
+        """When it started, by the broker's clock; 0: an older broker has not said so."""
         self.had_delivery = False
         self._on_started = on_started
         self._ack_timeout_ms: int | None = None
@@ -79,21 +81,14 @@ class ConsumerDeliveries:
         self._on_delivery = on_delivery
         self._on_cancelled = on_cancelled
 
-    def started(
-        self,
-        consumer: int,
-        ack_timeout_ms: int | None,
-        max_tries: int | None = None,
-        switches: int | None = None,
-        consumed_ms: int = 0,
-    ) -> None:
-        """The consumer has this number at the broker, which redelivers what is neither acked nor
-        renewed for `ack_timeout_ms`."""
-        self.number = consumer
-        self.max_tries = max_tries
-        self._ack_timeout_ms = ack_timeout_ms
-        self.switches = switches
-        self.consumed_ms = consumed_ms
+    def started(self, answer: Ok) -> None:
+        """Take the consumer's number and the queue's state from the answer to CONSUME."""
+        self.number = answer.result
+        self.max_tries = answer.max_tries
+        self._ack_timeout_ms = answer.ack_timeout_ms
+        self.switches = answer.switches
+        self.consumed_ms = answer.consumed_ms
+        self.started_ms = answer.now_ms
         if self._on_started is not None:
             self._on_started(self)
 

@@ -51,6 +51,8 @@ old, and a crashed server's messages return 5 s later."""
 
 _SLOWEST: Final = 5 * GAP_CHECK
 _LOOK_AGAIN: Final = 60.0
+_CLOCK_NOISE_MS: Final = 1000
+"""A smaller difference between two times doesn't show that a clock is ahead."""
 _LOGGED_RANGES: Final = 8
 _SNAPSHOTS: Final = 16
 """How often in each timeout the missing numbers are noted. A report is at most one step late."""
@@ -182,9 +184,8 @@ class GapWatch:
         self._reader = self._reader or 1 + chance.ids.getrandbits(62)
         counts = self._counts
         # The sender's clock may be ahead. The broker's may be false, but has only this much say.
-        sealed_ms = min(origin.created_ms, origin.published_ms - counts.skew_ms)
+        sealed_ms = min(origin.created_ms, origin.published_ms - counts.skew_ms, clock.now_ms())
         sealed_ms = max(sealed_ms, origin.created_ms - limits.CLOCK_SKEW * 1000)
-        age_ms = max(0, origin.created_ms - numbering.began_ms(given.stream))
         first = min(own)[0] if own and not given.again else 0
         sighting = Sighting(
             self._queue,
@@ -193,7 +194,7 @@ class GapWatch:
             given.confirmed if given.again else spans.of((*given.confirmed, *own)),
             first,
             sealed_ms,
-            0 if origin.exchange else sealed_ms - age_ms,  # the binding may be younger
+            self._stream_began_ms(origin, given.stream, sealed_ms),
             _begins_stream(arrival, first) and origin.published_ms > counts.consumed_ms,
             counts.untouched,
             self._reader,
@@ -209,6 +210,18 @@ class GapWatch:
             sighting = msgspec.structs.replace(sighting, settled=settled)
             self._note([sighting])
         return arrival._replace(origin=msgspec.structs.replace(origin, sighting=sighting))
+
+    def _stream_began_ms(self, origin: DeliveryInfo, stream: bytes, sealed_ms: int) -> int:
+        """See `Sighting.began_ms`."""
+        if origin.exchange:
+            return 0  # the binding may be younger
+        said_ms, counts = numbering.began_ms(stream), self._counts
+        lead_ms = max(said_ms, origin.created_ms) - sealed_ms
+        if lead_ms > _CLOCK_NOISE_MS and (counts.consumed_ms or not counts.untouched):
+            # The sender's true lead is larger by the time that the batch took to the broker. A
+            # stream that an earlier consumer has had must not look younger than this receiver.
+            lead_ms = max(lead_ms, limits.CLOCK_SKEW * 1000)
+        return said_ms - lead_ms
 
     def _watches(self, origin: DeliveryInfo) -> bool:
         if self._off or not (self._strict or self._inbox is not None or self._counts.sees_others):

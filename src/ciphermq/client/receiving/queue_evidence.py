@@ -66,6 +66,8 @@ class QueueEvidence:
         switches, former = consumer.switches, self._most
         self.max_tries = None
         self.skew_ms = consumer.connection.skew_ms
+        if consumer.started_ms:  # either clock may have been set since the connection began
+            self.skew_ms = consumer.started_ms - now_ms()
         self.sees_others = switches is not None
         self.exact = consumer.connection.hello.guarantees.get("counts", False)
         self._most = (switches or 0) + 1

@@ -204,6 +204,8 @@ class Ok(Packed, frozen=True):
     consumed_ms: int = 0
     """Answers CONSUME: consumers that `switches` doesn't count may have had what was published
     until then."""
+    now_ms: int = 0
+    """Answers CONSUME: the broker's time, which tells the waiting batches from later ones."""
 
 
 class Error(Packed, frozen=True):
