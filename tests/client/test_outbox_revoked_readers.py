@@ -151,15 +151,15 @@ async def test_a_revoked_reader_whose_record_the_broker_has_lost_holds_up_nobody
 ) -> None:
     stored = make_outbox()
 
-    async def send(client: Client) -> None:
-        stored.add(b"event", BOTH, **EVENT)
+    async def send(client: Client, to: list[str] = BOTH) -> None:
+        stored.add(b"event", to, **EVENT)
         assert await client.drain(stored.outbox, limit=TIMEOUT) == 1
 
     if last_event != "after":
         await send(alice)
         await carol.rotate_key()
         await alice.key_record("carol")
-        await send(alice)
+        await send(alice, ["carol"])
     alice = await revoke("carol")
     if last_event != "before":
         await send(alice)
@@ -170,8 +170,8 @@ async def test_a_revoked_reader_whose_record_the_broker_has_lost_holds_up_nobody
     assert stored.outbox.status().left_out == {"carol": 2 if last_event == "after" else 1}
 
 
-@pytest.mark.parametrize("state", ["valid", "superseded", "replaced"])
-async def test_a_lost_record_of_a_reader_that_can_return_leaves_nobody_out(
+@pytest.mark.parametrize("state", ["valid", "superseded", "replaced", "new key"])
+async def test_the_stored_certificate_leaves_out_no_reader_that_can_return(
     deployment, broker, alice, carol, join, make_outbox, monkeypatch, state
 ) -> None:
     stored = make_outbox()
@@ -183,7 +183,12 @@ async def test_a_lost_record_of_a_reader_that_can_return_leaves_nobody_out(
     alice.identity.install_crl(crl.der)
     if state == "replaced":
         alice.identity.trust.trust("carol", bytes(range(32)), now_ms())
-    serve(broker, monkeypatch, "carol", None)
+    record = None
+    if state == "new key":
+        shutil.rmtree(deployment.identity("carol"))
+        deployment.add("carol")
+        record = deployment.load("carol").make_key_record(now_ms())
+    serve(broker, monkeypatch, "carol", record)
     stored.add(b"event", BOTH, **EVENT)
     with pytest.raises(KeyRecordError):
         await (await join("alice")).drain(stored.outbox, limit=TIMEOUT)

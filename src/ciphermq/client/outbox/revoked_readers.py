@@ -30,7 +30,7 @@ from ciphermq.client.outbox.reader_certificates import ReaderCertificate
 from ciphermq.client.sending.sealing import Route, Sealer
 from ciphermq.crypto import key_records
 from ciphermq.crypto.sealing.seal import ReceiverKey
-from ciphermq.errors import KeyRecordError, KeyRecordRevoked, NotFound, Unavailable
+from ciphermq.errors import KeyRecordError, KeyRecordRevoked, NotFound, Unavailable, UnknownReceiver
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 
@@ -129,7 +129,9 @@ class RevokedReaders:
         Raises as `Sealer.keys` does, also if no reader would be left.
         """
         keys = await self._choose(route)
-        for name in route.to if len(route.to) > 1 else ():
+        # Sealing to one reader alone can show its newer record, which outdates the stored one.
+        is_watched = len(route.to) > 1 or route.to[0] in self._certificates
+        for name in route.to if is_watched else ():
             if isinstance(record := self._sealer.last_record(name), key_records.VerifiedRecord):
                 key = _packed(record.certificate_key_sha256, record.version)
                 seen = ReaderCertificate(record.certificate_serial, key)
@@ -176,7 +178,10 @@ class RevokedReaders:
             await self._sealer.keys([name])
         except (KeyRecordError, Unavailable) as error:  # the broker may await a lost record
             key = await self._revoked_key(name) if isinstance(error, KeyRecordRevoked) else None
-            key = max(key or b"", self._left_out.get(name, b""), self._last_revoked(name))
+            key = max(key or b"", self._left_out.get(name, b""))
+            # A reader whose record shows a new key only waits for that key's confirmation.
+            if isinstance(error, UnknownReceiver | Unavailable):
+                key = max(key, self._last_revoked(name))
             is_latest = await in_thread(_is_latest, self._context.identity, name, key)
             if not (key and is_latest):
                 raise
