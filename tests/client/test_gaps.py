@@ -691,9 +691,9 @@ async def test_a_step_of_a_clock_makes_no_gap_of_a_predecessors_messages(
     assert gaps == []
 
 
-@pytest.mark.parametrize("predecessor", [False, True])
+@pytest.mark.parametrize("predecessor", ["", "recent", "before a restart"])
 async def test_a_delayed_batch_from_a_clock_that_is_ahead_makes_no_stream_look_younger(
-    alice: Client, bob: Client, gaps: Reports, monkeypatch: pytest.MonkeyPatch, predecessor: bool
+    broker, alice, bob, gaps, monkeypatch, predecessor
 ) -> None:
     sealed_ms = now_ms() + 140_000
     for module in ("streams", "sealing"):
@@ -701,6 +701,8 @@ async def test_a_delayed_batch_from_a_clock_that_is_ahead_makes_no_stream_look_y
     if predecessor:
         await send(alice, "1")
         await receive(bob, 1)
+    if predecessor == "before a restart":
+        await broker.restart()
     async with bob.receiver(limit=1, on_gap=gaps) as receiver:
         await idle(receiver, lambda: 0 < receiver.source.counts.since_ms < now_ms() - 50)
         await send(alice, *(() if predecessor else ("-1",)), "2")
