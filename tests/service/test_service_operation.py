@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from concurrent.futures import ThreadPoolExecutor
 
@@ -115,9 +116,35 @@ def test_a_member_without_its_groups_key_is_not_ready(file, broker, caplog, monk
             threads.submit(broker.run, billing, database=file)
         else:
             owner.sender("shop/orders").send(b"waits")
-        until(lambda: "until the group's owner gives it the key" in caplog.text)
+        until(lambda: "the service waits for the key of shop/orders" in caplog.text)
         assert billing.why_not_ready() == "the service lacks the key of the group shop/orders"
-        owner.groups.renew("shop/orders")
+        for variable, value in broker.environment("admin").items():
+            monkeypatch.setenv(variable, value)
+        assert run(shlex.split(re.findall(r"`ciphermq (groups renew .*?)`", caplog.text)[-1])) == 0
         until(lambda: billing.why_not_ready() is None)
     owner.sender("shop/orders").send(b"later")
     until(lambda: len(handled) == (1 if since == "its start" else 2))
+
+
+def test_a_member_names_a_lasting_fault_of_its_groups_record_once(
+    file, broker, caplog, monkeypatch
+):
+    monkeypatch.setattr("ciphermq.service.group_key._POLL", 0.01)
+    with broker.connect_sync("shop") as owner:
+        owner.groups.create("shop/orders", ["billing"])
+    billing, honest, asked = billing_service(), KeyDirectory.get, []
+    billing.handler(senders="shop", group="shop/orders")(bill)
+
+    async def get(directory, name):
+        if name != "shop/orders":
+            return await honest(directory, name)
+        asked.append(name)
+        return b"damaged"
+
+    with ThreadPoolExecutor() as threads, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(KeyDirectory, "get", get)
+        started = threads.submit(broker.run, billing, database=file)
+        until(lambda: len(asked) > 2 and "waits for the key" in caplog.text)
+    started.result()
+    assert caplog.text.count("keys are unavailable") == caplog.text.count("waits for the key") == 1
+    assert "groups renew" not in caplog.text

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import Final
 
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client.client import Client
 from ciphermq.client.connection.backoff import Backoff
-from ciphermq.client.receiving.group_keys import GroupKeys
 from ciphermq.errors import CipherMQError
 from ciphermq.protocol import ids
 
@@ -25,8 +25,9 @@ _log = get_logger("client")
 class GroupKeyWatch:
     """Asks for the group's record while the key is missing: other members may take all batches."""
 
-    def __init__(self, keys: GroupKeys, group: str, is_admitted: Callable[[], bool]) -> None:
-        self._keys = keys
+    def __init__(self, client: Client, group: str, is_admitted: Callable[[], bool]) -> None:
+        self._keys = client._unsealer.groups  # noqa: SLF001
+        self._member = client.name
         self._group = group
         self._is_admitted = is_admitted
 
@@ -39,7 +40,6 @@ class GroupKeyWatch:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Watch during the block."""
-        self._keys.opened.discard(self._group)  # the service may have been removed meanwhile
         task = asyncio.create_task(self._watch())
         try:
             yield
@@ -52,18 +52,22 @@ class GroupKeyWatch:
             await asyncio.sleep(_POLL)
 
     async def _until_opened(self) -> None:
-        backoff, logged = Backoff(), False
+        backoff, logged = Backoff(), ""
         while self.why_missing():
-            with suppress(CipherMQError):  # the receiver reports a fault of this machine
-                await self._keys.refresh(self._group)
+            try:
+                reason = await self._keys.refresh(self._group) or self._advice()
+            except CipherMQError as error:
+                reason = str(error)
             # One attempt may fall between the two records of an addition.
             await asyncio.sleep(pause := backoff.next())
-            if pause >= _POLL and not logged and self.why_missing() and self._is_admitted():
-                logged = True
-                _log.warning(
-                    "the service is not ready until the group's owner gives it the key: run "
-                    "`ciphermq groups renew` there, after `ciphermq keys trust` if the service has "
-                    "a new certificate key",
-                    group=self._group,
-                    owner=ids.group_owner(self._group),
-                )
+            if pause >= _POLL and reason != logged and self.why_missing() and self._is_admitted():
+                logged = reason
+                _log.warning(f"the service waits for the key of {self._group}", reason=reason)
+
+    def _advice(self) -> str:
+        as_owner = f"--identity {ids.group_owner(self._group)}"
+        return (
+            f"the group's owner has not given it the key: run `ciphermq groups renew {self._group} "
+            f"{as_owner}` there. If the service has a new certificate key, first run `ciphermq "
+            f"keys trust {self._member} {as_owner}`"
+        )

@@ -123,9 +123,8 @@ class QueueWorker:
 
     async def _receive(self, client: Client) -> None:
         if self.handler.is_group:
-            keys = client._unsealer.groups  # noqa: SLF001
             self._group_key = GroupKeyWatch(
-                keys, self.handler.queue, lambda: not self._why_not_consuming()
+                client, self.handler.queue, lambda: not self._why_not_consuming()
             )
         watching = nullcontext() if self._group_key is None else self._group_key.running()
         async with topology.declared(client, self.handler), watching:

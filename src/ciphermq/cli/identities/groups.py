@@ -231,7 +231,7 @@ def _report(done: str, record: GroupRecord, *, as_json: bool) -> None:
     if about["without_key"] and not as_json:
         print(
             f"Without a valid key now: {', '.join(about['without_key'])}. Run `ciphermq groups "
-            "renew` once they have connected, and after `ciphermq keys trust` for a new key."
+            "renew` once they have connected, after `ciphermq keys trust NAME` for a new key."
         )
 
 

@@ -77,6 +77,8 @@ class _Membership(NamedTuple):
     answered: bool = True
     """False: the broker could not be asked, or this machine's disk has failed. Neither is the
     fault of the group's owner."""
+    fault: str | None = None
+    """Why the record could not be fetched, verified or opened."""
 
 
 class GroupKeys:
@@ -90,10 +92,15 @@ class GroupKeys:
         """Groups for which it was logged that a key is missing."""
         self.opened: set[str] = set()
         """The groups whose last fetched record has given this client their keys."""
+        self._faults: dict[str, str] = {}
+        """The last logged reason for which a group's keys were unavailable."""
 
-    async def refresh(self, group: str) -> None:
-        """Fetch a group's keys without waiting for a batch. Raises a `ReceiverFault`."""
-        await self._newest.fetch(group)
+    async def refresh(self, group: str) -> str | None:
+        """Fetch a group's keys without waiting for a batch, and return the record's fault, if any.
+
+        Raises a `ReceiverFault`, such as `TokenAway`.
+        """
+        return (await self._newest.fetch(group)).fault
 
     def addressee(self, receivers: Sequence[ReceiverRef]) -> Addressee | None:
         """Choose among a batch's receivers the one whose key this client already has.
@@ -155,6 +162,12 @@ class GroupKeys:
     async def _fetch(self, group: str) -> _Membership:
         before = self._keyrings.get(group)
         membership = await self._read_record(group)
+        logged = self._faults.pop(group, None)
+        if (fault := membership.fault) is not None:
+            if len(self._faults) < limits.MAX_GROUPS:  # senders choose these names
+                self._faults[group] = fault
+            if fault != logged:
+                _log.warning("a group's keys are unavailable", group=group, reason=fault)
         if self._keyrings.get(group) is not before:
             self.opened.add(group)
         else:
@@ -182,9 +195,8 @@ class GroupKeys:
         except CipherMQError as error:
             if isinstance(error, ReceiverFault) and not isinstance(error, KeyMissing):
                 raise
-            _log.warning("a group's keys are unavailable", group=group, reason=str(error))
             unknown = isinstance(error, TransportError | Refused | IdentityError | StoreError)
-            return _Membership(True, answered=not unknown)
+            return _Membership(True, answered=not unknown, fault=str(error))
         self._keyrings[group] = keyring
         # A date in the future doesn't show that the record is newer than a batch.
         is_proof = len(usable) == len(keys) and record.not_before_ms <= now_ms() + _CLOCKS_MS
