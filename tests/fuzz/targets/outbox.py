@@ -110,7 +110,7 @@ class _Steps:
         self._in_flight: list[SealedRow] = []
         self._added = dict(_original()[1])
         context = SimpleNamespace(identity=identity, connection=SimpleNamespace(broker_clock=None))
-        self._sealer = Sealer(context, SimpleNamespace(keys=_keys))
+        self._sealer = Sealer(context, SimpleNamespace(keys=_keys, last_record={}.get))
 
     def _row(self, table: int, number: int) -> tuple[str, int, list[Any]]:
         """A table's name, the id of one of its rows, and its columns."""

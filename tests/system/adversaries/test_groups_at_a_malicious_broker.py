@@ -101,15 +101,18 @@ async def test_cant_keep_the_present_key_for_a_removed_member(
     await alice.register_key()
     await bob.groups.create(GROUP, ["alice", "mallory"])
     keys, withheld = broker.server.context.keys, []
-    get = keys.get
+    get, put_group = keys.get, keys.put_group
 
     async def hide_mallory(name: str) -> bytes:
         if name == "mallory":
             raise NotFound("says the broker")
         return await get(name)
 
-    async def withhold(_group: str, record: bytes, *_rest: int) -> bool:
-        withheld.append(grouprecord.parse(record).record)
+    async def withhold(group: str, record: bytes, *rest: int) -> bool:
+        parsed = grouprecord.parse(record).record
+        if parsed.member("mallory").secret is None:  # the owner signs the secret only after this
+            return await put_group(group, record, *rest)
+        withheld.append(parsed)
         raise Unavailable("says the broker")
 
     with monkeypatch.context() as patch:
