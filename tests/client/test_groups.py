@@ -568,3 +568,11 @@ async def test_deleted_groups_do_not_count(alice: Client, monkeypatch: pytest.Mo
     await alice.groups.create("alice/b")
     with pytest.raises(ResourceLimit, match=r"'alice'.* 2 "):
         await alice.groups.create("alice/c")
+
+
+async def test_the_refusal_of_a_missing_group_says_who_makes_it(alice: Client, bob: Client) -> None:
+    with pytest.raises(AccessRefused, match="'alice' makes it with `ciphermq groups create`"):
+        await bob.fetch("alice/later")
+    await alice.groups.create("alice/later", ["bob"])
+    await alice.sender("alice/later").send("without a rule")
+    assert [message.text for message in await bob.fetch("alice/later")] == ["without a rule"]

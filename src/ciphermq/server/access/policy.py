@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 
 from ciphermq._common.patterns import matches
 from ciphermq.errors import AccessRefused
-from ciphermq.protocol.ids import DEAD_PREFIX, receipt_queue_owner, reply_queue_owner
+from ciphermq.protocol.ids import DEAD_PREFIX, group_owner, receipt_queue_owner, reply_queue_owner
 from ciphermq.protocol.payload import parse_queue
 from ciphermq.server.settings.access_rules import (
     ACTIONS,
@@ -358,9 +358,8 @@ class Access:
         if not self.decide(client, action, resource):
             decision = self.explain(client, action, resource)
             rule = f"; a rule that would allow it: {decision.rule}" if decision.rule else ""
-            raise AccessRefused(
-                f"{client!r} may not {action.value} {resource}: {decision.reason}{rule}"
-            )
+            reason = decision.reason + _if_group(action, resource)
+            raise AccessRefused(f"{client!r} may not {action.value} {resource}: {reason}{rule}")
 
 
 def queue_to_declare(name: str, client: str) -> Resource:
@@ -426,6 +425,14 @@ def _lasting_name(resource: Resource) -> str:
     ):
         return resource.name.rpartition("-")[0] + "-*"
     return resource.name
+
+
+def _if_group(action: Action, resource: Resource) -> str:
+    """A missing group looks like a plain queue, and the rule for that queue would not help."""
+    owner = group_owner(resource.name)
+    if (action, resource.kind) != (Action.CONSUME, ResourceKind.QUEUE) or owner is None:
+        return ""
+    return f" (a group needs no rule: {owner!r} makes it with `ciphermq groups create`)"
 
 
 def _why(relation: Relation) -> str:
