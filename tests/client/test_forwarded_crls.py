@@ -107,6 +107,17 @@ async def test_an_invalid_forwarded_crl_changes_nothing(bob: Client) -> None:
     assert bob.identity.verifier.crl_number == 1
 
 
+async def test_the_older_crl_of_a_waiting_message_is_not_called_a_replay(
+    deployment: Deployment, alice: Client, bob: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("DEBUG", "ciphermq")
+    await alice.sender("bob").send("waited")
+    bob.identity.install_crl(deployment.authority.issue_crl(now_ms=now_ms()).der)
+    assert [message.text for message in await bob.fetch()] == ["waited"]
+    about_it = [each for each in caplog.records if "came with a message" in each.getMessage()]
+    assert [each.levelname for each in about_it] == ["DEBUG"]
+
+
 async def test_dropping_the_larger_batch_does_not_hide_it(
     alice: Client, bob: Client, join: Join
 ) -> None:

@@ -24,6 +24,7 @@ from ciphermq.errors import (
     NotFound,
     ReceiverFault,
     Refused,
+    RevocationListStale,
     StoreError,
 )
 from ciphermq.protocol.body import Messages
@@ -188,4 +189,6 @@ class CrlUpdates:
                     client=self._identity.name,
                 )
         except (CipherMQError, OSError) as error:
-            _log.info("a CRL that came with a message was not accepted", error=str(error))
+            # A message that has waited in its queue has an older CRL, which is no sign of a replay.
+            log = _log.debug if isinstance(error, RevocationListStale) else _log.info
+            log("a CRL that came with a message was not accepted", error=str(error))
