@@ -429,6 +429,7 @@ async def test_a_key_does_not_go_on_after_a_reject_that_the_broker_refuses(
     alice: Client, bob: Client, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls: list[str] = []
+    attempts: list[int] = []
 
     def refuse(*_: object, **__: object) -> Awaitable[None]:
         answer = asyncio.get_running_loop().create_future()
@@ -437,7 +438,8 @@ async def test_a_key_does_not_go_on_after_a_reject_that_the_broker_refuses(
 
     async def handle(message: Message) -> None:
         calls.append(message.text)
-        if len(calls) == 1:
+        attempts.append(bob._context.connection._backoff.attempts)
+        if len(calls) <= 3:
             message.reject()
 
     monkeypatch.setattr(EmbeddedEngine, "nack", refuse)
@@ -447,4 +449,5 @@ async def test_a_key_does_not_go_on_after_a_reject_that_the_broker_refuses(
     await broker.until(lambda _: "a2" in calls)
     receiver.stop()
     await running
-    assert calls == ["a1", "a1", "a2"]
+    assert calls == ["a1", "a1", "a1", "a1", "a2"]
+    assert attempts[1] < attempts[2] < attempts[3], "the back-off grows"
