@@ -10,7 +10,8 @@ import pytest
 
 from ciphermq import Receipts, Service
 from ciphermq.cli.main import run
-from ciphermq.errors import NotFound
+from ciphermq.errors import AccessRefused, NotFound
+from ciphermq.protocol import grouprecord
 from ciphermq.server.key_directory import KeyDirectory
 from support import runbooks
 from support.services import Order, bill, billing_service, place, until
@@ -124,6 +125,26 @@ def test_a_member_without_its_groups_key_is_not_ready(file, broker, caplog, monk
         until(lambda: billing.why_not_ready() is None)
     owner.sender("shop/orders").send(b"later")
     until(lambda: len(handled) == (1 if since == "its start" else 2))
+
+
+def test_a_removed_member_is_not_ready_with_its_former_key(file, broker, monkeypatch):
+    owner, billing = broker.connect_sync("shop"), billing_service()
+    owner.groups.create("shop/orders", ["billing"])
+    billing.handler(senders="shop", group="shop/orders")(bill)
+    broker.run(billing, database=file)
+    owner.groups.remove("shop/orders", "billing")
+    until(billing.why_not_ready)
+    honest = KeyDirectory.put_group
+
+    async def refuse_the_secret(directory, group, record, *rest):
+        if grouprecord.parse(record).record.member("billing").secret is not None:
+            raise AccessRefused("the addition's second record fails")
+        return await honest(directory, group, record, *rest)
+
+    monkeypatch.setattr(KeyDirectory, "put_group", refuse_the_secret)
+    with pytest.raises(AccessRefused):
+        owner.groups.add("shop/orders", "billing")
+    until(lambda: billing.why_not_ready() == "the service lacks the key of the group shop/orders")
 
 
 def test_a_member_names_a_lasting_fault_of_its_groups_record_once(

@@ -40,6 +40,7 @@ class GroupKeyWatch:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Watch during the block."""
+        self._keys.opened.discard(self._group)  # the service may have been removed meanwhile
         task = asyncio.create_task(self._watch())
         try:
             yield
