@@ -15,6 +15,8 @@ from ciphermq.client.outbox import revoked_readers
 from ciphermq.client.outbox.monitoring import RelayMonitor
 from ciphermq.crypto.pki.verify import key_sha256
 from ciphermq.errors import KeyRecordError, KeyRecordRevoked, NotFound, Unavailable
+from ciphermq.server.lost_names import LostNames
+from ciphermq.server.storage.names import NameList
 from support.adversary_kit import flipped, key_record
 from support.broker import TIMEOUT, Broker
 from support.clients import Join
@@ -144,10 +146,10 @@ async def test_a_reader_stays_left_out_until_its_new_key_is_trusted(
     assert "new key" in stored.outbox.failed()[0].detail
 
 
-@pytest.mark.parametrize("answer", [NotFound, Unavailable])
-@pytest.mark.parametrize("last_event", ["before", "after", "forgotten"])
-async def test_a_revoked_reader_whose_record_the_broker_has_lost_holds_up_nobody(
-    broker, alice, carol, revoke, make_outbox, monkeypatch, answer, last_event
+@pytest.mark.parametrize("record", ["lost", "awaited", "expired", "of another revoked key"])
+@pytest.mark.parametrize("last_event", ["before", "before, alone", "after", "forgotten"])
+async def test_a_revoked_reader_without_a_usable_record_holds_up_nobody(
+    deployment, broker, alice, carol, revoke, make_outbox, monkeypatch, record, last_event
 ) -> None:
     stored = make_outbox()
 
@@ -159,18 +161,27 @@ async def test_a_revoked_reader_whose_record_the_broker_has_lost_holds_up_nobody
         await send(alice)
         await carol.rotate_key()
         await alice.key_record("carol")
-        await send(alice, ["carol"])
+        await send(alice, ["carol"] if "alone" in last_event else BOTH)
     alice = await revoke("carol")
-    if last_event != "before":
+    if "before" not in last_event:
         await send(alice)
     if last_event == "forgotten":
         stored.outbox.forget_failed(now_ms() + 1)
-    serve(broker, monkeypatch, "carol", None, answer)
+    served = None
+    if record == "awaited":
+        monkeypatch.setattr(LostNames, "_recovery", lambda *_: NameList())
+    elif record != "lost":
+        shutil.rmtree(deployment.identity("carol"))
+        monkeypatch.setattr("ciphermq.crypto.pki.verify._SKEW_MS", 0)
+        deployment.add("carol", lifetime=-60 if record == "expired" else 3600)
+        served = key_record("carol", deployment.load("carol").signer)
+        alice = await revoke("carol")
+    serve(broker, monkeypatch, "carol", served)
     await send(alice)
     assert stored.outbox.status().left_out == {"carol": 2 if last_event == "after" else 1}
 
 
-@pytest.mark.parametrize("state", ["valid", "superseded", "replaced", "new key"])
+@pytest.mark.parametrize("state", ["valid", "superseded", "replaced", "new key", "outage"])
 async def test_the_stored_certificate_leaves_out_no_reader_that_can_return(
     deployment, broker, alice, carol, join, make_outbox, monkeypatch, state
 ) -> None:
@@ -188,9 +199,9 @@ async def test_the_stored_certificate_leaves_out_no_reader_that_can_return(
         shutil.rmtree(deployment.identity("carol"))
         deployment.add("carol")
         record = deployment.load("carol").make_key_record(now_ms())
-    serve(broker, monkeypatch, "carol", record)
+    serve(broker, monkeypatch, "carol", record, Unavailable if state == "outage" else NotFound)
     stored.add(b"event", BOTH, **EVENT)
-    with pytest.raises(KeyRecordError):
+    with pytest.raises(Unavailable if state == "outage" else KeyRecordError):
         await (await join("alice")).drain(stored.outbox, limit=TIMEOUT)
     assert (stored.outbox.promised, stored.codes()) == (1, [])
 

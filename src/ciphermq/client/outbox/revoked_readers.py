@@ -16,7 +16,7 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final
 
 from ciphermq._common.clock import now_ms
@@ -30,7 +30,14 @@ from ciphermq.client.outbox.reader_certificates import ReaderCertificate
 from ciphermq.client.sending.sealing import Route, Sealer
 from ciphermq.crypto import key_records
 from ciphermq.crypto.sealing.seal import ReceiverKey
-from ciphermq.errors import KeyRecordError, KeyRecordRevoked, NotFound, Unavailable, UnknownReceiver
+from ciphermq.errors import (
+    KeyRecordError,
+    KeyRecordExpired,
+    KeyRecordRevoked,
+    NotFound,
+    Unavailable,
+    UnknownReceiver,
+)
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 
@@ -177,13 +184,13 @@ class RevokedReaders:
         try:
             await self._sealer.keys([name])
         except (KeyRecordError, Unavailable) as error:  # the broker may await a lost record
-            key = await self._revoked_key(name) if isinstance(error, KeyRecordRevoked) else None
-            key = max(key or b"", self._left_out.get(name, b""))
-            # A reader whose record shows a new key only waits for that key's confirmation.
-            if isinstance(error, UnknownReceiver | Unavailable):
-                key = max(key, self._last_revoked(name))
-            is_latest = await in_thread(_is_latest, self._context.identity, name, key)
-            if not (key and is_latest):
+            revoked = [self._left_out.get(name)]
+            if isinstance(error, KeyRecordRevoked):
+                revoked.append(await self._revoked_key(name))
+            if (last := self._last_revoked(name)) and await self._has_no_new_key(name, error):
+                revoked.append(last)
+            key = await in_thread(_latest, self._context.identity, name, [*filter(None, revoked)])
+            if key is None:
                 raise
             self._left_out[name], self._asked_at[name] = key, now
             self._returned.discard(name)
@@ -199,23 +206,45 @@ class RevokedReaders:
         last, crls = self._certificates.get(name), self._context.identity.verifier.revocation_lists
         return last.key if last is not None and last.is_revoked(crls) else b""
 
+    async def _has_no_new_key(self, name: str, error: KeyRecordError | Unavailable) -> bool:
+        """A reader with a new key only waits for that key's confirmation, and misses nothing."""
+        if isinstance(error, Unavailable):
+            with suppress(Unavailable):  # an outage says nothing about the record
+                return await self._record(name) is None
+        return isinstance(error, UnknownReceiver | KeyRecordExpired | KeyRecordRevoked)
+
+    async def _record(self, name: str) -> bytes | None:
+        """A reader's record, not verified. None also if the broker has lost it, and awaits it."""
+        context = self._context
+        try:
+            record: bytes = await context.request(
+                frames.KeyGet,
+                again=True,
+                retry=False,
+                limit=context.timeouts.send,
+                client=name,
+                awaited=False,
+            )
+        except NotFound:
+            return None
+        return record
+
     async def _revoked_key(self, name: str) -> RevokedKey | None:
         """The key in a reader's record, if the record is its own and the CRL revokes it."""
         if ids.group_owner(name) is not None:
             return None  # its members are not revoked, and get the messages after its renewal
-        context = self._context
-        try:
-            record = await context.request(
-                frames.KeyGet, again=True, limit=context.timeouts.send, client=name, awaited=False
-            )
-        except NotFound:
+        if (record := await self._record(name)) is None:
             return None
-        found = key_records.revoked_key(record, name, context.identity.verifier, now_ms())
+        found = key_records.revoked_key(record, name, self._context.identity.verifier, now_ms())
         return None if found is None else _packed(*found)
 
 
 def _packed(certificate_key_sha256: bytes, version: int) -> RevokedKey:
     return version.to_bytes(8, "big") + certificate_key_sha256
+
+
+def _latest(identity: Identity, name: str, keys: list[RevokedKey]) -> RevokedKey | None:
+    return max((key for key in keys if _is_latest(identity, name, key)), default=None)
 
 
 def _is_latest(identity: Identity, name: str, key: RevokedKey) -> bool:
