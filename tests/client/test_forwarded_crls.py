@@ -114,8 +114,9 @@ async def test_the_older_crl_of_a_waiting_message_is_not_called_a_replay(
     await alice.sender("bob").send("waited")
     bob.identity.install_crl(deployment.authority.issue_crl(now_ms=now_ms()).der)
     assert [message.text for message in await bob.fetch()] == ["waited"]
+    await bob._context.crls.install_forwarded(b"nonsense")
     about_it = [each for each in caplog.records if "came with a message" in each.getMessage()]
-    assert [each.levelname for each in about_it] == ["DEBUG"]
+    assert [each.levelname for each in about_it] == ["DEBUG", "INFO"]
 
 
 async def test_dropping_the_larger_batch_does_not_hide_it(

@@ -190,5 +190,13 @@ class CrlUpdates:
                 )
         except (CipherMQError, OSError) as error:
             # A message that has waited in its queue has an older CRL, which is no sign of a replay.
-            log = _log.debug if isinstance(error, RevocationListStale) else _log.info
+            is_older = isinstance(error, RevocationListStale) and self._is_genuine(der)
+            log = _log.debug if is_older else _log.info
             log("a CRL that came with a message was not accepted", error=str(error))
+
+    def _is_genuine(self, der: bytes) -> bool:
+        try:
+            RevocationList(der, self._identity.verifier.authorities)
+        except RevocationListStale:
+            return False
+        return True

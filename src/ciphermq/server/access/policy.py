@@ -358,7 +358,9 @@ class Access:
         if not self.decide(client, action, resource):
             decision = self.explain(client, action, resource)
             rule = f"; a rule that would allow it: {decision.rule}" if decision.rule else ""
-            reason = decision.reason + _if_group(action, resource)
+            reason = decision.reason
+            if not resource.owner or self.has_rules(client):  # rules hide whether a queue exists
+                reason += _if_group(action, resource)
             raise AccessRefused(f"{client!r} may not {action.value} {resource}: {reason}{rule}")
 
 
@@ -432,7 +434,7 @@ def _if_group(action: Action, resource: Resource) -> str:
     owner = group_owner(resource.name)
     if (action, resource.kind) != (Action.CONSUME, ResourceKind.QUEUE) or owner is None:
         return ""
-    return f" (a group needs no rule: {owner!r} makes it with `ciphermq groups create`)"
+    return f" (if it is a group, {owner!r} makes it with `ciphermq groups create`)"
 
 
 def _why(relation: Relation) -> str:
