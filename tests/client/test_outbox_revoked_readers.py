@@ -14,7 +14,13 @@ from ciphermq.cli.main import run
 from ciphermq.client.outbox import revoked_readers
 from ciphermq.client.outbox.monitoring import RelayMonitor
 from ciphermq.crypto.pki.verify import key_sha256
-from ciphermq.errors import KeyRecordError, KeyRecordRevoked, NotFound, Unavailable
+from ciphermq.errors import (
+    KeyRecordError,
+    KeyRecordExpired,
+    KeyRecordRevoked,
+    NotFound,
+    Unavailable,
+)
 from ciphermq.server.lost_names import LostNames
 from ciphermq.server.storage.names import NameList
 from support.adversary_kit import flipped, key_record
@@ -25,6 +31,7 @@ from support.outboxes import MakeOutbox, make_outbox
 
 __all__ = ["make_outbox"]
 
+SKEW = "ciphermq.crypto.pki.verify._SKEW_MS"
 BOTH = ["bob", "carol"]
 EVENT = {"exchange": "orders", "routing_key": "eu"}
 
@@ -146,7 +153,7 @@ async def test_a_reader_stays_left_out_until_its_new_key_is_trusted(
     assert "new key" in stored.outbox.failed()[0].detail
 
 
-@pytest.mark.parametrize("record", ["lost", "awaited", "expired", "of another revoked key"])
+@pytest.mark.parametrize("record", ["lost", "awaited", "of another revoked key"])
 @pytest.mark.parametrize("last_event", ["before", "before, alone", "after", "forgotten"])
 async def test_a_revoked_reader_without_a_usable_record_holds_up_nobody(
     deployment, broker, alice, carol, revoke, make_outbox, monkeypatch, record, last_event
@@ -172,8 +179,7 @@ async def test_a_revoked_reader_without_a_usable_record_holds_up_nobody(
         monkeypatch.setattr(LostNames, "_recovery", lambda *_: NameList())
     elif record != "lost":
         shutil.rmtree(deployment.identity("carol"))
-        monkeypatch.setattr("ciphermq.crypto.pki.verify._SKEW_MS", 0)
-        deployment.add("carol", lifetime=-60 if record == "expired" else 3600)
+        deployment.add("carol")
         served = key_record("carol", deployment.load("carol").signer)
         alice = await revoke("carol")
     serve(broker, monkeypatch, "carol", served)
@@ -181,7 +187,24 @@ async def test_a_revoked_reader_without_a_usable_record_holds_up_nobody(
     assert stored.outbox.status().left_out == {"carol": 2 if last_event == "after" else 1}
 
 
-@pytest.mark.parametrize("state", ["valid", "superseded", "replaced", "new key", "outage"])
+async def test_revoking_a_reader_whose_certificate_has_expired_frees_the_route(
+    deployment, broker, alice, carol, revoke, make_outbox, monkeypatch
+) -> None:
+    deployment.add("dave", lifetime=-60)
+    record = deployment.load("dave").make_key_record(now_ms() - 120_000)
+    serve(broker, monkeypatch, "dave", record)
+    monkeypatch.setattr(SKEW, 0)
+    stored = make_outbox()
+    stored.add(b"event", ["bob", "dave"], **EVENT)
+    with pytest.raises(KeyRecordExpired):
+        await alice.drain(stored.outbox, limit=TIMEOUT)
+    assert await (await revoke("dave")).drain(stored.outbox, limit=TIMEOUT) == 1
+    assert stored.outbox.status().left_out == {"dave": 1}
+
+
+@pytest.mark.parametrize(
+    "state", ["valid", "superseded", "replaced", "new key", "new key, expired", "outage"]
+)
 async def test_the_stored_certificate_leaves_out_no_reader_that_can_return(
     deployment, broker, alice, carol, join, make_outbox, monkeypatch, state
 ) -> None:
@@ -195,10 +218,11 @@ async def test_the_stored_certificate_leaves_out_no_reader_that_can_return(
     if state == "replaced":
         alice.identity.trust.trust("carol", bytes(range(32)), now_ms())
     record = None
-    if state == "new key":
+    if "new key" in state:
         shutil.rmtree(deployment.identity("carol"))
-        deployment.add("carol")
-        record = deployment.load("carol").make_key_record(now_ms())
+        deployment.add("carol", lifetime=-60 if "expired" in state else 3600)
+        record = deployment.load("carol").make_key_record(now_ms() - 120_000)
+        monkeypatch.setattr(SKEW, 0)
     serve(broker, monkeypatch, "carol", record, Unavailable if state == "outage" else NotFound)
     stored.add(b"event", BOTH, **EVENT)
     with pytest.raises(Unavailable if state == "outage" else KeyRecordError):

@@ -157,7 +157,10 @@ def revoked_key(
     with a certificate that is on the CRL. None for any other record."""
     try:
         signed = keyrecord.parse(record)
-        verifier.check_signer(signed.chain, now_ms, now_ms)
+        try:
+            verifier.check_signer(signed.chain, now_ms, now_ms)
+        except SenderCertificateNotValid:  # a certificate stays revoked after its expiry
+            verifier.check_signer(signed.chain, min(signed.record.not_before_ms, now_ms), now_ms)
     except SenderRevoked:
         certificate = names.load(signed.chain[0])
         is_own = names.client_id_of(certificate) == signed.record.client == client

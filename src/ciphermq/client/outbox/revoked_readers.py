@@ -158,8 +158,8 @@ class RevokedReaders:
             try:
                 return await self._sealer.keys(route.to)
             except (KeyRecordError, Unavailable) as error:
-                is_revoked = isinstance(error, KeyRecordRevoked)
-                if len(route.to) == 1 or not (is_revoked or any(map(self._last_revoked, route.to))):
+                is_suspect = _may_be_revoked(error) or any(map(self._last_revoked, route.to))
+                if len(route.to) == 1 or not is_suspect:
                     raise
         readers = [name for name in route.to if not await self._leaves_out(name)]
         keys = await self._sealer.keys(readers or route.to)
@@ -184,10 +184,10 @@ class RevokedReaders:
         try:
             await self._sealer.keys([name])
         except (KeyRecordError, Unavailable) as error:  # the broker may await a lost record
-            revoked = [self._left_out.get(name)]
-            if isinstance(error, KeyRecordRevoked):
-                revoked.append(await self._revoked_key(name))
-            if (last := self._last_revoked(name)) and await self._has_no_new_key(name, error):
+            served = await self._revoked_key(name) if _may_be_revoked(error) else None
+            revoked = [served, self._left_out.get(name)]
+            # Any other record may have a new key, for whose confirmation the route waits.
+            if (last := self._last_revoked(name)) and (served or await self._is_lost(name, error)):
                 revoked.append(last)
             key = await in_thread(_latest, self._context.identity, name, [*filter(None, revoked)])
             if key is None:
@@ -206,21 +206,21 @@ class RevokedReaders:
         last, crls = self._certificates.get(name), self._context.identity.verifier.revocation_lists
         return last.key if last is not None and last.is_revoked(crls) else b""
 
-    async def _has_no_new_key(self, name: str, error: KeyRecordError | Unavailable) -> bool:
-        """A reader with a new key only waits for that key's confirmation, and misses nothing."""
+    async def _is_lost(self, name: str, error: KeyRecordError | Unavailable) -> bool:
+        """Whether `error` means that the broker has no record of this reader."""
         if isinstance(error, Unavailable):
             with suppress(Unavailable):  # an outage says nothing about the record
-                return await self._record(name) is None
-        return isinstance(error, UnknownReceiver | KeyRecordExpired | KeyRecordRevoked)
+                return await self._record(name, retry=False) is None
+        return isinstance(error, UnknownReceiver)
 
-    async def _record(self, name: str) -> bytes | None:
+    async def _record(self, name: str, *, retry: bool = True) -> bytes | None:
         """A reader's record, not verified. None also if the broker has lost it, and awaits it."""
         context = self._context
         try:
             record: bytes = await context.request(
                 frames.KeyGet,
                 again=True,
-                retry=False,
+                retry=retry,
                 limit=context.timeouts.send,
                 client=name,
                 awaited=False,
@@ -237,6 +237,11 @@ class RevokedReaders:
             return None
         found = key_records.revoked_key(record, name, self._context.identity.verifier, now_ms())
         return None if found is None else _packed(*found)
+
+
+def _may_be_revoked(error: Exception) -> bool:
+    """A certificate's expiry is checked before the CRL."""
+    return isinstance(error, KeyRecordRevoked | KeyRecordExpired)
 
 
 def _packed(certificate_key_sha256: bytes, version: int) -> RevokedKey:
