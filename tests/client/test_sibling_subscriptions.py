@@ -10,6 +10,7 @@ import pytest
 
 from ciphermq import sync
 from ciphermq.client import Client, Message, Receiver
+from ciphermq.client.connection.broker_connection import BrokerConnection
 from support.background import background_broker
 from support.broker import Broker
 from support.deployment import Deployment
@@ -117,6 +118,39 @@ async def test_closing_one_requeues_its_own_and_leaves_the_others_in_flight(
             message.ack()
     await broker.holds("bob", 0 if acked else 4, 0)
     await broker.until(lambda _: broker.consumers == 0)
+
+
+@pytest.mark.usefixtures("orders")
+@pytest.mark.parametrize("starting", ["the other", "both"])
+@client_only
+async def test_closing_one_while_consumers_start_delivers_nothing_twice(
+    broker: Broker, bob: Client, monkeypatch: pytest.MonkeyPatch, starting: str
+) -> None:
+    consume, gates = BrokerConnection.consume, []
+
+    async def delayed(*arguments, **options) -> None:
+        gates.append(gate := asyncio.Event())
+        await gate.wait()
+        await consume(*arguments, **options)
+        await bob.queue_info("bob")  # the first deliveries come with the answer
+
+    monkeypatch.setattr(BrokerConnection, "consume", delayed)
+    eu, us = [await bob.subscribe("orders", key) for key in ("eu.#", "us.#")]
+    await publish(bob, "us.ny")
+    await eu.__aenter__()
+    await broker.until(lambda _: gates)
+    closing = eu.close()
+    if starting == "both":
+        closing = asyncio.create_task(closing)
+        await broker.until(lambda _: eu.source.feed._stopping)
+    async with us:
+        await broker.until(lambda _: len(gates) == 2)
+        gates[0].set()
+        await closing
+        gates[1].set()
+        (first,) = await take(us, 1, ack=False)
+        await publish(bob, "us.ca")
+        assert texts([first, *await take(us, 1)]) == ["us.ny 0", "us.ca 0"]
 
 
 @pytest.mark.usefixtures("orders")

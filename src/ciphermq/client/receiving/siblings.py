@@ -77,6 +77,8 @@ class SiblingSubscription(QueueSubscription):
         self._route = route
         self._siblings = siblings
         self._withdrawn = False
+        self._stops_alone = False
+        """Whether the broker will requeue all its deliveries, so that no sibling may take one."""
         self._lent = 0
         """Messages that arrived on this subscription's consumers and are held by withdrawn
         siblings.
@@ -117,6 +119,8 @@ class SiblingSubscription(QueueSubscription):
             each._delivered(delivery)
 
     def _delivered(self, delivery: BrokerDelivery) -> None:
+        if self._stops_alone:
+            return
         # `max` takes the first of equals, so subscriptions of one binding share as the broker does.
         reader = max(
             [self, *self._siblings.reading],
@@ -162,8 +166,11 @@ class SiblingSubscription(QueueSubscription):
             self._siblings.reading.remove(self)
             if not self._withdrawn:
                 self._siblings.ended[self._route] = None
-        consumers = self._all_consumers()
-        if any(consumer not in self._consumers for consumer in consumers):
+        # A sibling can hold a delivery before its own consumer has started.
+        self._stops_alone = not self._siblings.reading and all(
+            consumer in self._consumers for consumer in self._all_consumers()
+        )
+        if not self._stops_alone:
             self._siblings.closing.append(self)
             try:
                 await self.end(limit)
