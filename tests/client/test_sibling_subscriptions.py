@@ -154,6 +154,33 @@ async def test_closing_one_while_consumers_start_delivers_nothing_twice(
 
 
 @pytest.mark.usefixtures("orders")
+@client_only
+async def test_closing_both_while_consumers_start_leaves_nothing_unacked(
+    broker: Broker, bob: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    consume, gates = BrokerConnection.consume, []
+
+    async def answered_late(*arguments, **options) -> None:
+        await consume(*arguments, **options)
+        gates.append(gate := asyncio.Event())
+        await gate.wait()
+
+    monkeypatch.setattr(BrokerConnection, "consume", answered_late)
+    eu, us = [await bob.subscribe("orders", key) for key in ("eu.#", "us.#")]
+    await publish(bob, "us.ny")
+    await eu.__aenter__()
+    await broker.until(lambda _: gates and eu.source.feed.buffered)
+    async with us:
+        await broker.until(lambda _: len(gates) == 2)
+        closing = asyncio.create_task(eu.close())
+        await broker.until(lambda _: eu.source.feed._stopping)
+        gates[1].set()
+    gates[0].set()
+    await closing
+    await broker.holds("bob", 1, 0)
+
+
+@pytest.mark.usefixtures("orders")
 async def test_they_go_on_after_a_lost_connection(broker: Broker, bob: Client) -> None:
     eu, us = [await bob.subscribe("orders", key) for key in ("eu.#", "us.#")]
     async with eu, us:

@@ -176,12 +176,14 @@ class SiblingSubscription(QueueSubscription):
                 await self.end(limit)
             finally:
                 self._siblings.closing.remove(self)
-                self._requeue_own()
+                self._requeue_unread()
         await super().stop(limit)
 
-    def _requeue_own(self) -> None:
+    def _requeue_unread(self) -> None:
+        """Also those of a sibling that has closed before their consumer's start was noted."""
+        readers = *self._siblings.reading, *self._siblings.closing
         for consumer in self._all_consumers():
             for delivery in list(consumer.held.values()):
-                if delivery.reader is self and not delivery.lost:
+                if delivery.reader not in readers and not delivery.lost:
                     delivery.requeue_later(delivery.live, delay=0, tried=False)
         self._siblings.orphans += self._consumers
