@@ -191,7 +191,7 @@ async def test_revoking_a_reader_whose_certificate_has_expired_frees_the_route(
     deployment, broker, alice, carol, revoke, make_outbox, monkeypatch
 ) -> None:
     deployment.add("dave", lifetime=-60)
-    record = deployment.load("dave").make_key_record(now_ms() - 120_000)
+    record = key_record("dave", deployment.load("dave").signer)  # dated after the expiry
     serve(broker, monkeypatch, "dave", record)
     monkeypatch.setattr(SKEW, 0)
     stored = make_outbox()
