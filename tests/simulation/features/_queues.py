@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import Any, TypeVar
 
 import ciphermq
@@ -19,6 +19,14 @@ _Result = TypeVar("_Result")
 def as_receiver(world: World) -> AbstractAsyncContextManager[ciphermq.Client]:
     """A client of the first receiver's identity, which owns the features' queues."""
     return Application(world, world.plan.receivers[0]).connected()
+
+
+@asynccontextmanager
+async def connected_under_faults(world: World, name: str) -> AsyncIterator[ciphermq.Client]:
+    """A client for `operate`, which no supervisor restarts when a handshake times out."""
+    async with AsyncExitStack() as stack:
+        application = Application(world, name)
+        yield await until_answered(lambda: stack.enter_async_context(application.connected()))
 
 
 def is_first_receiver(world: World, application: Application) -> bool:

@@ -15,7 +15,7 @@ import ciphermq
 from ciphermq.errors import CipherMQError, UsageError
 from simulation.applications import Application
 from simulation.features import Feature
-from simulation.features._queues import pause, until_answered
+from simulation.features._queues import connected_under_faults, pause, until_answered
 from simulation.ledger import Ledger
 from simulation.plan import Plan
 from simulation.promises import breach_of, with_an_honest_broker
@@ -84,7 +84,7 @@ class BadHandlers(Feature):
 
     async def operate(self) -> None:
         number = 0
-        async with Application(self.world, _NAME).connected() as client:
+        async with connected_under_faults(self.world, _NAME) as client:
             for _ in range(8):
                 batch = range(number, number := number + self.choices.choice((1, 1, 4)))
                 with suppress(CipherMQError):

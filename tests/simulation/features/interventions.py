@@ -16,7 +16,7 @@ from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.ids import message_id
 from simulation.checkers import arrivals
 from simulation.features import Feature
-from simulation.features._queues import as_receiver, dead_letters, pause
+from simulation.features._queues import as_receiver, connected_under_faults, dead_letters, pause
 from simulation.ledger import Ledger
 from simulation.plan import RECEIVERS, Plan
 from simulation.promises import breach_of, with_an_honest_broker
@@ -69,7 +69,7 @@ class Interventions(Feature):
                 await client.sender(client.name, queue=_QUEUE).send_many(payloads)
 
     async def operate(self) -> None:
-        async with as_receiver(self.world) as client:
+        async with connected_under_faults(self.world, self.world.plan.receivers[0]) as client:
             for _ in range(3):
                 await pause(self.world, 9)
                 await _despite_faults(partial(client.pause_queue, client.name))

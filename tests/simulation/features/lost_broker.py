@@ -15,7 +15,7 @@ from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.server import Server
 from simulation.applications import Application
 from simulation.features import Feature
-from simulation.features._queues import until_answered
+from simulation.features._queues import connected_under_faults, until_answered
 from simulation.features._store_loss import LOST, OVERTAKEN, StoreLosses, lose_store
 from simulation.ledger import Ledger, Route, Sent
 from simulation.plan import EXCHANGE, OUTBOX_SENDER
@@ -70,7 +70,7 @@ class LostBroker(Feature):
 
     async def operate(self) -> None:
         """Another client tries to take the inboxes' names."""
-        async with Application(self.world, _SQUATTER).connected() as client:
+        async with connected_under_faults(self.world, _SQUATTER) as client:
             deadline = self.world.scheduler.now + self.world.plan.seconds
             while self.world.scheduler.now < deadline:
                 with suppress(CipherMQError):
