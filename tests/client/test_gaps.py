@@ -667,6 +667,31 @@ async def test_a_restart_hides_no_loss_in_a_stream_that_no_predecessor_can_have_
     assert gaps == [[2]]
 
 
+@pytest.mark.parametrize("second", ["taken by another", "lost"])
+async def test_a_receiver_notices_who_was_quicker_after_the_brokers_restart(
+    broker: Broker, alice: Client, bob: Client, join: Join, gaps: Reports, second: str
+) -> None:
+    async with bob.receiver(on_gap=gaps) as receiver:
+        await send(alice, "1")
+        await take(receiver, 1)
+        await broker.reaches("bob", 0, 0)
+        feed, is_late = receiver.source.feed, asyncio.Event()
+        consume_on = feed._consume_on
+
+        async def late(connection: Any) -> None:
+            await is_late.wait()
+            await consume_on(connection)
+
+        feed._consume_on = late
+        await broker.restart()
+        await send(alice, "-2" if second == "lost" else "2", "3")
+        if second != "lost":
+            assert await receive(await join("bob"), 1) == ["2"]
+        is_late.set()
+        assert await take(receiver, 1) == ["3"]
+    assert gaps == ([[2]] if second == "lost" else [])
+
+
 @pytest.mark.parametrize("step", ["receiver back", "sender back", "the others ahead"])
 async def test_a_step_of_a_clock_makes_no_gap_of_a_predecessors_messages(
     alice: Client, bob: Client, gaps: Reports, monkeypatch: pytest.MonkeyPatch, step: str

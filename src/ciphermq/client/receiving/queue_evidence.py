@@ -62,8 +62,10 @@ class QueueEvidence:
 
     def follow(self, consumer: ConsumerDeliveries) -> None:
         """The receiver has a new consumer, which has started."""
-        first, self._consumer = self._consumer is None, consumer
+        last, self._consumer = self._consumer, consumer
         switches, former = consumer.switches, self._most
+        if last is not None and last.consumed_ms != consumer.consumed_ms:
+            former = 0  # the broker has restarted, so none of its switches is this receiver's
         self.max_tries = None
         self.skew_ms = consumer.connection.skew_ms
         if consumer.started_ms:  # either clock may have been set since the connection began
@@ -71,7 +73,7 @@ class QueueEvidence:
         self.sees_others = switches is not None
         self.exact = consumer.connection.hello.guarantees.get("counts", False)
         self._most = (switches or 0) + 1
-        if first:
+        if last is None:
             self.switches_before, self.untouched = switches or 0, not switches
             self.since_ms, self.consumed_ms = now_ms(), consumer.consumed_ms
         elif self._had_others or (switches or 0) > former:
