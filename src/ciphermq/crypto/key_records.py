@@ -160,8 +160,8 @@ def revoked_key(
         try:
             verifier.check_signer(signed.chain, now_ms, now_ms)
         except SenderCertificateNotValid:  # a certificate stays revoked after its expiry
-            valid_from = names.load(signed.chain[0]).not_valid_before_utc
-            verifier.check_signer(signed.chain, dates.to_ms(valid_from), now_ms)
+            expiry = names.load(signed.chain[0]).not_valid_after_utc
+            verifier.check_signer(signed.chain, dates.to_ms(expiry), now_ms)
     except SenderRevoked:
         certificate = names.load(signed.chain[0])
         is_own = names.client_id_of(certificate) == signed.record.client == client
