@@ -8,6 +8,7 @@ import shutil
 import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
+from functools import partial
 from itertools import permutations
 from pathlib import Path
 from types import SimpleNamespace
@@ -24,7 +25,7 @@ from ciphermq.client.receiving import gaps as gap_watch
 from ciphermq.client.receiving import queue_evidence, seen_numbers
 from ciphermq.client.receiving.deliveries import ConsumerDeliveries
 from ciphermq.client.receiving.queue_evidence import QueueEvidence
-from ciphermq.errors import BadRequest, Unroutable, UsageError
+from ciphermq.errors import BadRequest, ConnectionLost, Unroutable, UsageError
 from ciphermq.protocol import ids, spans
 from ciphermq.protocol.body import MAX_HEADERS
 from ciphermq.protocol.numbering import Numbering, Run, new_stream
@@ -667,7 +668,7 @@ async def test_a_restart_hides_no_loss_in_a_stream_that_no_predecessor_can_have_
     assert gaps == [[2]]
 
 
-@pytest.mark.parametrize("second", ["taken by another", "lost"])
+@pytest.mark.parametrize("second", ["taken by another", "lost", "lost, like an answer"])
 async def test_a_receiver_notices_who_was_quicker_after_the_brokers_restart(
     broker: Broker, alice: Client, bob: Client, join: Join, gaps: Reports, second: str
 ) -> None:
@@ -678,18 +679,29 @@ async def test_a_receiver_notices_who_was_quicker_after_the_brokers_restart(
         feed, is_late = receiver.source.feed, asyncio.Event()
         consume_on = feed._consume_on
 
+        async def unanswered(
+            connection: Any, consume: Any, *arguments: Any, **options: Any
+        ) -> None:
+            await consume(*arguments[:3], ConsumerDeliveries(connection), **options)
+            await broker.reaches("bob", 0, 1)
+            connection.close("cut")
+            raise ConnectionLost("before the answer")
+
         async def late(connection: Any) -> None:
             await is_late.wait()
+            if "answer" in second:
+                feed._consume_on = consume_on
+                connection.consume = partial(unanswered, connection, connection.consume)
             await consume_on(connection)
 
         feed._consume_on = late
         await broker.restart()
-        await send(alice, "-2" if second == "lost" else "2", "3")
-        if second != "lost":
+        await send(alice, "-2" if "lost" in second else "2", "3")
+        if "lost" not in second:
             assert await receive(await join("bob"), 1) == ["2"]
         is_late.set()
         assert await take(receiver, 1) == ["3"]
-    assert gaps == ([[2]] if second == "lost" else [])
+    assert gaps == ([[2]] if "lost" in second else [])
 
 
 @pytest.mark.parametrize("step", ["receiver back", "sender back", "the others ahead"])

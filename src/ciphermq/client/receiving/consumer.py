@@ -379,15 +379,19 @@ class QueueSubscription:
         if self._consumers and self._consumers[-1].connection is connection:
             consumer.inherit_acks(self._consumers[-1])
         credit = self._credit.open()
-        await connection.consume(
-            self.queue,
-            self.name,
-            credit,
-            consumer,
-            instance=self._instance,
-            shares=self._shares,
-            exclusive=self.exclusive,
-        )
+        try:
+            await connection.consume(
+                self.queue,
+                self.name,
+                credit,
+                consumer,
+                instance=self._instance,
+                shares=self._shares,
+                exclusive=self.exclusive,
+            )
+        except (ConnectionLost, WaitTimeout):
+            self.counts.unanswered += 1
+            raise
         self._consumers.append(consumer)
         consumer.set_prefetch(self._allowed)  # it may have changed while the broker answered
         self._forget_idle()

@@ -55,6 +55,8 @@ class QueueEvidence:
         """Whether the broker's counts of waiting messages are exact."""
         self.max_tries: int | None = None
         """The answer to `ask_max_tries`, unless a consumer has started since."""
+        self.unanswered = 0
+        """Consumers since the last known one that the broker may have started."""
         self._most = 0
         """The most switches that are explained."""
         self._had_others = False
@@ -65,7 +67,8 @@ class QueueEvidence:
         last, self._consumer = self._consumer, consumer
         switches, former = consumer.switches, self._most
         if last is not None and last.consumed_ms != consumer.consumed_ms:
-            former = 0  # the broker has restarted, so none of its switches is this receiver's
+            former = self.unanswered  # the broker has restarted, and counts from 0
+        self.unanswered = 0
         self.max_tries = None
         self.skew_ms = consumer.connection.skew_ms
         if consumer.started_ms:  # either clock may have been set since the connection began
