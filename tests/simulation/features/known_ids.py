@@ -40,6 +40,8 @@ class KnownIds(Feature):
         self._published: dict[tuple[TappedConnection, int], bytes] = {}
         self._first_seen: dict[tuple[str, bytes], float] = {}
         self._confirmed: dict[tuple[str, bytes], None] = {}
+        self._manifests: dict[tuple[str, int], bytes] = {}
+        """The first confirmed one of each payload."""
 
     def from_client(self, connection: TappedConnection, frame: Frame) -> Iterable[Frame]:
         if isinstance(frame, PublishFrame) and not frame.transient:
@@ -58,8 +60,17 @@ class KnownIds(Feature):
         elif isinstance(frame, ConfirmFrame) and frame.kind is ConfirmKind.PUBLISH:
             for each, seq in list(self._published):
                 if each is connection and seq <= frame.number:
-                    self._confirmed[each.client, self._published.pop((each, seq))] = None
+                    batch = each.client, self._published.pop((each, seq))
+                    if not self._is_second_manifest(*batch):
+                        self._confirmed[batch] = None
         return (frame,)
+
+    def _is_second_manifest(self, client: str, batch_id: bytes) -> bool:
+        """The broker confirms that one, and stores nothing: see docs/internals/cmq2.md."""
+        if not payload.may_be_manifest(number := int.from_bytes(batch_id)):
+            return False
+        name = client, payload.payload_of_manifest(number)
+        return self._manifests.setdefault(name, batch_id) != batch_id
 
     def broker_started(self, server: Server, engine: EmbeddedEngine) -> None:
         for client, batch_id in self._confirmed:
