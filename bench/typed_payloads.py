@@ -14,7 +14,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from ciphermq.service.encoding import encode
+from ciphermq.service.typed.encoding import encode
 from ciphermq.service.typed.writing import write
 
 _CALLS = 2000

@@ -130,7 +130,7 @@ PSYCOPG2_HOOK = """
 import django
 django.setup()
 from django.db import connection, transaction
-from ciphermq.service.leases import APPLICATION
+from ciphermq.service.postgres.borrowed import APPLICATION
 
 def hook():
     with connection.cursor() as cursor:

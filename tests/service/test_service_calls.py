@@ -17,7 +17,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from ciphermq import Message, PostgresInbox, Requeue
 from ciphermq.client.receiving import conflicts, handling
 from ciphermq.errors import UsageError
-from ciphermq.service.postgres import PostgresDatabase
+from ciphermq.service.postgres.database import PostgresDatabase
 from support.services import (
     Order,
     bill,

@@ -14,8 +14,8 @@ import pytest
 
 from ciphermq import Service
 from ciphermq.errors import UsageError
-from ciphermq.service.decoding import decoder_for
-from ciphermq.service.encoding import encode
+from ciphermq.service.typed.decoding import decoder_for
+from ciphermq.service.typed.encoding import encode
 from support.services import Order, bill
 
 

@@ -16,7 +16,8 @@ from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import InboxError, StoreError
-from ciphermq.service import own_pool, postgres
+from ciphermq.service.postgres import database as postgres
+from ciphermq.service.postgres import own_pool
 from support.databases import DRIVERS, application
 from support.failover import replicated
 from support.handler_stacks import Stack

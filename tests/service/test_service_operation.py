@@ -92,7 +92,7 @@ def test_a_member_names_the_binding_that_its_groups_owner_must_make(file, broker
 
 @pytest.mark.parametrize("since", ["its start", "a new key"])
 def test_a_member_without_its_groups_key_is_not_ready(file, broker, caplog, monkeypatch, since):
-    monkeypatch.setattr("ciphermq.service.group_key._POLL", 0.01)
+    monkeypatch.setattr("ciphermq.service.calls.group_key._POLL", 0.01)
     owner, billing = broker.connect_sync("shop"), billing_service()
     broker.connect_sync("leaver").register_key()
     owner.groups.create("shop/orders", ["billing", "leaver"])
@@ -150,7 +150,7 @@ def test_a_removed_member_is_not_ready_with_its_former_key(file, broker, monkeyp
 def test_a_member_names_a_lasting_fault_of_its_groups_record_once(
     file, broker, caplog, monkeypatch
 ):
-    monkeypatch.setattr("ciphermq.service.group_key._POLL", 0.01)
+    monkeypatch.setattr("ciphermq.service.calls.group_key._POLL", 0.01)
     with broker.connect_sync("shop") as owner:
         owner.groups.create("shop/orders", ["billing"])
     billing, honest, asked = billing_service(), KeyDirectory.get, []

@@ -15,9 +15,9 @@ import pytest
 from pydantic import BaseModel, Field
 
 from ciphermq.errors import UsageError
-from ciphermq.service.decoding import decoder_for
-from ciphermq.service.encoding import encode
 from ciphermq.service.typed import comparing
+from ciphermq.service.typed.decoding import decoder_for
+from ciphermq.service.typed.encoding import encode
 from support.generated_payloads import content
 
 T = TypeVar("T")

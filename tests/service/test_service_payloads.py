@@ -21,8 +21,8 @@ from pydantic import BaseModel, ConfigDict, Field, computed_field
 from typing_extensions import TypeAliasType, TypedDict
 
 from ciphermq.errors import UsageError
-from ciphermq.service.decoding import decoder_for, describe_invalid
-from ciphermq.service.encoding import encode
+from ciphermq.service.typed.decoding import decoder_for, describe_invalid
+from ciphermq.service.typed.encoding import encode
 from support.generated_payloads import content
 
 T = TypeVar("T")

@@ -17,7 +17,8 @@ from sqlalchemy.orm import sessionmaker
 
 from ciphermq import PostgresInbox, PostgresOutbox, Service
 from ciphermq.errors import InboxError, UsageError
-from ciphermq.service import postgres, worker
+from ciphermq.service.calls import worker
+from ciphermq.service.postgres import database as postgres
 from support.databases import url_of
 from support.postgres import PASSWORD, database_link
 from support.services import (

@@ -18,7 +18,7 @@ import pytest
 from hypothesis import given, settings, strategies
 
 from ciphermq import Service
-from ciphermq.service import worker
+from ciphermq.service.calls import worker
 from support.handler_stacks import STACKS, Stack, result_of
 from support.soak import sized
 

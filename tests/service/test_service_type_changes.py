@@ -13,8 +13,8 @@ from typing import Literal
 import pytest
 
 from ciphermq import Service
-from ciphermq.service.decoding import decoder_for
-from ciphermq.service.encoding import encode
+from ciphermq.service.typed.decoding import decoder_for
+from ciphermq.service.typed.encoding import encode
 from support.services import until
 
 GUIDE = (Path(__file__).resolve().parents[2] / "docs/guides/change-message-type.md").read_text()

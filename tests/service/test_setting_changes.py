@@ -2,7 +2,7 @@
 
 import pytest
 
-from ciphermq.service.setting_changes import UNKNOWN, SettingChanges
+from ciphermq.service.postgres.setting_changes import UNKNOWN, SettingChanges
 
 STATEMENTS = {
     "UPDATE t\nSET a = 1": None,

@@ -18,8 +18,8 @@ import msgspec
 import pydantic
 
 from ciphermq.errors import UsageError
-from ciphermq.service.decoding import decoder_for
-from ciphermq.service.encoding import encode
+from ciphermq.service.typed.decoding import decoder_for
+from ciphermq.service.typed.encoding import encode
 
 PREAMBLE = """
 import dataclasses, enum, itertools

@@ -14,7 +14,7 @@ from ciphermq.client.receiving.acceptance import Acceptance
 from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
 from ciphermq.service import signatures
-from ciphermq.service.decoding import Decoder, decoder_for
+from ciphermq.service.typed.decoding import Decoder, decoder_for
 from ciphermq.service.typed.shapes import evaluate
 
 SERVICE_TIMEOUT: Final = 60.0  # limit

@@ -19,9 +19,10 @@ from ciphermq.client.receiving.handling import check_result
 from ciphermq.client.receiving.messages import Message
 from ciphermq.service import topology
 from ciphermq.service.attempt_counts import CrashIsolation
+from ciphermq.service.calls.handler_calls import Attempts
+from ciphermq.service.calls.shared_calls import GroupAttempts
+from ciphermq.service.calls.worker import QueueWorker
 from ciphermq.service.database import ServiceDatabase
-from ciphermq.service.group_calls import GroupAttempts
-from ciphermq.service.handler_calls import Attempts
 from ciphermq.service.handlers import (
     HandlerDefinition,
     ReturnsCoroutine,
@@ -33,7 +34,6 @@ from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.outages import is_temporary, retrying
 from ciphermq.service.setup_warnings import keep_advising
 from ciphermq.service.unawaited import requiring_await
-from ciphermq.service.worker import QueueWorker
 
 _STARTING_POLL: Final = 0.05
 _HUNG_POLL: Final = 1.0

@@ -36,13 +36,13 @@ from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
 from ciphermq.service import handlers, web_server
 from ciphermq.service.database import ServiceDatabase
-from ciphermq.service.encoding import encode
 from ciphermq.service.handlers import SERVICE_MAX_SIZE, SERVICE_TIMEOUT, HandlerDefinition
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.mistakes import NeverRunHint, needing_senders
 from ciphermq.service.runner import ServiceRunner
-from ciphermq.service.sqlite import SqliteDatabase
+from ciphermq.service.sqlite.database import SqliteDatabase
 from ciphermq.service.transactions import ServiceTransaction, db_first
+from ciphermq.service.typed.encoding import encode
 from ciphermq.service.unawaited import watched
 
 SERVICE_CLOSE: Final = 10.0  # limit
@@ -233,7 +233,7 @@ class Service:
         Raises:
             UsageError: There is no such version.
         """
-        from ciphermq.service.postgres import HISTORY_TABLES
+        from ciphermq.service.postgres.database import HISTORY_TABLES
 
         return HISTORY_TABLES.sql(since)
 
@@ -549,7 +549,7 @@ class Service:
         identity = cache(partial(_identity_of, self.name, who))
         if (path := _sqlite_file(where)) is not None:
             return SqliteDatabase(path, identity, self._receipts, self._on_connect)
-        from ciphermq.service.postgres import PostgresDatabase
+        from ciphermq.service.postgres.database import PostgresDatabase
 
         return PostgresDatabase(where, identity, self._receipts)
 

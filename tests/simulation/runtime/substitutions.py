@@ -26,7 +26,7 @@ from ciphermq._common import chance, clock, disk, system, threads
 from ciphermq.client import sqlite
 from ciphermq.client.receiving import watchdog
 from ciphermq.crypto.keystore import signatures
-from ciphermq.service.borrowed_loop import BorrowedLoop
+from ciphermq.service.calls.borrowed_loop import BorrowedLoop
 from ciphermq.transport import keepalive_thread, sockets
 from simulation.runtime.network import Network
 from simulation.runtime.process import current

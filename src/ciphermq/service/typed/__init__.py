@@ -1,6 +1,6 @@
 """Typed payloads: how a value becomes JSON, and how an annotation makes it a value again.
 
-`service.encoding` and `service.decoding` are the entry points. Each module here has one rule:
+`encoding` and `decoding` are the entry points. Each other module has one rule:
 
 - `records`, `shapes`: what a class or an annotation consists of.
 - `writing`: pydantic writes its own classes, and msgspec writes everything else.

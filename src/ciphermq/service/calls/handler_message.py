@@ -23,7 +23,7 @@ from ciphermq.client.receiving.settlements import Disposition, Settlement
 from ciphermq.client.sending.outgoing import as_bytes, as_headers
 from ciphermq.errors import CipherMQError, UsageError
 from ciphermq.protocol.body import encode_properties
-from ciphermq.service.encoding import encode
+from ciphermq.service.typed.encoding import encode
 
 _log = get_logger("client")
 

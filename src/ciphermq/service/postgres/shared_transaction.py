@@ -14,8 +14,8 @@ from typing import Any, Final
 from ciphermq.client.database import guard_hooks
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.service.database import CannotShare, SharedTransaction
-from ciphermq.service.leases import Lease
-from ciphermq.service.setting_changes import UNKNOWN, SettingChanges
+from ciphermq.service.postgres.borrowed import Lease
+from ciphermq.service.postgres.setting_changes import UNKNOWN, SettingChanges
 
 _MOST_NAMES: Final = 64
 """Settings that are restored. Text in a statement's literals can look like further ones."""

@@ -39,12 +39,12 @@ from ciphermq.errors import (
     UsageError,
 )
 from ciphermq.service.attempt_counts import FURTHER_COPY, CrashIsolation, MessageHistory
+from ciphermq.service.calls.handler_message import HandlerMessage
+from ciphermq.service.calls.queue_limit import QueueLimit
 from ciphermq.service.database import ServiceDatabase, is_unavailable
-from ciphermq.service.decoding import describe_invalid
-from ciphermq.service.handler_message import HandlerMessage
 from ciphermq.service.handlers import HandlerDefinition, ReturnsCoroutine, check_not_coroutine
 from ciphermq.service.metrics import ServiceMetrics
-from ciphermq.service.queue_limit import QueueLimit
+from ciphermq.service.typed.decoding import describe_invalid
 from ciphermq.service.unawaited import requiring_await
 
 _RESUMING: Final = 2.0

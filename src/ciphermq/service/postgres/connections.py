@@ -19,9 +19,9 @@ from ciphermq.client.database.engines import engine_of
 from ciphermq.client.database.login import DatabaseLogin
 from ciphermq.errors import UsageError
 from ciphermq.service import outside_writes
-from ciphermq.service.leases import DjangoLease, Lease
-from ciphermq.service.own_pool import OwnPool
-from ciphermq.service.sessions import SessionLease
+from ciphermq.service.postgres.borrowed import DjangoLease, Lease
+from ciphermq.service.postgres.own_pool import OwnPool
+from ciphermq.service.postgres.sessions import SessionLease
 
 
 def connections_of(database: Any) -> OwnPool | ApplicationPool:

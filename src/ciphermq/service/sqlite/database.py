@@ -27,8 +27,8 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.message import Payload
 from ciphermq.service import attempt_counts
 from ciphermq.service.database import ServiceDatabase, SharedTransaction, claim_outbox
-from ciphermq.service.sqlite_guard import SqliteGuard, cancelling, guarding
-from ciphermq.service.sqlite_writers import WriterQueue
+from ciphermq.service.sqlite.guard import SqliteGuard, cancelling, guarding
+from ciphermq.service.sqlite.writers import WriterQueue
 
 T = TypeVar("T")
 

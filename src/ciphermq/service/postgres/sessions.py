@@ -20,8 +20,8 @@ from importlib import import_module
 from types import TracebackType
 from typing import Any, Final, Self
 
-from ciphermq.service.leases import APPLICATION, Lease
-from ciphermq.service.uncommitted_sends import note_decision
+from ciphermq.service.postgres.borrowed import APPLICATION, Lease
+from ciphermq.service.postgres.uncommitted_sends import note_decision
 
 _OF_TRANSACTION: Final = ("isolation_level", "postgresql_deferrable", "postgresql_readonly")
 """Execution options that can't be set again inside a transaction."""

@@ -34,19 +34,19 @@ from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import CipherMQError, InboxError, Requeue, UsageError
 from ciphermq.protocol.message import Payload
 from ciphermq.service import attempt_counts
-from ciphermq.service.application_session import (
+from ciphermq.service.database import ServiceDatabase, claim_outbox
+from ciphermq.service.postgres.application_session import (
     ApplicationSession,
     borrowed_session,
     borrowed_session_async,
     session_on,
     session_on_async,
 )
-from ciphermq.service.connections import connections_of
-from ciphermq.service.database import ServiceDatabase, claim_outbox
-from ciphermq.service.leases import APPLICATION, Lease
-from ciphermq.service.postgres_groups import KnownSettings, PostgresGroup
-from ciphermq.service.postgres_inbox import ServiceInbox
-from ciphermq.service.uncommitted_sends import note_send
+from ciphermq.service.postgres.borrowed import APPLICATION, Lease
+from ciphermq.service.postgres.connections import connections_of
+from ciphermq.service.postgres.inbox import ServiceInbox
+from ciphermq.service.postgres.shared_transaction import KnownSettings, PostgresGroup
+from ciphermq.service.postgres.uncommitted_sends import note_send
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ from typing import Final
 from ciphermq._common import clock
 from ciphermq.client.receiving.queue_evidence import QueueEvidence
 from ciphermq.errors import UsageError
-from ciphermq.service.borrowed_loop import BorrowedLoop
+from ciphermq.service.calls.borrowed_loop import BorrowedLoop
 
 _RECENT: Final = 1.0
 """Seconds for which an answer counts as recent."""

@@ -18,9 +18,9 @@ from ciphermq.client.receiving.handler_tasks import in_context
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.settlements import Settlement
 from ciphermq.errors import Requeue
+from ciphermq.service.calls.handler_calls import Attempts, CallSource, RollBack, span_of
+from ciphermq.service.calls.handler_message import HandlerMessage
 from ciphermq.service.database import CannotShare, SharedTransaction
-from ciphermq.service.handler_calls import Attempts, CallSource, RollBack, span_of
-from ciphermq.service.handler_message import HandlerMessage
 from ciphermq.service.handlers import ReturnsCoroutine
 
 _log = get_logger("client")

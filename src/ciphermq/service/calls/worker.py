@@ -15,14 +15,14 @@ from ciphermq.client.receiving.gaps import MessageGap
 from ciphermq.client.receiving.receiver import Receiver
 from ciphermq.errors import AccessRefused, Refused, Unfinished
 from ciphermq.service import topology
-from ciphermq.service.borrowed_loop import BorrowedLoop
+from ciphermq.service.calls.borrowed_loop import BorrowedLoop
+from ciphermq.service.calls.group_key import GroupKeyWatch
+from ciphermq.service.calls.handler_calls import Attempts, CallSource
+from ciphermq.service.calls.queue_limit import QueueLimit
 from ciphermq.service.database import ServiceDatabase
-from ciphermq.service.group_key import GroupKeyWatch
-from ciphermq.service.handler_calls import Attempts, CallSource
 from ciphermq.service.handlers import SERVICE_MAX_SIZE, HandlerDefinition, naming, starts_async
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.outages import retrying
-from ciphermq.service.queue_limit import QueueLimit
 
 SERVICE_PREFETCH: Final = 16  # limit
 """A service's prefetch for each concurrent call. With more, replicas would share less evenly."""
