@@ -186,7 +186,7 @@ def test_conflicts_use_no_attempts_in_a_receivers_run(database, broker):
 
 def test_a_commit_whose_answer_is_lost_is_not_rejected(database, broker, shop, monkeypatch):
     broker.connect_sync("billing").update_queue("billing", max_tries=1)
-    service, real = billing_service(), PostgresDatabase.handling
+    service, real = billing_service(), PostgresDatabase.handler_transaction
 
     @contextmanager
     def losing_the_answer(self, inbox, message):
@@ -195,7 +195,7 @@ def test_a_commit_whose_answer_is_lost_is_not_rejected(database, broker, shop, m
         message.settling.committed = 0
         raise psycopg.OperationalError("the connection is lost")
 
-    monkeypatch.setattr(PostgresDatabase, "handling", losing_the_answer)
+    monkeypatch.setattr(PostgresDatabase, "handler_transaction", losing_the_answer)
     service.handler(senders="shop")(bill)
     broker.run(service, database=database.url)
     (message_id,) = place(shop, 1)
@@ -212,7 +212,11 @@ def test_only_a_pause_for_the_database_makes_a_service_unready(
     cause, database, broker, shop, monkeypatch, caplog
 ):
     monkeypatch.setattr(handling, "REQUEUE_PAUSE_MAX", 0.05)
-    service, repaired, real = billing_service(), threading.Event(), PostgresDatabase.handling
+    service, repaired, real = (
+        billing_service(),
+        threading.Event(),
+        PostgresDatabase.handler_transaction,
+    )
 
     def without_a_connection(self, inbox, message):
         if cause == "database" and not repaired.is_set():
@@ -225,7 +229,7 @@ def test_only_a_pause_for_the_database_makes_a_service_unready(
             raise Requeue("the tax office is down")
         bill(order, db)
 
-    monkeypatch.setattr(PostgresDatabase, "handling", without_a_connection)
+    monkeypatch.setattr(PostgresDatabase, "handler_transaction", without_a_connection)
     broker.run(service, database=database.url)
     place(shop, 1)
     for pauses in (1, 3, 5):

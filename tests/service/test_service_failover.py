@@ -85,8 +85,10 @@ async def test_a_pool_leaves_a_primary_that_has_gone_silent(name, pair, broker, 
     stack, pool = Stack(name), own_pool.OwnPool(pair.url())
 
     async def write():
-        async with stack.inside(pool.lease_async() if stack.is_async else pool.lease()) as lease:
-            block = lease.transaction_async() if stack.is_async else lease.transaction()
+        async with stack.inside(
+            pool.borrow_async() if stack.is_async else pool.borrow()
+        ) as borrowed:
+            block = borrowed.transaction_async() if stack.is_async else borrowed.transaction()
             async with stack.inside(block) as db:
                 await stack.execute(db, "INSERT INTO invoices VALUES ('a')")
 

@@ -118,18 +118,18 @@ class MessageHistory:
         yield from self._store(row._replace(unfinished=row.unfinished + 1))
         return None
 
-    def end(self, wish: Settlement) -> Operation[Settlement]:
+    def end(self, requested: Settlement) -> Operation[Settlement]:
         """Record a call that has ended without a commit, and return what to do."""
         if (row := (yield from self._lock())) is None:
             # A release may be an outage's, which makes no dead letter. Its next delivery does.
-            is_released = wish.action is Disposition.RELEASE
-            return wish if is_released else (yield from self._dead_letter(FURTHER_COPY))
-        if wish.action is Disposition.REJECT:
-            return (yield from self._reject(wish))
-        if wish.action is Disposition.RELEASE:
+            is_released = requested.action is Disposition.RELEASE
+            return requested if is_released else (yield from self._dead_letter(FURTHER_COPY))
+        if requested.action is Disposition.REJECT:
+            return (yield from self._reject(requested))
+        if requested.action is Disposition.RELEASE:
             yield from self._store(_Row(row.failures))
-            return wish
-        if isinstance(verdict := self._policy.after(row.failures + 1, wish.delay), Reject):
+            return requested
+        if isinstance(verdict := self._policy.after(row.failures + 1, requested.delay), Reject):
             return (yield from self._reject(settlements.reject(verdict.reason)))
         yield from self._store(_Row(row.failures + 1))
         return settlements.release(verdict.delay)

@@ -79,22 +79,22 @@ class ServiceDatabase(ABC):
             cancel()
 
     @contextmanager
-    def waking_relay(self, lease: Any = None) -> Iterator[None]:
+    def waking_relay(self, borrowed: Any = None) -> Iterator[None]:
         """A block with a transaction, after which the relay is woken if a message was added. That
         may have been another transaction's, which does no harm."""
         before = self._sends
         yield
         if self._sends != before:
-            self._wake_relay(lease)
+            self._wake_relay(borrowed)
 
     @abstractmethod
-    def _wake_relay(self, lease: Any) -> None:
-        """Spare the messages that `lease` has committed the wait for a poll. This doesn't block."""
+    def _wake_relay(self, borrowed: Any) -> None:
+        """Spare the messages committed on `borrowed` the wait for a poll. This doesn't block."""
 
-    def enclosing(self, lease: object) -> AbstractContextManager[None]:
+    def enclosing(self, borrowed: object) -> AbstractContextManager[None]:
         """The block of a handler, whose transaction `Service.transaction` joins."""
         outside_writes.watch_django()
-        return enclosing.EnclosingTransaction(self, lease, self._warned)
+        return enclosing.EnclosingTransaction(self, borrowed, self._warned)
 
     @abstractmethod
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
@@ -121,21 +121,23 @@ class ServiceDatabase(ABC):
         """The Inbox for a receiver in this thread."""
 
     @abstractmethod
-    def handling(self, inbox: Any, message: Message) -> AbstractContextManager[Any]:
+    def handler_transaction(self, inbox: Any, message: Message) -> AbstractContextManager[Any]:
         """A connection inside the Inbox's transaction."""
 
     @abstractmethod
-    def handling_async(self, inbox: Any, message: Message) -> AbstractAsyncContextManager[Any]:
+    def handler_transaction_async(
+        self, inbox: Any, message: Message
+    ) -> AbstractAsyncContextManager[Any]:
         """An asynchronous connection inside the Inbox's transaction."""
 
     @abstractmethod
-    def sharing(
+    def shared_transaction(
         self, inbox: Any, messages: list[Message]
     ) -> AbstractContextManager[SharedTransaction]:
         """The Inbox's transaction for several messages."""
 
     @abstractmethod
-    def sharing_async(
+    def shared_transaction_async(
         self, inbox: Any, messages: list[Message]
     ) -> AbstractAsyncContextManager[SharedTransaction]:
         """The Inbox's transaction for several messages, on an asynchronous connection."""
@@ -150,11 +152,11 @@ class ServiceDatabase(ABC):
         """An asynchronous connection inside a transaction."""
 
     @abstractmethod
-    def savepoint(self, lease: Any) -> AbstractContextManager[Any]:
+    def savepoint(self, borrowed: Any) -> AbstractContextManager[Any]:
         """A connection inside a savepoint of the transaction that `enclosing` was given."""
 
     @abstractmethod
-    def savepoint_async(self, lease: Any) -> AbstractAsyncContextManager[Any]:
+    def savepoint_async(self, borrowed: Any) -> AbstractAsyncContextManager[Any]:
         """An asynchronous connection inside such a savepoint."""
 
     @abstractmethod

@@ -22,9 +22,9 @@ _log = get_logger("client")
 class EnclosingTransaction:
     """A handler's or an `on_start` function's transaction. Tasks that it starts see it too."""
 
-    def __init__(self, database: object, lease: Any, warned: set[str]) -> None:
+    def __init__(self, database: object, borrowed: Any, warned: set[str]) -> None:
         self.database = database
-        self.lease = lease
+        self.borrowed = borrowed
         """What the database needs for a savepoint."""
         self.is_open = True
         self._warned = warned

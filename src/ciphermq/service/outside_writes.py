@@ -36,7 +36,7 @@ def _django_executes(
 ) -> object:
     transaction, connection = enclosing.present(), context["connection"]
     if transaction is not None and isinstance(sql, str) and _WRITE.match(sql):
-        used = getattr(transaction.lease, "connection", None)
+        used = getattr(transaction.borrowed, "connection", None)
         if getattr(used, "alias", None) is None:
             transaction.warn_of_outside_write(
                 "for Django's ORM, give the service `database=django.db.connection`, and define "
@@ -59,7 +59,7 @@ def watch_engine(engine: Any) -> None:
 
 def _engine_commits(connection: object) -> None:
     if (transaction := enclosing.present()) is not None:
-        used = getattr(transaction.lease, "connection", None)
+        used = getattr(transaction.borrowed, "connection", None)
         if connection is not getattr(used, "sync_connection", used):
             transaction.warn_of_outside_write(
                 "in place of a new session or connection of SQLAlchemy, use the handler's `db`, or "

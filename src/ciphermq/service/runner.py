@@ -19,8 +19,8 @@ from ciphermq.client.receiving.handling import check_result
 from ciphermq.client.receiving.messages import Message
 from ciphermq.service import topology
 from ciphermq.service.attempt_counts import CrashIsolation
-from ciphermq.service.calls.handler_calls import Attempts
-from ciphermq.service.calls.shared_calls import GroupAttempts
+from ciphermq.service.calls.handler_calls import HandlerCaller
+from ciphermq.service.calls.shared_calls import SharedCaller
 from ciphermq.service.calls.worker import QueueWorker
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handlers import (
@@ -65,7 +65,7 @@ class ServiceRunner:
         self._workers = [
             QueueWorker(
                 each,
-                (GroupAttempts if each.batch > 1 else Attempts)(
+                (SharedCaller if each.batch > 1 else HandlerCaller)(
                     each, database, self.metrics, isolation, self._failed
                 ),
                 database,

@@ -39,7 +39,7 @@ class ServiceTransaction:
     @contextmanager
     def _blocking(self) -> Iterator[Any]:
         database, outer = self._database, self._joined()
-        block = database.transaction() if outer is None else database.savepoint(outer.lease)
+        block = database.transaction() if outer is None else database.savepoint(outer.borrowed)
         with block as db, requiring_await(db):
             yield db
 
@@ -47,7 +47,9 @@ class ServiceTransaction:
     async def _asynchronous(self) -> AsyncIterator[Any]:
         database, outer = self._database, self._joined()
         async with (
-            database.transaction_async() if outer is None else database.savepoint_async(outer.lease)
+            database.transaction_async()
+            if outer is None
+            else database.savepoint_async(outer.borrowed)
         ) as db:
             with requiring_await(db):
                 yield db

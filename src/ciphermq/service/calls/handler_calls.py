@@ -63,10 +63,10 @@ class CallSource(NamedTuple):
 
 
 class RollBack(Exception):
-    """The message has a `wish`, so its transaction must not commit."""
+    """The message has a `requested_settlement`, so its transaction must not commit."""
 
 
-class Attempts(Settler):
+class HandlerCaller(Settler):
     """Makes and settles the calls of one handler. Threads may share it."""
 
     def __init__(
@@ -109,7 +109,10 @@ class Attempts(Settler):
             if known and (instead := self._begin(source, message)) is not None:
                 return instead
             try:
-                with self._measured(message), self._database.handling(source.inbox, message) as db:
+                with (
+                    self._measured(message),
+                    self._database.handler_transaction(source.inbox, message) as db,
+                ):
                     self._handle(self._decode(message), db, message)
             except ReturnsCoroutine:
                 self.on_coroutine()
@@ -132,7 +135,9 @@ class Attempts(Settler):
                 return instead
             try:
                 with self._measured(message):
-                    async with self._database.handling_async(source.inbox, message) as db:
+                    async with self._database.handler_transaction_async(
+                        source.inbox, message
+                    ) as db:
                         await self._handle_async(self._decode(message), db, message)
             except Exception as error:  # noqa: BLE001 - `_end` raises the service's own faults
                 outcome = await in_thread(self._end, source, message, error)
@@ -263,7 +268,9 @@ class Attempts(Settler):
         if isinstance(error, DuplicateConflict | BatchTooOld) and not message.was_handled:
             return refusal(message.origin, message.bits, error)
         failure = (
-            HandlerFailure.MESSAGE if message.wish else _diagnose(source.inbox, error, message)
+            HandlerFailure.MESSAGE
+            if message.requested_settlement
+            else _diagnose(source.inbox, error, message)
         )
         if failure is HandlerFailure.ALREADY_DONE:
             self._forget(message)
@@ -281,12 +288,14 @@ class Attempts(Settler):
         if not isinstance(error, RollBack):
             self._on_error(error, message)
             _log.warning("a handler failed", **self._names(message), exc_info=error)
-        wish, max_tries = message.wish or settlements.nack(), None
-        if wish.action is Disposition.NACK:
+        requested, max_tries = message.requested_settlement or settlements.nack(), None
+        if requested.action is Disposition.NACK:
             self._metrics.count("failed_attempts", self._handler.queue)
             max_tries = source.max_tries.now()
         with self._pausing_in_outages():
-            outcome = self._database.update_history(self._history(message, max_tries).end(wish))
+            outcome = self._database.update_history(
+                self._history(message, max_tries).end(requested)
+            )
             return self._unless_done(source, message, outcome)
 
     def _end_uncounted(self, message: Message) -> None:
@@ -351,7 +360,7 @@ def _may_have_history(message: Message) -> bool:
 
 def _before_commit(message: HandlerMessage, result: object) -> None:
     handling.check_result(result)
-    if message.wish is not None:
+    if message.requested_settlement is not None:
         raise RollBack
 
 
@@ -369,9 +378,9 @@ def span_of(message: HandlerMessage) -> AbstractContextManager[None]:
 
 
 def _error_type(message: HandlerMessage, error: BaseException) -> str | None:
-    if isinstance(error, RollBack) and message.wish is not None:
-        names = {Disposition.NACK: "nack", Disposition.REJECT: message.wish.reason}
-        return names.get(message.wish.action)
+    if isinstance(error, RollBack) and message.requested_settlement is not None:
+        names = {Disposition.NACK: "nack", Disposition.REJECT: message.requested_settlement.reason}
+        return names.get(message.requested_settlement.action)
     if isinstance(error, AlreadyDone):
         return None
     return f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")

@@ -31,12 +31,12 @@ _log = get_logger("client")
 class HandlerMessage(Message):
     """A message as its handler sees it."""
 
-    __slots__ = ("_is_async", "_replies", "_sends_at_once", "was_handled", "wish")
+    __slots__ = ("_is_async", "_replies", "_sends_at_once", "requested_settlement", "was_handled")
 
     def __init__(self, message: Message, *, is_async: bool) -> None:
         opened = message._messages  # noqa: SLF001
         super().__init__(message.index, opened, message.origin, message.settling)
-        self.wish: Settlement | None = None
+        self.requested_settlement: Settlement | None = None
         """The handler's first nack, release or reject."""
         self.was_handled = False
         """Whether its transaction has begun, and so the handler has run."""
@@ -47,11 +47,11 @@ class HandlerMessage(Message):
 
     @property
     def settled(self) -> bool:
-        return self.wish is not None or super().settled
+        return self.requested_settlement is not None or super().settled
 
     def _settle(self, settlement: Settlement) -> None:
         if not self.settled:
-            self.wish = settlement
+            self.requested_settlement = settlement
 
     def reply(
         self,
@@ -86,7 +86,7 @@ class HandlerMessage(Message):
                 await send()
 
     def _due(self, outcome: Settlement) -> list[Callable[[], Any]]:
-        is_rejected = outcome is self.wish and outcome.action is Disposition.REJECT
+        is_rejected = outcome is self.requested_settlement and outcome.action is Disposition.REJECT
         self._sends_at_once = is_rejected or bool(self.settling.committed & self.bits)
         return self._replies if self._sends_at_once else []
 

@@ -18,7 +18,7 @@ from ciphermq.client.receiving.handler_tasks import in_context
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.settlements import Settlement
 from ciphermq.errors import Requeue
-from ciphermq.service.calls.handler_calls import Attempts, CallSource, RollBack, span_of
+from ciphermq.service.calls.handler_calls import CallSource, HandlerCaller, RollBack, span_of
 from ciphermq.service.calls.handler_message import HandlerMessage
 from ciphermq.service.database import CannotShare, SharedTransaction
 from ciphermq.service.handlers import ReturnsCoroutine
@@ -26,7 +26,7 @@ from ciphermq.service.handlers import ReturnsCoroutine
 _log = get_logger("client")
 
 
-class GroupAttempts(Attempts):
+class SharedCaller(HandlerCaller):
     """Also makes the calls of a `CallGroup`, whose scheduler settles what they have committed."""
 
     def call(self, source: CallSource, delivered: Message) -> Settlement:
@@ -36,7 +36,7 @@ class GroupAttempts(Attempts):
         with (
             self._calling(*messages, is_async=False),
             self._as_group(group) as called,
-            self._database.sharing(source.inbox, messages) as shared,
+            self._database.shared_transaction(source.inbox, messages) as shared,
         ):
             for message in self._messages(group, shared, called, is_async=False):
                 copy_context().run(self._call_in, shared, message)
@@ -50,7 +50,7 @@ class GroupAttempts(Attempts):
             return await super().call_async(source, delivered)
         messages = group.messages
         with self._calling(*messages, is_async=True), self._as_group(group) as called:
-            async with self._database.sharing_async(source.inbox, messages) as shared:
+            async with self._database.shared_transaction_async(source.inbox, messages) as shared:
                 for message in self._messages(group, shared, called, is_async=True):
                     await in_context(group, copy_context(), self._call_in_async(shared, message))
         for message in called:

@@ -17,7 +17,7 @@ from ciphermq.errors import AccessRefused, Refused, Unfinished
 from ciphermq.service import topology
 from ciphermq.service.calls.borrowed_loop import BorrowedLoop
 from ciphermq.service.calls.group_key import GroupKeyWatch
-from ciphermq.service.calls.handler_calls import Attempts, CallSource
+from ciphermq.service.calls.handler_calls import CallSource, HandlerCaller
 from ciphermq.service.calls.queue_limit import QueueLimit
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handlers import SERVICE_MAX_SIZE, HandlerDefinition, naming, starts_async
@@ -47,13 +47,13 @@ class QueueWorker:
     def __init__(
         self,
         handler: HandlerDefinition,
-        attempts: Attempts,
+        caller: HandlerCaller,
         database: ServiceDatabase,
         metrics: ServiceMetrics,
     ) -> None:
         self.handler = handler
         self.concurrency = handler.concurrency or database.default_concurrency
-        self._attempts = attempts
+        self._caller = caller
         self._database = database
         self._metrics = metrics
         self._receiver: Receiver | sync.Receiver | None = None
@@ -62,7 +62,7 @@ class QueueWorker:
         self._stopping = False
         self._hung_checks = 0
         self._is_async = starts_async(handler.function, database.check_function)
-        attempts.on_coroutine = self._switch_to_async
+        caller.on_coroutine = self._switch_to_async
 
     def why_not_ready(self) -> str | None:
         """None if it consumes, or stands by for an exclusive queue, and can use its database and
@@ -74,7 +74,7 @@ class QueueWorker:
         receiver, queue = self._receiver, self.handler.queue
         if receiver is None or receiver.closed:
             return f"the service doesn't consume from {queue}"
-        if self._attempts.waits_for_database:
+        if self._caller.waits_for_database:
             return f"the handler of {queue} is paused for its database"
         # A backup of a service that was ready must show what a restore loses.
         watches = receiver._gaps.reviewed  # noqa: SLF001
@@ -97,7 +97,7 @@ class QueueWorker:
 
     def _ages(self) -> list[float]:
         """How long each running call has taken, in timeouts."""
-        now, running = clock.source.monotonic(), self._attempts.running.copy()
+        now, running = clock.source.monotonic(), self._caller.running.copy()
         return [(now - began) / self.handler.timeout for began in running.values()]
 
     async def run(self, client: Client) -> None:
@@ -138,7 +138,7 @@ class QueueWorker:
                 if self._stopping or not self._needs_async():
                     return
             with self._database.inbox() as inbox:
-                await self._run_receiver(client, loop, inbox, self._attempts.call_async)
+                await self._run_receiver(client, loop, inbox, self._caller.call_async)
         finally:
             self._receiving, loop.returned = False, True
 
@@ -157,7 +157,7 @@ class QueueWorker:
     def _receive_blocking(self, client: Client, loop: BorrowedLoop) -> None:
         try:
             with self._database.inbox() as inbox:
-                self._run_receiver(sync.Client(loop, client), loop, inbox, self._attempts.call)
+                self._run_receiver(sync.Client(loop, client), loop, inbox, self._caller.call)
         finally:
             django_connections.close_all()  # this thread ends
 
@@ -183,10 +183,10 @@ class QueueWorker:
         )
         if self._stopping:
             receiver.stop()
-        key = None if handler.key is None else partial(self._attempts.key_of, handler.key)
+        key = None if handler.key is None else partial(self._caller.key_of, handler.key)
         source = CallSource(inbox, QueueLimit(receiver.source.counts, loop))
         return receiver._run(  # noqa: SLF001
-            partial(call, source), self._attempts, self.concurrency, key, handler.timeout
+            partial(call, source), self._caller, self.concurrency, key, handler.timeout
         )
 
     def _count_gap(self, gap: MessageGap) -> None:

@@ -65,18 +65,18 @@ def borrowed_session(pool: Any) -> ApplicationSession:
     """Ask a connection of a blocking pool."""
     with _explained(), ExitStack() as stack:
         stack.enter_context(django_connections.as_in_request())
-        lease = stack.enter_context(pool.lease())
-        bare = session_on(lease.connection)
-        with lease.working() as db:
+        borrowed = stack.enter_context(pool.borrow())
+        bare = session_on(borrowed.connection)
+        with borrowed.working() as db:
             return _checked(bare, session_on(db))
 
 
 async def borrowed_session_async(pool: Any) -> ApplicationSession:
     """Ask a connection of an asynchronous pool."""
     with _explained():
-        async with pool.lease_async() as lease:
-            bare = await session_on_async(lease.connection)
-            async with lease.working_async() as db:
+        async with pool.borrow_async() as borrowed:
+            bare = await session_on_async(borrowed.connection)
+            async with borrowed.working_async() as db:
                 return _checked(bare, await session_on_async(db))
 
 

@@ -31,13 +31,13 @@ APPLICATION = ApplicationSide(TABLES)
 """Only begins and ends transactions, so all services can share it."""
 
 
-class Lease:
+class BorrowedConnection:
     """A connection that the application gets as it is. Each block yields the application's `db`."""
 
     def __init__(self, connection: Any, *, is_async: bool = False) -> None:
         self.connection = connection
         self.is_async = is_async
-        self.is_spoilt = False
+        self.must_discard = False
         """Whether the pool must close the connection, since its state is not known."""
         self.wakes_relay = False
         """Whether a pool of ours is to notify another process's relay on this connection."""
@@ -56,8 +56,8 @@ class Lease:
         await perform_async(operation, cast("AsyncDriver", driver_of(self.connection)).execute)
 
     @contextmanager
-    def part(self) -> Iterator[Lease]:
-        """The lease for one of several calls in a transaction. It has its own `committed`."""
+    def part(self) -> Iterator[BorrowedConnection]:
+        """The connection for one of several calls in a transaction. It has its own `committed`."""
         options = self._options
         yield self
         for owner, name, value in options:
@@ -106,7 +106,7 @@ class Lease:
                 then()
 
         def cancel() -> None:
-            self.is_spoilt = True  # a late request must not hit the next message's statement
+            self.must_discard = True  # a late request must not hit the next message's statement
             in_background(send)
 
         return cancel
@@ -154,15 +154,15 @@ class Lease:
             yield self.connection
 
 
-class DjangoLease(Lease):
+class BorrowedDjangoConnection(BorrowedConnection):
     """This thread's connection of Django's."""
 
     _hooks: tuple[object, ...] = ()
     """The `on_commit` hooks of a `part`. Django would run them outside of their call's context."""
 
     @contextmanager
-    def part(self) -> Iterator[Lease]:
-        db, part = self.connection, DjangoLease(self.connection)
+    def part(self) -> Iterator[BorrowedConnection]:
+        db, part = self.connection, BorrowedDjangoConnection(self.connection)
         before = len(db.run_on_commit)
         yield part
         if db.needs_rollback:

@@ -19,9 +19,9 @@ from ciphermq.client.database.engines import engine_of
 from ciphermq.client.database.login import DatabaseLogin
 from ciphermq.errors import UsageError
 from ciphermq.service import outside_writes
-from ciphermq.service.postgres.borrowed import DjangoLease, Lease
+from ciphermq.service.postgres.borrowed import BorrowedConnection, BorrowedDjangoConnection
 from ciphermq.service.postgres.own_pool import OwnPool
-from ciphermq.service.postgres.sessions import SessionLease
+from ciphermq.service.postgres.sessions import BorrowedSession
 
 
 def connections_of(database: Any) -> OwnPool | ApplicationPool:
@@ -131,38 +131,38 @@ class ApplicationPool:
             raise UsageError(f"the service's pool or engine is {kind}: {remedy} `async`")
 
     @contextmanager
-    def lease(self) -> Iterator[Lease]:
+    def borrow(self) -> Iterator[BorrowedConnection]:
         """Borrow a blocking connection."""
         with self._connect() as connection:
-            lease = self._lease(connection)
+            borrowed = self._wrap(connection)
             try:
-                yield lease
+                yield borrowed
             except BaseException as error:
-                lease.is_spoilt |= failures.is_read_only(error)
+                borrowed.must_discard |= failures.is_read_only(error)
                 raise
             finally:
-                if lease.is_spoilt:
+                if borrowed.must_discard:
                     with suppress(Exception):  # it may be closed already
                         _discard(connection)
 
     @asynccontextmanager
-    async def lease_async(self) -> AsyncIterator[Lease]:
+    async def borrow_async(self) -> AsyncIterator[BorrowedConnection]:
         """Borrow an asynchronous connection."""
         async with self._connect() as connection:
-            lease = self._lease(connection)
+            borrowed = self._wrap(connection)
             try:
-                yield lease
+                yield borrowed
             except BaseException as error:
-                if lease.is_spoilt or failures.is_read_only(error):
+                if borrowed.must_discard or failures.is_read_only(error):
                     with suppress(Exception):
                         if (closing := _discard(connection)) is not None:
                             await closing
                 raise
 
-    def _lease(self, connection: object) -> Lease:
+    def _wrap(self, connection: object) -> BorrowedConnection:
         if self._sessions is None:
-            return Lease(connection, is_async=self.is_async)
-        return SessionLease(connection, self._sessions)
+            return BorrowedConnection(connection, is_async=self.is_async)
+        return BorrowedSession(connection, self._sessions)
 
     @asynccontextmanager
     async def pooling(self, size: int) -> AsyncIterator[None]:
@@ -218,5 +218,5 @@ class DjangoConnections(ApplicationPool):
         connection.ensure_connection()
         return nullcontext(connection)
 
-    def _lease(self, connection: object) -> Lease:
-        return DjangoLease(connection)
+    def _wrap(self, connection: object) -> BorrowedConnection:
+        return BorrowedDjangoConnection(connection)

@@ -42,10 +42,10 @@ from ciphermq.service.postgres.application_session import (
     session_on,
     session_on_async,
 )
-from ciphermq.service.postgres.borrowed import APPLICATION, Lease
+from ciphermq.service.postgres.borrowed import APPLICATION, BorrowedConnection
 from ciphermq.service.postgres.connections import connections_of
 from ciphermq.service.postgres.inbox import ServiceInbox
-from ciphermq.service.postgres.shared_transaction import KnownSettings, PostgresGroup
+from ciphermq.service.postgres.shared_transaction import KnownSettings, PostgresSharedTransaction
 from ciphermq.service.postgres.uncommitted_sends import note_send
 
 T = TypeVar("T")
@@ -136,40 +136,44 @@ class PostgresDatabase(ServiceDatabase):
     # --- transactions ---------------------------------------------------------------------------
 
     @contextmanager
-    def handling(self, inbox: PostgresInbox, message: Message) -> Iterator[Any]:
+    def handler_transaction(self, inbox: PostgresInbox, message: Message) -> Iterator[Any]:
         work = TransactionWork(inbox, [message])
-        with _staying_done(work, message), self._borrowed() as lease:
+        with _staying_done(work, message), self._borrowed() as borrowed:
             with (
-                self._entered(inbox, lease, work),
-                self.cancellable(lease.canceller(), message),
-                self.enclosing(lease),
-                lease.working() as db,
+                self._inbox_transaction(inbox, borrowed, work),
+                self.cancellable(borrowed.canceller(), message),
+                self.enclosing(borrowed),
+                borrowed.working() as db,
             ):
                 yield db
-            lease.committed()
+            borrowed.committed()
 
     @asynccontextmanager
-    async def handling_async(self, inbox: PostgresInbox, message: Message) -> AsyncIterator[Any]:
+    async def handler_transaction_async(
+        self, inbox: PostgresInbox, message: Message
+    ) -> AsyncIterator[Any]:
         work = TransactionWork(inbox, [message])
         with _staying_done(work, message):
-            async with self._borrowed_async() as lease:
-                async with self._entered_async(inbox, lease, work):
-                    with self.enclosing(lease):
-                        async with lease.working_async() as db:
+            async with self._borrowed_async() as borrowed:
+                async with self._inbox_transaction_async(inbox, borrowed, work):
+                    with self.enclosing(borrowed):
+                        async with borrowed.working_async() as db:
                             yield db
-                await lease.committed_async()
+                await borrowed.committed_async()
 
     @contextmanager
-    def sharing(self, inbox: PostgresInbox, messages: list[Message]) -> Iterator[PostgresGroup]:
+    def shared_transaction(
+        self, inbox: PostgresInbox, messages: list[Message]
+    ) -> Iterator[PostgresSharedTransaction]:
         work = TransactionWork(inbox, messages)
-        with _staying_done(work, messages[0]), self._borrowed() as lease:
-            group = PostgresGroup(lease, self._settings, self.enclosing)
+        with _staying_done(work, messages[0]), self._borrowed() as borrowed:
+            group = PostgresSharedTransaction(borrowed, self._settings, self.enclosing)
             with (
-                lease.disconnecting() as end,
+                borrowed.disconnecting() as end,
                 self.cancellable(end, *messages),
-                self._entered(inbox, lease, work),
+                self._inbox_transaction(inbox, borrowed, work),
             ):
-                lease.perform(group.begin(), prepare=not self._pool.is_applications)
+                borrowed.perform(group.begin(), prepare=not self._pool.is_applications)
                 yield group
                 work.keep_first(group.count)
             for part, message in zip(group.committed_parts(), messages, strict=False):
@@ -177,16 +181,16 @@ class PostgresDatabase(ServiceDatabase):
                     part.committed()
 
     @asynccontextmanager
-    async def sharing_async(
+    async def shared_transaction_async(
         self, inbox: PostgresInbox, messages: list[Message]
-    ) -> AsyncIterator[PostgresGroup]:
+    ) -> AsyncIterator[PostgresSharedTransaction]:
         work = TransactionWork(inbox, messages)
         with _staying_done(work, messages[0]):
-            async with self._borrowed_async() as lease:
-                group = PostgresGroup(lease, self._settings, self.enclosing)
-                with lease.disconnecting() as end, self.cancellable(end, *messages):
-                    async with self._entered_async(inbox, lease, work):
-                        await lease.perform_async(group.begin())
+            async with self._borrowed_async() as borrowed:
+                group = PostgresSharedTransaction(borrowed, self._settings, self.enclosing)
+                with borrowed.disconnecting() as end, self.cancellable(end, *messages):
+                    async with self._inbox_transaction_async(inbox, borrowed, work):
+                        await borrowed.perform_async(group.begin())
                         yield group
                         work.keep_first(group.count)
                 for part, message in zip(group.committed_parts(), messages, strict=False):
@@ -194,61 +198,65 @@ class PostgresDatabase(ServiceDatabase):
                         await part.committed_async()
 
     @contextmanager
-    def _borrowed(self) -> Iterator[Lease]:
+    def _borrowed(self) -> Iterator[BorrowedConnection]:
         self._check_pool()
-        lease = None
+        borrowed = None
         try:
-            with self._pool.lease() as lease, self.waking_relay(lease):
-                yield lease
+            with self._pool.borrow() as borrowed, self.waking_relay(borrowed):
+                yield borrowed
         except Exception as error:
-            if lease is None:
+            if borrowed is None:
                 raise _not_borrowed(error) from error
             raise
 
     @asynccontextmanager
-    async def _borrowed_async(self) -> AsyncIterator[Lease]:
+    async def _borrowed_async(self) -> AsyncIterator[BorrowedConnection]:
         self._check_pool()
-        lease = None
+        borrowed = None
         try:
-            async with self._pool.lease_async() as lease:
-                with self.waking_relay(lease):
-                    yield lease
+            async with self._pool.borrow_async() as borrowed:
+                with self.waking_relay(borrowed):
+                    yield borrowed
         except Exception as error:
-            if lease is None:
+            if borrowed is None:
                 raise _not_borrowed(error) from error
             raise
 
     @contextmanager
-    def _entered(self, inbox: PostgresInbox, lease: Lease, work: TransactionWork) -> Iterator[None]:
+    def _inbox_transaction(
+        self, inbox: PostgresInbox, borrowed: BorrowedConnection, work: TransactionWork
+    ) -> Iterator[None]:
         """The Inbox's transaction. It has been committed if the block ends without an error."""
         has_begun = False
         try:
-            with inbox._transaction(lease.connection, work):  # noqa: SLF001
+            with inbox._transaction(borrowed.connection, work):  # noqa: SLF001
                 has_begun, self._read_only_since = True, None
                 yield
         except (InboxError, UsageError) as error:
             if not has_begun:
-                self._not_begun(lease, error)
+                self._not_begun(borrowed, error)
             raise
 
     @asynccontextmanager
-    async def _entered_async(
-        self, inbox: PostgresInbox, lease: Lease, work: TransactionWork
+    async def _inbox_transaction_async(
+        self, inbox: PostgresInbox, borrowed: BorrowedConnection, work: TransactionWork
     ) -> AsyncIterator[None]:
         has_begun = False
         try:
-            async with inbox._transaction_async(lease.connection, work):  # noqa: SLF001
+            async with inbox._transaction_async(borrowed.connection, work):  # noqa: SLF001
                 has_begun, self._read_only_since = True, None
-                lease.is_spoilt = True  # after a failure, tasks of the handler may still use it
+                borrowed.must_discard = (
+                    True  # after a failure, tasks of the handler may still use it
+                )
                 yield
-                lease.is_spoilt = False
+                borrowed.must_discard = False
         except (InboxError, UsageError) as error:
             if not has_begun:
-                await in_thread(self._not_begun, lease, error)
+                await in_thread(self._not_begun, borrowed, error)
             raise
 
-    def _not_begun(self, lease: Lease, error: InboxError | UsageError) -> None:
-        lease.is_spoilt = True
+    def _not_begun(self, borrowed: BorrowedConnection, error: InboxError | UsageError) -> None:
+        borrowed.must_discard = True
         if isinstance(error, UsageError):
             # The pool's connections don't suit. End the service: every message would be rejected.
             raise InboxError(str(error)) from error
@@ -277,32 +285,32 @@ class PostgresDatabase(ServiceDatabase):
         with ExitStack() as stack:
             if alone:  # its thread ends
                 stack.callback(django_connections.close_all)
-            lease = stack.enter_context(self._pool.lease())
-            stack.enter_context(self.waking_relay(lease))
-            db = stack.enter_context(lease.transaction())
+            borrowed = stack.enter_context(self._pool.borrow())
+            stack.enter_context(self.waking_relay(borrowed))
+            db = stack.enter_context(borrowed.transaction())
             if alone:
                 APPLICATION.ask(db, _ONE_AT_A_TIME)
-                stack.enter_context(self.enclosing(lease))
+                stack.enter_context(self.enclosing(borrowed))
             yield db
 
     @asynccontextmanager
     async def transaction_async(self, *, alone: bool = False) -> AsyncIterator[Any]:
         self._pool.check(is_async=True)
-        async with self._pool.lease_async() as lease:
-            with self.waking_relay(lease):
-                async with lease.transaction_async() as db:
+        async with self._pool.borrow_async() as borrowed:
+            with self.waking_relay(borrowed):
+                async with borrowed.transaction_async() as db:
                     if alone:
                         await APPLICATION.ask_async(db, _ONE_AT_A_TIME)
-                    with self.enclosing(lease) if alone else nullcontext():
+                    with self.enclosing(borrowed) if alone else nullcontext():
                         yield db
 
-    def savepoint(self, lease: Lease) -> AbstractContextManager[Any]:
-        if lease.is_async:
+    def savepoint(self, borrowed: BorrowedConnection) -> AbstractContextManager[Any]:
+        if borrowed.is_async:
             raise UsageError("in an async handler, write `async with service.transaction()`")
-        return lease.savepoint()
+        return borrowed.savepoint()
 
-    def savepoint_async(self, lease: Lease) -> AbstractAsyncContextManager[Any]:
-        return lease.savepoint_async()
+    def savepoint_async(self, borrowed: BorrowedConnection) -> AbstractAsyncContextManager[Any]:
+        return borrowed.savepoint_async()
 
     # --- sending --------------------------------------------------------------------------------
 
@@ -326,14 +334,14 @@ class PostgresDatabase(ServiceDatabase):
         note_send(db)
         return added
 
-    def _wake_relay(self, lease: Lease) -> None:
+    def _wake_relay(self, borrowed: BorrowedConnection) -> None:
         if (outbox := self._opened_outbox) is None or outbox._wake_own_relay():  # noqa: SLF001
             return
         # Each way uses a connection that the process has anyway: another might be the last.
         if self._pool.is_applications:
             outbox._wake_other_process()  # noqa: SLF001 - `_adopt` has connected it
         else:
-            lease.wakes_relay = True
+            borrowed.wakes_relay = True
 
     # --- the application's schema and role ------------------------------------------------------
 

@@ -26,7 +26,7 @@ from ciphermq.client.database.login import DatabaseLogin, SessionInfo
 from ciphermq.client.database.notifications import NOTIFY_INTERVAL
 from ciphermq.client.outbox.postgres_tables import NOTIFY, TABLES
 from ciphermq.errors import CipherMQError, NotInstalled
-from ciphermq.service.postgres.borrowed import Lease
+from ciphermq.service.postgres.borrowed import BorrowedConnection
 from ciphermq.transport import sockets
 
 SERVICE_SPARE_CONNECTIONS: Final = 10  # limit
@@ -127,34 +127,38 @@ class OwnPool:
                     self._close(self._idle.pop())
 
     @contextmanager
-    def lease(self) -> Iterator[Lease]:
+    def borrow(self) -> Iterator[BorrowedConnection]:
         """Borrow a connection of psycopg."""
         connection = self._take_idle() or self._connect()
-        lease, rows, cursors = Lease(connection), connection.row_factory, connection.cursor_factory
+        borrowed, rows, cursors = (
+            BorrowedConnection(connection),
+            connection.row_factory,
+            connection.cursor_factory,
+        )
         try:
             with self._lending(connection.ciphermq_session):
-                yield lease
-                if self._notifies(lease):
+                yield borrowed
+                if self._notifies(borrowed):
                     with suppress(Exception):  # the commit stands, and a poll finds its messages
                         connection.execute(NOTIFY)
         finally:
             connection.row_factory, connection.cursor_factory = rows, cursors
             is_wanted = self._process == os.getpid() and len(self._idle) < self._most_idle
-            is_idle = not connection.pgconn.transaction_status and not lease.is_spoilt
+            is_idle = not connection.pgconn.transaction_status and not borrowed.must_discard
             if is_wanted and is_idle and connection.ciphermq_session.is_reset:
                 self._idle.append(connection)
             else:
                 self._close(connection)
 
     @asynccontextmanager
-    async def lease_async(self) -> AsyncIterator[Lease]:
+    async def borrow_async(self) -> AsyncIterator[BorrowedConnection]:
         """Borrow a connection of asyncpg."""
         pool = self._async_pools.get(asyncio.get_running_loop())
         connection = await (self._connect_async() if pool is None else pool.acquire())
         try:
             with self._lending(connection.ciphermq_session):
-                yield (lease := Lease(connection, is_async=True))
-                if self._notifies(lease):
+                yield (borrowed := BorrowedConnection(connection, is_async=True))
+                if self._notifies(borrowed):
                     with suppress(Exception):
                         await connection.execute(NOTIFY)
         finally:
@@ -177,9 +181,9 @@ class OwnPool:
         finally:
             session.borrowed_at = None
 
-    def _notifies(self, lease: Lease) -> bool:
+    def _notifies(self, borrowed: BorrowedConnection) -> bool:
         """Just after a notification none is needed: that relay looks once more anyway."""
-        if not lease.wakes_relay or lease.connection.ciphermq_session.has_pooler:
+        if not borrowed.wakes_relay or borrowed.connection.ciphermq_session.has_pooler:
             return False
         if (now := clock.source.monotonic()) < self._notify_at:
             return False

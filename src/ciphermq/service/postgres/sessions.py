@@ -20,14 +20,14 @@ from importlib import import_module
 from types import TracebackType
 from typing import Any, Final, Self
 
-from ciphermq.service.postgres.borrowed import APPLICATION, Lease
+from ciphermq.service.postgres.borrowed import APPLICATION, BorrowedConnection
 from ciphermq.service.postgres.uncommitted_sends import note_decision
 
 _OF_TRANSACTION: Final = ("isolation_level", "postgresql_deferrable", "postgresql_readonly")
 """Execution options that can't be set again inside a transaction."""
 
 
-class SessionLease(Lease):
+class BorrowedSession(BorrowedConnection):
     """A connection of the `sessionmaker`'s engine, with the session that the application gets."""
 
     def __init__(self, connection: Any, sessions: Callable[[], Any]) -> None:
@@ -40,9 +40,9 @@ class SessionLease(Lease):
         self._after_commit = _HeldListeners(self._session)
 
     @contextmanager
-    def part(self) -> Iterator[Lease]:
+    def part(self) -> Iterator[BorrowedConnection]:
         with super().part():
-            yield SessionLease(self.connection, self._sessions)
+            yield BorrowedSession(self.connection, self._sessions)
 
     @contextmanager
     def working(self) -> Iterator[Any]:

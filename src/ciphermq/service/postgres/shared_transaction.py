@@ -14,7 +14,7 @@ from typing import Any, Final
 from ciphermq.client.database import guard_hooks
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.service.database import CannotShare, SharedTransaction
-from ciphermq.service.postgres.borrowed import Lease
+from ciphermq.service.postgres.borrowed import BorrowedConnection
 from ciphermq.service.postgres.setting_changes import UNKNOWN, SettingChanges
 
 _MOST_NAMES: Final = 64
@@ -58,24 +58,24 @@ class KnownSettings:
         """Its version, its functions, and whether it has deferrable triggers."""
 
 
-class PostgresGroup(SharedTransaction):
-    """One shared transaction, which is open on the connection of `lease`."""
+class PostgresSharedTransaction(SharedTransaction):
+    """One shared transaction, which is open on the connection of `borrowed`."""
 
     def __init__(
         self,
-        lease: Lease,
+        borrowed: BorrowedConnection,
         known: KnownSettings,
-        enclosing: Callable[[Lease], AbstractContextManager[None]],
+        enclosing: Callable[[BorrowedConnection], AbstractContextManager[None]],
     ) -> None:
         super().__init__()
-        self._lease = lease
+        self._borrowed = borrowed
         self._known = known
         self._enclosing = enclosing
         self._values: dict[str, str | None] = {}
         self._changed: set[str] = set()
         self._savepoints = 0
-        self._parts: list[Lease] = []
-        """A lease for each call, with what is to follow the commit."""
+        self._parts: list[BorrowedConnection] = []
+        """A part for each call, with what is to follow the commit."""
         self._context_of_hooks = Context()
 
     def begin(self) -> Operation[None]:
@@ -93,26 +93,26 @@ class PostgresGroup(SharedTransaction):
             raise CannotShare(
                 f"any statement may call {opaque}, whose changes of settings are unknown"
             )
-        if not guard_hooks.observe(self._lease.raw(), self._note):
+        if not guard_hooks.observe(self._borrowed.raw(), self._note):
             raise CannotShare("the driver hides changes of settings: use psycopg 3 or asyncpg")
 
     @contextmanager
     def call(self) -> Iterator[Any]:
-        with self._lease.part() as part, self._enclosing(part), part.working() as db:
+        with self._borrowed.part() as part, self._enclosing(part), part.working() as db:
             yield db
         if self._needs_restoring(part):
             part.perform(self._restore())
 
     @asynccontextmanager
     async def call_async(self) -> AsyncIterator[Any]:
-        with self._lease.part() as part, self._enclosing(part):
+        with self._borrowed.part() as part, self._enclosing(part):
             async with part.working_async() as db:
                 yield db
         if self._needs_restoring(part):
             await part.perform_async(self._restore())
 
-    def committed_parts(self) -> list[Lease]:
-        """The calls' leases, after the commit. This sets the context variables for their hooks."""
+    def committed_parts(self) -> list[BorrowedConnection]:
+        """The calls' parts, after the commit. This sets the context variables for their hooks."""
         for variable, value in self._context_of_hooks.items():
             variable.set(value)
         return self._parts
@@ -122,7 +122,7 @@ class PostgresGroup(SharedTransaction):
         self._changed |= settings
         self._savepoints += savepoints
 
-    def _needs_restoring(self, ended: Lease) -> bool:
+    def _needs_restoring(self, ended: BorrowedConnection) -> bool:
         self._parts.append(ended)
         self.count += 1
         if self._savepoints:  # the next call could roll back to one, and undo this call's writes

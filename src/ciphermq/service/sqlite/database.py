@@ -117,12 +117,14 @@ class SqliteDatabase(ServiceDatabase):
             yield inbox
 
     @contextmanager
-    def handling(self, inbox: Inbox, message: Message) -> Iterator[sqlite3.Connection]:
-        with self.sharing(inbox, [message]) as shared, shared.call() as db:
+    def handler_transaction(self, inbox: Inbox, message: Message) -> Iterator[sqlite3.Connection]:
+        with self.shared_transaction(inbox, [message]) as shared, shared.call() as db:
             yield db
 
     @contextmanager
-    def sharing(self, inbox: Inbox, messages: list[Message]) -> Iterator[SharedTransaction]:
+    def shared_transaction(
+        self, inbox: Inbox, messages: list[Message]
+    ) -> Iterator[SharedTransaction]:
         work, now = TransactionWork(inbox, messages), clock.source.monotonic()
         if now - self._busy_until > _PAUSE:
             self._busy_since = now
@@ -138,7 +140,7 @@ class SqliteDatabase(ServiceDatabase):
                 cancelling(db) as cancel,
                 self.cancellable(cancel, *messages),
             ):
-                yield (shared := _SqliteGroup(self, db, guard))
+                yield (shared := SqliteSharedTransaction(self, db, guard))
                 work.keep_first(shared.count)
         finally:
             self._busy_until = clock.source.monotonic()
@@ -161,18 +163,18 @@ class SqliteDatabase(ServiceDatabase):
                 yield db
 
     @contextmanager
-    def savepoint(self, lease: sqlite3.Connection) -> Iterator[sqlite3.Connection]:
-        lease.execute("SAVEPOINT ciphermq_joined")
+    def savepoint(self, borrowed: sqlite3.Connection) -> Iterator[sqlite3.Connection]:
+        borrowed.execute("SAVEPOINT ciphermq_joined")
         try:
-            yield lease
+            yield borrowed
         except BaseException:
             with suppress(sqlite3.Error):  # the error may have ended the whole transaction
-                lease.execute("ROLLBACK TO ciphermq_joined")
-                lease.execute("RELEASE ciphermq_joined")
+                borrowed.execute("ROLLBACK TO ciphermq_joined")
+                borrowed.execute("RELEASE ciphermq_joined")
             raise
-        lease.execute("RELEASE ciphermq_joined")
+        borrowed.execute("RELEASE ciphermq_joined")
 
-    def savepoint_async(self, lease: sqlite3.Connection) -> NoReturn:
+    def savepoint_async(self, borrowed: sqlite3.Connection) -> NoReturn:
         self.transaction_async()
 
     @contextmanager
@@ -196,14 +198,14 @@ class SqliteDatabase(ServiceDatabase):
         self._sends += 1
         return added
 
-    def _wake_relay(self, lease: None) -> None:
+    def _wake_relay(self, borrowed: None) -> None:
         self._outbox._wake_own_relay()  # noqa: SLF001
 
-    def handling_async(self, inbox: Inbox, message: Message) -> NoReturn:
+    def handler_transaction_async(self, inbox: Inbox, message: Message) -> NoReturn:
         _refuse_async("define the handler without `async`")
 
-    def sharing_async(self, inbox: Inbox, messages: list[Message]) -> NoReturn:
-        self.handling_async(inbox, messages[0])
+    def shared_transaction_async(self, inbox: Inbox, messages: list[Message]) -> NoReturn:
+        self.handler_transaction_async(inbox, messages[0])
 
     def transaction_async(self, *, alone: bool = False) -> NoReturn:
         _refuse_async("write `with`, in a plain function")
@@ -214,7 +216,7 @@ class SqliteDatabase(ServiceDatabase):
         _refuse_async("call `send`")
 
 
-class _SqliteGroup(SharedTransaction):
+class SqliteSharedTransaction(SharedTransaction):
     def __init__(self, database: SqliteDatabase, db: Any, guard: SqliteGuard) -> None:
         super().__init__()
         self._database = database
