@@ -1,4 +1,4 @@
-"""The page on upgrading has the formats' present versions."""
+"""The pages on upgrading and on stored formats have the present versions."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ from ciphermq.protocol import envelope, grouprecord, keyrecord
 from ciphermq.server.catalog import postgres_schema, sqlite_schema
 from ciphermq.server.journal import format as journal_format
 from support.pages import DOCS, ROOT, section
+from support.released import RELEASES
 
 PAGE = DOCS / "guides/upgrading.md"
+FORMATS = DOCS / "internals/stored-formats.md"
 
 
 @pytest.mark.parametrize(
@@ -38,7 +40,7 @@ PAGE = DOCS / "guides/upgrading.md"
 )
 def test_the_present_version_of_a_format_has_its_commit(name: str, version: int) -> None:
     row = rf"^\| \[?{name}\b[^|]* \| {version} \| `[0-9a-f]{{8}}` \|"
-    assert re.search(row, section(PAGE, "Stored formats"), re.MULTILINE)
+    assert re.search(row, FORMATS.read_text(), re.MULTILINE)
 
 
 def test_the_command_prints_the_version_of_the_table(capsys: pytest.CaptureFixture[str]) -> None:
@@ -47,13 +49,17 @@ def test_the_command_prints_the_version_of_the_table(capsys: pytest.CaptureFixtu
     assert f"| this one | `ciphermq {__version__}` |" in section(PAGE, "Releases")
 
 
+def test_the_suite_knows_each_release_of_the_table() -> None:
+    assert tuple(re.findall(r"\| `([0-9a-f]{7,})` \|", section(PAGE, "Releases"))) == RELEASES
+
+
 def test_the_package_is_built_with_the_version_that_it_reports() -> None:
     assert tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"] == __version__
 
 
 def test_other_written_pages_name_no_old_release() -> None:
     generated = {*DOCS.glob("reference/*.md")} - {DOCS / "reference/speed.md"}
-    pages = {*ROOT.glob("*.md"), *DOCS.rglob("*.md")} - generated - {PAGE}
+    pages = {*ROOT.glob("*.md"), *DOCS.rglob("*.md")} - generated - {PAGE, FORMATS}
     rows = re.findall(r"^\| (\S+) \| `([0-9a-f]{7})", section(PAGE, "Releases"), re.MULTILINE)
     names = [name for row in rows for name in row]
     assert names

@@ -22,6 +22,8 @@ RELEASED = "4deef4c"
 RELEASE_B1 = "79108110"
 RELEASE_B2 = "9ee9632b"
 RELEASE_B3 = "7b3e1344"
+RELEASE_B4 = "1db0860c"
+RELEASES = (RELEASED, RELEASE_B1, RELEASE_B2, RELEASE_B3, RELEASE_B4)
 TODAY = Path(__file__).resolve().parents[2] / "src"
 
 
@@ -81,7 +83,13 @@ def release_b3(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return source_of(RELEASE_B3, tmp_path_factory)
 
 
-@pytest.fixture(scope="session", params=[RELEASED, RELEASE_B1, RELEASE_B2, RELEASE_B3])
+@pytest.fixture(scope="session")
+def release_b4(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """2.0.0b4."""
+    return source_of(RELEASE_B4, tmp_path_factory)
+
+
+@pytest.fixture(scope="session", params=RELEASES)
 def each_release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Runs the test once for each release."""
     return source_of(request.param, tmp_path_factory)
