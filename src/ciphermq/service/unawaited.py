@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from functools import cache, wraps
 from typing import Any, TypeVar, cast
 
-from ciphermq.client.database import failures
+from ciphermq.client.database import failures, private_attributes
 from ciphermq.errors import UsageError
 
 _Send = Coroutine[Any, Any, str]
@@ -104,8 +104,8 @@ def _block_of(value: Any) -> _AsyncWork | None:
 
 def _key(db: object) -> int:
     """The same for a connection and its proxy: a monitoring agent's, asyncpg's or Django's."""
-    db = failures.unwrapped(db)
-    return id(getattr(db, "_con", None) or getattr(db, "ops", db))
+    db = private_attributes.driver_connection(db)
+    return id(getattr(db, "ops", db))
 
 
 def _has_ended(send: _Send) -> bool:

@@ -13,7 +13,7 @@ from importlib import import_module
 from typing import Any, NamedTuple
 
 from ciphermq._common import threads
-from ciphermq.client.database import failures
+from ciphermq.client.database import failures, private_attributes
 from ciphermq.errors import UsageError
 
 
@@ -51,7 +51,7 @@ async def settings_of(engine: Any) -> EngineSettings:
 def _connect_args(engine: Any) -> dict[str, Any] | None:
     """None: the engine has a `creator`, or this version of SQLAlchemy keeps them elsewhere."""
     # SQLAlchemy keeps `connect_args` only in the closure of the function that connects.
-    creator = getattr(engine.pool, "_creator", None)
+    creator = private_attributes.engine_creator(engine)
     is_usual = inspect.isfunction(creator) and creator.__module__ == "sqlalchemy.engine.create"
     kept = inspect.getclosurevars(creator).nonlocals if creator and is_usual else {}
     if "cparams" not in kept:
@@ -119,9 +119,8 @@ def _resolves_to(host: str, address: str | None) -> bool:
 
 
 def _of_asyncpg(connection: Any) -> dict[str, Any]:
-    address, login = connection._addr, connection._params  # noqa: SLF001 - there is no public way
+    address, login, context = private_attributes.asyncpg_login(connection)
     host, port = address.rsplit("/.s.PGSQL.", 1) if isinstance(address, str) else address
-    context = connection._transport.get_extra_info("sslcontext")  # noqa: SLF001
     names = "user", "password", "database", "server_settings", "krbsrvname", "gsslib"
     found = {name: getattr(login, name) for name in names} | {"host": host, "port": port}
     if context is not None:

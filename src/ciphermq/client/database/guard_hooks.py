@@ -1,8 +1,8 @@
 """Makes a driver's connection ask a `TransactionGuard`, for the time of one transaction.
 
 The hooks are on the driver's own connection, so they also see what passes Django or SQLAlchemy.
-Neither psycopg nor asyncpg has a public place for them. A version without the private one gets the
-guard's cursor alone, as other drivers do, and the conformance suite for transactions then fails.
+Neither psycopg nor asyncpg has a public place for them. A version without the private one is
+refused: a write after a handler's rollback would commit. Other drivers get only the guard's cursor.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from ciphermq.client.database import failures
 from ciphermq.client.database.guard import TransactionGuard, takes_snapshot
+from ciphermq.client.database.private_attributes import driver_connection, require_attributes
 
 # ruff: noqa: SLF001 - see above
 
@@ -34,14 +35,8 @@ _changing = threading.RLock()
 
 def install(connection: Any, guard: TransactionGuard) -> Hooks:
     """Hook a driver's connection, or the one inside a pool's or a monitoring agent's proxy."""
-    connection = inner(connection)
-    library, kind = failures.library(connection), Hooks
-    if library == "psycopg" and all(hasattr(connection, name) for name in _PsycopgHooks.METHODS):
-        kind = _PsycopgHooks
-    elif library == "asyncpg" and hasattr(connection, "_protocol"):
-        kind = _AsyncpgHooks
-    elif library == "psycopg2":
-        kind = _Psycopg2Hooks
+    connection = driver_connection(connection)
+    kind = hooks_for(failures.library(connection), type(connection))
     guard.session = getattr(connection, "ciphermq_session", None)
     with _changing:
         if (former := _installed.get(id(connection))) is not None:
@@ -51,10 +46,23 @@ def install(connection: Any, guard: TransactionGuard) -> Hooks:
     return hooks
 
 
+def hooks_for(library: str | None, connection_class: type) -> type[Hooks]:
+    """Raises `InboxError` for a version of psycopg or asyncpg that can't be hooked."""
+    if library == "psycopg":
+        require_attributes(library, connection_class, _PsycopgHooks.METHODS)
+        return _PsycopgHooks
+    if library == "asyncpg":
+        require_attributes(library, connection_class, _AsyncpgHooks.ATTRIBUTES)
+        protocol = getattr(getattr(_module(library), "protocol", None), "Protocol", None)
+        require_attributes(library, protocol, _AsyncpgHooks.METHODS)
+        return _AsyncpgHooks
+    return _Psycopg2Hooks if library == "psycopg2" else Hooks
+
+
 def observe(connection: Any, observer: Callable[[str], None]) -> bool:
     """Show `observer` each statement of a guarded transaction, or an empty text for one that can't
     be read. Returns whether the driver allows that."""
-    hooks = _installed.get(id(inner(connection)))
+    hooks = _installed.get(id(driver_connection(connection)))
     # A cursor of psycopg2 with a `cursor_factory` of its own passes all hooks.
     if hooks is None or type(hooks) in (Hooks, _Psycopg2Hooks):
         return False
@@ -67,12 +75,6 @@ def announce(connection: Any, sql: str) -> None:
     hooks = _installed.get(id(failures.unwrapped(connection)))
     if hooks is not None and hooks.observer is not None:
         hooks.check(sql)
-
-
-def inner(connection: Any) -> Any:
-    """The driver's connection inside a pool's or a monitoring agent's proxy."""
-    connection = failures.unwrapped(connection)
-    return getattr(connection, "_con", connection)
 
 
 class Hooks:
@@ -246,6 +248,12 @@ class _PsycopgHooks(_CursorHooks):
 class _AsyncpgHooks(Hooks):
     """Stands in for the connection's protocol, which its statements and cursors use too."""
 
+    ATTRIBUTES: Final = ("_protocol", "_transport")
+    METHODS: Final = (
+        *("bind", "bind_execute", "bind_execute_many", "copy_in", "copy_out", "query"),
+        *("is_connected", "is_in_transaction"),
+    )
+    """Those of the protocol. Under another name, a method would pass through unchecked."""
     joins_commands = True
 
     def in_transaction(self) -> bool:

@@ -67,6 +67,7 @@ def borrowed_session(pool: Any) -> ApplicationSession:
         stack.enter_context(django_connections.as_in_request())
         borrowed = stack.enter_context(pool.borrow())
         bare = session_on(borrowed.connection)
+        borrowed.check_driver()
         with borrowed.working() as db:
             return _checked(bare, session_on(db))
 
@@ -76,6 +77,7 @@ async def borrowed_session_async(pool: Any) -> ApplicationSession:
     with _explained():
         async with pool.borrow_async() as borrowed:
             bare = await session_on_async(borrowed.connection)
+            borrowed.check_driver()
             async with borrowed.working_async() as db:
                 return _checked(bare, await session_on_async(db))
 

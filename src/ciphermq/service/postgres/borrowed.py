@@ -17,7 +17,7 @@ from functools import cached_property
 from typing import Any, Final, cast
 
 from ciphermq._common.threads import in_background
-from ciphermq.client.database import guard, guard_hooks
+from ciphermq.client.database import failures, guard, guard_hooks, private_attributes
 from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.database.drivers import AsyncDriver, BlockingDriver, driver_of
 from ciphermq.client.database.operations import Operation, perform, perform_async
@@ -45,7 +45,13 @@ class BorrowedConnection:
     def raw(self) -> Any:
         """The driver's connection, while a transaction is open."""
         blocking = getattr(self.connection, "sync_session", self.connection)
-        return guard_hooks.inner(driver_of(getattr(blocking, "sync_connection", blocking)).raw())
+        driver = driver_of(getattr(blocking, "sync_connection", blocking))
+        return private_attributes.driver_connection(driver.raw())
+
+    def check_driver(self) -> None:
+        """Raise `InboxError` if the guard can't hook this version of the driver."""
+        raw = self.raw()
+        guard_hooks.hooks_for(failures.library(raw), type(raw))
 
     def perform(self, operation: Operation[None], *, prepare: bool = False) -> None:
         """Run an operation that needs none of our tables."""
@@ -67,7 +73,7 @@ class BorrowedConnection:
     def _options(self) -> list[tuple[object, str, object]]:
         """What a call may set on the connection itself, as the first call has found it."""
         owner = getattr(self.connection, "sync_connection", self.connection)
-        names = ("row_factory", "cursor_factory", "_execution_options")
+        names = private_attributes.CONNECTION_OPTIONS
         return [(owner, name, getattr(owner, name)) for name in names if hasattr(owner, name)]
 
     @contextmanager
@@ -77,8 +83,8 @@ class BorrowedConnection:
         Otherwise the transaction's other messages would wait for its locks, and time out too.
         """
         raw = self.raw()
-        if (transport := getattr(raw, "_transport", None)) is not None:  # asyncpg
-            raw = transport.get_extra_info("socket")
+        if failures.library(raw) == "asyncpg":
+            raw = private_attributes.asyncpg_socket(raw)
         # A descriptor of our own: the driver's may be closed and reused at any time.
         own = sockets.duplicate(raw.fileno()) if hasattr(raw, "fileno") else None
 

@@ -14,7 +14,7 @@ from typing import Any
 from urllib.parse import quote, urlencode
 
 from ciphermq._common import arguments
-from ciphermq.client.database import failures
+from ciphermq.client.database import failures, private_attributes
 from ciphermq.client.database.engines import engine_of
 from ciphermq.client.database.login import DatabaseLogin
 from ciphermq.errors import UsageError
@@ -37,7 +37,7 @@ def connections_of(database: Any) -> OwnPool | ApplicationPool:
         return ApplicationPool(address, database.connection, is_async, psycopg_pool=database)
     if "asyncpg" in packages and hasattr(database, "acquire"):
         return ApplicationPool(_address_of_asyncpg(database), database.acquire, True)
-    if "django" in packages and (alias := _alias_of(database)):
+    if "django" in packages and (alias := private_attributes.django_alias(database)):
         return DjangoConnections(database, alias)
     if "sqlalchemy" in packages:
         options = getattr(database, "kw", {})  # those of a `sessionmaker`
@@ -62,13 +62,6 @@ def _of_engine(engine: Any, given: Any, *, two_phase: bool) -> ApplicationPool:
     return ApplicationPool(engine, engine.connect, is_async, sessions=sessions)
 
 
-def _alias_of(database: Any) -> str | None:
-    """The alias of Django's connection. Its proxy would read the settings for an attribute."""
-    attributes = getattr(database, "__dict__", {})
-    alias: str | None = attributes.get("_alias") or attributes.get("alias")
-    return alias
-
-
 def _fixed(setting: Any) -> Any:
     if callable(setting):
         raise _unreadable("a function")
@@ -90,8 +83,8 @@ def _with_settings(address: str, settings: dict[str, Any]) -> str:
 
 
 def _address_of_asyncpg(pool: Any) -> str:
-    given = pool._connect_kwargs  # noqa: SLF001 - there is no public way
-    url = next(iter(pool._connect_args), None) or "postgresql://"  # noqa: SLF001
+    url, given = private_attributes.asyncpg_pool_arguments(pool)
+    url = url or "postgresql://"
     settings = {}
     for name in ("host", "port", "user", "password", "passfile", "database", "ssl", "direct_tls"):
         if (value := given.get(name)) is not None:

@@ -13,6 +13,7 @@ import select
 import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Final
 
@@ -20,7 +21,7 @@ import asyncpg
 
 from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.database import failures
+from ciphermq.client.database import failures, guard_hooks, private_attributes
 from ciphermq.client.database.guard import PooledSession
 from ciphermq.client.database.login import DatabaseLogin, SessionInfo
 from ciphermq.client.database.notifications import NOTIFY_INTERVAL
@@ -98,6 +99,8 @@ class OwnPool:
         self._async_pools: dict[asyncio.AbstractEventLoop, Any] = {}
         self._sessions: set[_Session] = set()
         self._notify_at = 0.0
+        self._drivers: set[str] = set()
+        """Those that the service's functions need."""
 
     def check(self, *, is_async: bool) -> None:
         """Raise `UsageError` unless it has such connections."""
@@ -106,10 +109,13 @@ class OwnPool:
                 "a plain function on PostgreSQL needs psycopg: install CipherMQ with its extra "
                 "`postgres`, or use `async def`"
             )
+        self._drivers.add("asyncpg" if is_async else "psycopg")
 
     @asynccontextmanager
     async def pooling(self, size: int) -> AsyncIterator[None]:
         """Keep connections for the time of the block."""
+        for driver in sorted(self._drivers):  # an unknown version ends the service at its start
+            guard_hooks.hooks_for(driver, import_module(driver).Connection)
         self._most_idle, self._process = size + SERVICE_SPARE_CONNECTIONS, os.getpid()
         pool = self._async_pools[asyncio.get_running_loop()] = await asyncpg.create_pool(
             min_size=0, max_size=self._most_idle, connect=self._connect_async, reset=_check_reset
@@ -213,7 +219,7 @@ class OwnPool:
         connection, info = await self.login.asyncpg(
             TABLES, prepares=True, connection_class=_AsyncpgConnection
         )
-        descriptor = connection._transport.get_extra_info("socket").fileno()  # noqa: SLF001
+        descriptor = private_attributes.asyncpg_socket(connection).fileno()
         session = connection.ciphermq_session = _Session(info, descriptor)
         self._sessions.add(session)
         connection.add_termination_listener(lambda _: self._forget(session))

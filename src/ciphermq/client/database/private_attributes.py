@@ -1,0 +1,75 @@
+"""What we read of the database libraries' private attributes, where they have no public way.
+
+With `guard_hooks`, this is the place to check after a new release of one of those libraries.
+asyncpg and Django come without types.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Final
+
+from ciphermq.client.database import failures
+from ciphermq.errors import InboxError
+
+if TYPE_CHECKING:
+    import socket
+    import ssl
+
+    import asyncpg
+    import sqlalchemy
+
+# ruff: noqa: SLF001 - see above
+
+WORKING_VERSIONS: Final = {"psycopg": "3.3.11", "asyncpg": "0.32.0"}
+"""A version of each hooked driver with which the conformance suite for transactions has passed."""
+
+CONNECTION_OPTIONS: Final = ("row_factory", "cursor_factory", "_execution_options")
+"""Where psycopg and SQLAlchemy keep what an application sets on a connection."""
+
+
+def require_attributes(driver: str, kind: type | None, names: Iterable[str]) -> None:
+    """Raise `InboxError`, which ends a receiver and fails no message, if a class lacks a name."""
+    for name in names:
+        if not hasattr(kind, name):
+            version = getattr(sys.modules[driver], "__version__", "of an unknown version")
+            raise InboxError(
+                f"{driver} {version} has no `{name}`, without which CipherMQ can't keep a "
+                f"transaction whole: install {driver}=={WORKING_VERSIONS[driver]}, or a newer "
+                "CipherMQ"
+            )
+
+
+def driver_connection(connection: object) -> Any:
+    """The driver's connection inside a monitoring agent's proxy, or that of asyncpg's pool."""
+    connection = failures.unwrapped(connection)
+    return getattr(connection, "_con", connection)
+
+
+def asyncpg_socket(connection: asyncpg.Connection) -> socket.socket:
+    """The socket of a connection, which its event loop owns."""
+    found: socket.socket = connection._transport.get_extra_info("socket")
+    return found
+
+
+def asyncpg_login(connection: asyncpg.Connection) -> tuple[Any, Any, ssl.SSLContext | None]:
+    """The address, the parameters and the TLS context with which a connection was made."""
+    return connection._addr, connection._params, connection._transport.get_extra_info("sslcontext")
+
+
+def asyncpg_pool_arguments(pool: asyncpg.Pool) -> tuple[str | None, dict[str, Any]]:
+    """The URL and the keyword arguments with which a pool connects."""
+    return next(iter(pool._connect_args), None), pool._connect_kwargs
+
+
+def django_alias(connection: object) -> str | None:
+    """The alias of Django's connection. Its proxy would read the settings for an attribute."""
+    attributes = getattr(connection, "__dict__", {})
+    alias: str | None = attributes.get("_alias") or attributes.get("alias")
+    return alias
+
+
+def engine_creator(engine: sqlalchemy.Engine) -> Any:
+    """The function with which an engine's pool connects; None if it is kept elsewhere."""
+    return getattr(engine.pool, "_creator", None)
