@@ -33,14 +33,14 @@ demo: $(VENV)/.run ## 100,000 messages through a broker that is killed on the wa
 check: lint services ## before a commit: lint, and the cheap tests of every part, within five minutes
 	@$(PYTEST) -p support.costs --budget $(BUDGET) $(ARGS)
 
-test: $(VENV)/.dev services ## the whole suite, kills and all (PART=core, or ARGS='-k journal', for less)
-	@$(PYTEST) $(if $(PART),--part $(PART)) $(ARGS)
+test: $(VENV)/.dev services ## the whole suite, kills and all (PART=core,django or ARGS='-k journal', for less)
+	@$(PYTEST) $(if $(PART),--part '$(PART)') $(ARGS)
 
 costs: $(VENV)/.dev services ## the whole suite, and note each test's cost for `make check` (ARGS=FILE for one)
 	@$(PYTEST) -p support.costs --record-costs $(ARGS)
 
 soak: $(VENV)/.dev services ## the suite at full sizes, with more seeds and every benchmark (PART and ARGS as above)
-	@LONG_TESTS=1 $(PYTEST) --timeout 580 $(if $(PART),--part $(PART)) $(ARGS)
+	@LONG_TESTS=1 $(PYTEST) --timeout 580 $(if $(PART),--part '$(PART)') $(ARGS)
 
 test-without: $(VENV)/.dev services ## what remains of the suite when extensions are deleted (WITHOUT=v1,zmq; else all)
 	@$(BIN)/python tests/without.py $(or $(WITHOUT),all) --numprocesses auto --dist worksteal $(ARGS)

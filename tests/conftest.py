@@ -92,7 +92,12 @@ shortcuts.keep_temporary_files_in_memory()
 def pytest_addoption(parser: pytest.Parser) -> None:
     """A random order is asked for with ``--shuffle``, and repeated with ``--shuffle=SEED``."""
     parser.addoption("--shuffle", nargs="?", type=int, const=0, metavar="SEED")
-    parser.addoption("--part", choices=parts.PARTS, help="only the tests of this part")
+    parser.addoption(
+        "--part",
+        type=parts.parse,
+        default=parts.PARTS,
+        help="only the tests of these parts, as in core,django",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:

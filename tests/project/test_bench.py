@@ -89,7 +89,6 @@ def exit_status(*words: str) -> object:
 
 
 @pytest.mark.parametrize("topic", [None, "zmq"])
-@pytest.mark.sample
 def test_help_says_what_is_measured_and_how_long_it_takes(
     topic: str | None, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -312,7 +311,6 @@ def test_a_missing_broker_is_named_with_its_package(monkeypatch: pytest.MonkeyPa
         (["--json", "peers"], "'peers'"),
     ],
 )
-@pytest.mark.sample
 def test_wrong_options_are_refused(
     words: list[str], named: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -187,7 +187,9 @@ def test_a_line_from_a_failed_merge_is_named() -> None:
 
 
 @pytest.mark.skipif(not Path("/proc/thread-self/schedstat").exists(), reason="Linux doesn't tell")
-def test_the_clock_leaves_out_the_wait_for_a_core(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stopwatch, "_monotonic", lambda: 10.0)
-    monkeypatch.setattr(stopwatch, "_read", lambda *_: b"1000000000 3000000000 7\n")
-    assert stopwatch.busy_seconds() == 7.0
+def test_the_clock_leaves_out_the_wait_for_a_core() -> None:
+    # The same clock measures this test, and is read before a fixture would undo the patch.
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(stopwatch, "_monotonic", lambda: 10.0)
+        patch.setattr(stopwatch, "_read", lambda *_: b"1000000000 3000000000 7\n")
+        assert stopwatch.busy_seconds() == 7.0

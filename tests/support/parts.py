@@ -1,15 +1,16 @@
 """Divides the suite into parts: the core, one for each extension, and the project's own checks.
 
-``--part NAME`` runs one part. A test belongs to the part that its folder is named after. A test in
-a folder of the core belongs to the core, unless it has the mark ``needs("cluster")``, or another
-extension's name: then it belongs to that extension.
+``--part core,django`` runs these parts. A test belongs to the part that its folder is named after.
+A test in a folder of the core belongs to the core, unless it has the mark ``needs("cluster")``, or
+another extension's name: then it belongs to that extension.
 
 Tests that need an extension are left out where its folder has been deleted.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from argparse import ArgumentTypeError
+from collections.abc import Collection, Iterable
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -36,6 +37,14 @@ PROJECT = ("drill", "examples", "manual", "project")
 PARTS = ("core", *BUILDS_ON, "project")
 
 
+def parse(text: str) -> list[str]:
+    """Return the parts that `text` names, with commas or spaces between them."""
+    names = text.replace(",", " ").split()
+    if not names or not set(names) <= set(PARTS):
+        raise ArgumentTypeError(f"{text!r}: choose from {', '.join(PARTS)}")
+    return names
+
+
 def part_of_folder(path: Path) -> str:
     folder = path.relative_to(TESTS).parts[0] if TESTS in path.parents else ""
     return folder if folder in BUILDS_ON else "project" if folder in PROJECT else "core"
@@ -49,19 +58,19 @@ def is_installed(part: str) -> bool:
     )
 
 
-def is_left_out(path: Path, wanted: str | None) -> bool:
+def is_left_out(path: Path, wanted: Collection[str]) -> bool:
     """Whether nothing in this file or folder can be in the run, so that it needs no collecting."""
     part = part_of_folder(path)
     if part == "core":
-        return wanted == "project" and TESTS in path.parents
-    return not is_installed(part) or wanted not in {None, part}
+        return set(wanted) == {"project"} and TESTS in path.parents
+    return not is_installed(part) or part not in wanted
 
 
 def needs(item: pytest.Item) -> list[str]:
     return [name for mark in item.iter_markers("needs") for name in mark.args]
 
 
-def selected(items: Iterable[pytest.Item], wanted: str | None) -> list[pytest.Item]:
+def selected(items: Iterable[pytest.Item], wanted: Collection[str]) -> list[pytest.Item]:
     installed = set(filter(is_installed, BUILDS_ON))
     kept = []
     for item in items:
@@ -71,6 +80,6 @@ def selected(items: Iterable[pytest.Item], wanted: str | None) -> list[pytest.It
         part = part_of_folder(item.path)
         if part == "core" and needed:
             part = needed[0]
-        if installed.issuperset(needed) and wanted in {None, part}:
+        if installed.issuperset(needed) and part in wanted:
             kept.append(item)
     return kept

@@ -155,7 +155,6 @@ async def send_through_kills(
     await asyncio.gather(*(pair.check_leftovers() for pair in pairs))
 
 
-@pytest.mark.sample
 async def test_no_version_loses_or_duplicates_a_message(server: Server) -> None:
     pairs = [Pair(server, number, *client) for number, client in enumerate(CLIENTS)]
     for pair in pairs:

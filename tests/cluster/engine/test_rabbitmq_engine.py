@@ -54,7 +54,6 @@ async def fetch_held(where: RabbitEngine, queue: str, owner: object) -> Delivery
 # --- several servers ----------------------------------------------------------------------------
 
 
-@pytest.mark.sample
 async def test_servers_share_queues_exchanges_and_owners(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:
@@ -93,7 +92,6 @@ async def test_another_client_gets_what_one_refuses(
         assert broken.got
 
 
-@pytest.mark.sample
 async def test_a_server_that_dies_loses_nothing(vhost: Vhost, topology: PostgresTopology) -> None:
     async with running(vhost, topology) as first, running(vhost, topology) as second:
         await first.declare_queue(QueueSpec("q"))
@@ -122,7 +120,6 @@ async def test_a_server_that_dies_loses_nothing(vhost: Vhost, topology: Postgres
         assert (await fetch_soon(second, "dead.q")).live == 0b01
 
 
-@pytest.mark.sample
 @pytest.mark.needs("v1")
 async def test_messages_of_1x_are_known_to_all_servers(
     vhost: Vhost, topology: PostgresTopology
@@ -149,7 +146,6 @@ async def test_messages_of_1x_are_known_to_all_servers(
         assert other.ids() == [sent[0].header.batch_id]
 
 
-@pytest.mark.sample
 async def test_a_dead_letter_keeps_its_payload_when_its_message_is_published_again(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -250,7 +246,6 @@ async def test_many_returned_batches_keep_their_order(
         assert consumer.ids() == [each.header.batch_id for each in sent]
 
 
-@pytest.mark.sample
 async def test_an_ack_settles_nothing_that_is_on_its_way_back(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:
@@ -301,7 +296,6 @@ async def test_an_ack_settles_nothing_that_the_same_client_fetches(
         assert (await receive(found, 1)).ids() == [fetched.batch_id]
 
 
-@pytest.mark.sample
 async def test_a_client_that_wants_more_gets_it_in_order(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:
@@ -365,7 +359,6 @@ async def test_lost_connections_are_made_again(vhost: Vhost, topology: PostgresT
         await until(lambda: len(consumer.got) == 3, "the next")
 
 
-@pytest.mark.sample
 async def test_a_batch_that_comes_while_its_node_is_checked_is_acknowledged_alone(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -654,7 +647,6 @@ async def test_a_connection_has_fewer_channels_where_rabbitmq_allows_fewer(
 # --- stopping -----------------------------------------------------------------------------------
 
 
-@pytest.mark.sample
 async def test_it_can_stop_at_any_moment(vhost: Vhost, topology: PostgresTopology) -> None:
     for step in range(12):
         async with asyncio.timeout(10), running(vhost, topology) as found:

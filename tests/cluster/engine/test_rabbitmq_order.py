@@ -37,7 +37,6 @@ async def engine(
 # --- refusals -----------------------------------------------------------------------------------
 
 
-@pytest.mark.sample
 async def test_no_batch_overtakes_one_for_which_a_queue_was_full(engine: RabbitEngine) -> None:
     await engine.declare_queue(QueueSpec("q", max_messages=3))
     await engine.declare_queue(QueueSpec("other"))
@@ -76,7 +75,6 @@ async def test_a_queue_without_a_limit_is_never_full(
             await publish(engine, batch())
 
 
-@pytest.mark.sample
 @pytest.mark.parametrize("fails", [False, True])
 async def test_no_batch_overtakes_those_whose_queue_is_looked_up(
     engine: RabbitEngine, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch, fails: bool
@@ -177,7 +175,7 @@ async def lose_channel(engine: RabbitEngine, credit: int) -> tuple[Consumer, Que
     return consumer, reader
 
 
-@pytest.mark.parametrize("count", [pytest.param(10, marks=pytest.mark.sample), 700])
+@pytest.mark.parametrize("count", [10, 700])
 async def test_batches_wait_for_those_that_a_former_consumer_has(
     engine: RabbitEngine, vhost: Vhost, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:

@@ -86,7 +86,6 @@ async def test_the_start_says_what_is_wrong(
             pass
 
 
-@pytest.mark.sample
 async def test_a_queue_of_another_kind_is_left_alone(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:

@@ -101,7 +101,6 @@ async def parked_elsewhere(
     return slow, delivery, other
 
 
-@pytest.mark.sample
 async def test_a_client_goes_on_with_its_batches(two: TwoEngines) -> None:
     """One is partly acknowledged, one waits for a retry, one is a payload, one is prefetched."""
     engine, payload = two.first, Payload()
@@ -130,7 +129,7 @@ async def test_a_client_goes_on_with_its_batches(two: TwoEngines) -> None:
     await payload.gone(engine)
 
 
-@pytest.mark.parametrize("server", ["first", pytest.param("second", marks=pytest.mark.sample)])
+@pytest.mark.parametrize("server", ["first", "second"])
 async def test_no_other_client_gets_a_batch_that_is_in_flight(two: TwoEngines, server: str) -> None:
     engine = getattr(two, server)
     slow, delivery, other = await parked_elsewhere(two, engine)
@@ -202,7 +201,6 @@ async def test_a_batch_that_the_first_server_releases_is_delivered(two: TwoEngin
     assert [each.live for each in other.got] == [0b111]
 
 
-@pytest.mark.sample
 async def test_nothing_is_lost_when_the_first_server_dies(
     two: TwoEngines, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -69,7 +69,6 @@ def test_pika_is_notified(proxied_node: ProxiedNode, rabbitmq_alone: RabbitMQ, k
         assert pika_blocked(endpoints.proxied, node.memory_alarm) == direct
 
 
-@pytest.mark.sample
 async def test_a_confirm_waits_for_the_end_of_the_alarm(
     proxied_node: ProxiedNode, rabbitmq_alone: RabbitMQ
 ) -> None:

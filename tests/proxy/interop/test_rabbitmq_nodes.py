@@ -13,7 +13,6 @@ from support.rabbitmq import Node, RabbitMQ
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.sample
 async def test_a_message_survives_the_kill_of_its_node(rabbitmq_alone: RabbitMQ) -> None:
     node = rabbitmq_alone.start("blue")
     with node.vhost() as vhost:

@@ -143,7 +143,6 @@ async def test_queues_that_expire_between_two_attempts_are_made_again(site: Site
     assert not {name for name in kept if name.startswith("ciphermq.")}
 
 
-@pytest.mark.sample
 async def test_a_queue_that_expires_too_soon_is_in_the_plan(site: Site) -> None:
     site.queue("hasty", arguments={"x-expires": 900})
     connection = await idle_consumers(site.url, ["hasty"])

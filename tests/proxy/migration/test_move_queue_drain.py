@@ -75,7 +75,6 @@ async def drain(source: Vhost, target: Vhost, *queues: MovedQueue) -> Drained:
     return drained
 
 
-@pytest.mark.sample
 async def test_everything_about_a_message_stays(old: Vhost, new: Vhost) -> None:
     declare("kept", old, new)
     when = dt.datetime(2026, 1, 2, 3, 4, 5, tzinfo=dt.UTC)
@@ -117,7 +116,6 @@ async def test_everything_about_a_message_stays(old: Vhost, new: Vhost) -> None:
     assert old.counts() == {"kept": 0}
 
 
-@pytest.mark.sample
 async def test_thousands_keep_their_order(old: Vhost, new: Vhost) -> None:
     count = migration_limits.MOVE_PREFETCH * 3 + 17
     declare("many", old, new)
@@ -302,7 +300,6 @@ async def test_a_large_message_that_is_refused_duplicates_none_before_it(
     wait_until(lambda: (old.counts(), new.counts()) == ({"sizes": 2}, {"sizes": 50}))
 
 
-@pytest.mark.sample
 async def test_a_missing_queue_stops_and_loses_nothing(old: Vhost, new: Vhost) -> None:
     declare("here", old)
     await fill(old, "here", 3)

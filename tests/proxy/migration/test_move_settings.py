@@ -108,7 +108,6 @@ async def test_a_refused_message_with_much_behind_it_holds_nobody_up(site: Site)
     assert consumer.seen == [*range(30), *range(31, 60)]
 
 
-@pytest.mark.sample
 async def test_an_alarm_is_in_the_plan(site: Site) -> None:
     site.queue("kept")
     with site.green.node.memory_alarm():
