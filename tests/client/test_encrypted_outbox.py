@@ -437,7 +437,7 @@ async def test_a_relay_commits_nothing_that_it_has_read_on_another_server(
         standby = stack.enter_context(Standby(database.server))
         async with database_link(database.server.port) as link:
             outbox = PostgresOutbox(url_of(database.name, link.port), identity=alice.identity)
-            tables = stack.enter_context(outbox)._relay_database(standby=False)
+            tables = stack.enter_context(outbox)._store.relay_database(standby=False)
             assert await asyncio.to_thread(tables.acquire)
             await standby.catch_up()
             await standby.promote()

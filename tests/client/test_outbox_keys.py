@@ -54,7 +54,7 @@ class Steps:
 
     def __init__(self, stored, identity):
         self.stored = stored
-        stored.outbox._write(stored.outbox._require_order_table())
+        stored.outbox._store.write(stored.outbox._store._require_order_table())
         self.database, policy, _ = stored.outbox.for_relay(standby=False)
         self.database.open()
         self.tables = OutboxTables(self.database, identity, policy, encrypted=True)
@@ -258,7 +258,7 @@ async def test_an_absent_receiver_holds_only_its_own_copies(
     assert (status.held, status.owed, status.oldest_held_age > 0) == (2, 1, True)
     assert await asyncio.to_thread(run, ["outbox", "status", str(stored.where)]) == 0
     assert f"\n  2 behind {sent[0]} (sent)" in capsys.readouterr().out
-    monitor = RelayMonitor(stored.outbox)
+    monitor = RelayMonitor(stored.outbox._store)
     assert b"\nciphermq_outbox_held_messages 2.0\n" in await monitor.metrics()
     await monitor.close()
 
@@ -312,7 +312,7 @@ async def test_a_resend_puts_messages_back_before_the_present_head(
         async with alice.relay(stored.outbox):
             await until(lambda: stored.outbox.state(sent[3]).attempts)
     if head == "failed":
-        stored.outbox._write(outcomes.fail_where("again_ms > 0", NoReceipt("late"), now_ms()))
+        stored.outbox._store.write(outcomes.fail_where("again_ms > 0", NoReceipt("late"), now_ms()))
     await bob.purge("bob")
     for _ in range(2):
         assert stored.outbox.resend(to="bob", since=EVER).messages == 3
@@ -322,7 +322,7 @@ async def test_a_resend_puts_messages_back_before_the_present_head(
         async with Worker(bob, restored) as worker, alice.relay(stored.outbox) as relay:
             await relay.drained(TIMEOUT)
     assert [each for each, _ in worker.handled] == sent
-    stored.outbox._write(outcomes.prune(now_ms() + 1))
+    stored.outbox._store.write(outcomes.prune(now_ms() + 1))
     assert stored.sql("SELECT 1 FROM @order") == []
 
 

@@ -105,7 +105,7 @@ async def test_the_others_get_their_messages_and_the_reader_is_named(
     assert "reader=carol" in caplog.text
     (entry,) = stored.outbox.failed()
     assert (entry.receivers, entry.count, entry.code) == (("carol",), 2, "reader-revoked")
-    monitor = RelayMonitor(stored.outbox)
+    monitor = RelayMonitor(stored.outbox._store)
     assert b'ciphermq_outbox_left_out_messages{reader="carol"} 2' in await monitor.metrics()
     await monitor.close()
     for command in ("status", "forget-failed", "status"):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from contextlib import AsyncExitStack, suppress
+from typing import Any
 
 from ciphermq._common import greenlets, limits
 from ciphermq._common.signals import stopping_on_signals
@@ -16,10 +17,11 @@ from ciphermq.client.connecting import connect
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.outbox.monitoring import monitoring
+from ciphermq.client.outbox.store import OutboxStore
 
 
 def run_relay(
-    outbox: OutboxBase,
+    outbox: OutboxStore[Any],
     url: str | None = None,
     http: str | None = None,
     *,
@@ -27,7 +29,7 @@ def run_relay(
     timeout: float = limits.REQUEST_TIMEOUT,
 ) -> None:
     """Relay until SIGTERM or Ctrl-C, by default as the Outbox's identity. See `Relay.run`."""
-    if identity is None and (keys := outbox._keys) is not None:  # noqa: SLF001
+    if identity is None and (keys := outbox.keys) is not None:
         identity = keys.identity
 
     async def relay_until_stopped() -> None:
@@ -38,7 +40,7 @@ def run_relay(
             client = await stack.enter_async_context(
                 connect(url, identity=identity, wait=math.inf, request_timeout=timeout)
             )
-            relay = client.relay(outbox, standby=True)
+            relay = client.relay(OutboxBase(outbox), standby=True)
             if monitor is not None:
                 monitor.relay = relay
             await relay.run()

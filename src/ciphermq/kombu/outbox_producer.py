@@ -6,6 +6,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from ciphermq.client.outbox.base import store_of
+from ciphermq.client.outbox.options import SendOptions
+from ciphermq.client.outbox.postgres_store import OWN_TRANSACTION
+from ciphermq.client.sending.outgoing import outgoing_message
 from ciphermq.errors import BatchTooLarge
 from ciphermq.kombu.connection import read_settings
 from ciphermq.kombu.payload import encode
@@ -80,22 +84,20 @@ class OutboxProducer:
         settings = read_settings(conf.broker_write_url or conf.broker_url or "")
         message["properties"]["delivery_info"] = {"exchange": exchange, "routing_key": key}
         ttl, due = timing(message)
-        self._store(
-            partial(
-                self._add,
-                payload=encode(message),
-                receipt=self._receipt,
-                to=settings.to or self._outbox.sender,
-                exchange=exchange and settings.prefix + exchange,
-                routing_key=key if exchange else settings.prefix + key,
-                ttl=ttl,
-                at=due,
-            )
+        options = SendOptions(
+            to=settings.to or self._outbox.sender,
+            exchange=exchange and settings.prefix + exchange,
+            routing_key=key if exchange else settings.prefix + key,
+            ttl=ttl,
+            at=due,
+            receipts=self._receipt,
         )
+        self._store(partial(self._add, encode(message), options))
 
-    def _add(self, connection: object, **message: Any) -> None:
+    def _add(self, payload: bytes, options: SendOptions, connection: object) -> None:
+        db = OWN_TRANSACTION if connection is None else connection
         try:
-            self._outbox._add_task(connection, **message)  # noqa: SLF001 - not for applications
+            store_of(self._outbox).add(db, outgoing_message(payload), options)
         except BatchTooLarge:
             if self._too_large is None:
                 raise

@@ -14,12 +14,13 @@ from typing import Any, ClassVar, TypeVar
 from ciphermq.client.database import failures
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.outbox.base import OutboxBase
+from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.outbox.store import OutboxStore
 from ciphermq.client.receiving.handling import HandlerFailure, failure_of
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import InboxError, StoreError, UsageError
-from ciphermq.protocol.message import Payload
+from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import enclosing, outside_writes
 
 T = TypeVar("T")
@@ -101,7 +102,7 @@ class ServiceDatabase(ABC):
         """Raise `UsageError` if such a function can't get a connection."""
 
     @abstractmethod
-    def open(self) -> OutboxBase:
+    def open(self) -> OutboxStore[Any]:
         """Make or check the tables, and return the Outbox for a relay."""
 
     @abstractmethod
@@ -160,13 +161,11 @@ class ServiceDatabase(ABC):
         """An asynchronous connection inside such a savepoint."""
 
     @abstractmethod
-    def add(self, db: object, payload: Payload, *, receipts: bool, **options: Any) -> str:
+    def add(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
         """Store a message in the transaction of `db`, and return its id."""
 
     @abstractmethod
-    async def add_async(
-        self, db: object, payload: Payload, *, receipts: bool, **options: Any
-    ) -> str:
+    async def add_async(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
         """Store a message in the transaction of an asynchronous `db`, and return its id."""
 
 

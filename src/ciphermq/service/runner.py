@@ -13,6 +13,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_daemon_thread
 from ciphermq.client.client import Client
 from ciphermq.client.connecting import ConnectContext
+from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.outbox.monitoring import RelayMonitor
 from ciphermq.client.outbox.relay import Relay
 from ciphermq.client.receiving.handling import check_result
@@ -162,7 +163,7 @@ class ServiceRunner:
         await retrying("the broker", client.register_key)
 
         async def relay() -> None:
-            monitor.relay = made = client.relay(outbox, standby=True)
+            monitor.relay = made = client.relay(OutboxBase(outbox), standby=True)
             await _run_relay(made)
 
         stack.push_async_callback(_cancel, self._spawn(retrying("its Outbox", relay)))

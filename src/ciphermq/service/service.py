@@ -28,12 +28,15 @@ from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import outcomes
 from ciphermq.client.outbox.key_order import OrderKey
+from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.outcomes import MessageState
 from ciphermq.client.outbox.resending import Receipts, for_service
 from ciphermq.client.receiving.acceptance import Senders
 from ciphermq.client.receiving.handling import check_result
+from ciphermq.client.sending.outgoing import outgoing_message
 from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
+from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import handlers, web_server
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handlers import SERVICE_MAX_SIZE, SERVICE_TIMEOUT, HandlerDefinition
@@ -302,22 +305,10 @@ class Service:
             StoreError: The database can't be used.
             IdentityError: The identity can't be opened, or its certificate is not valid.
         """
-        data, media_type = encode(payload)
-        return self._database.add(
-            db,
-            data,
-            to=to,
-            queue=queue,
-            exchange=exchange,
-            routing_key=routing_key,
-            headers=headers,
-            content_type=media_type if content_type is None else content_type,
-            ttl=ttl,
-            delay=delay,
-            at=at,
-            receipts=_asks_for_receipt(receipts, exchange, key),
-            key=key,
-        )
+        message = _message(payload, headers, content_type)
+        asks = _asks_for_receipt(receipts, exchange, key)
+        options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at, key, asks)
+        return self._database.add(db, message, options)
 
     @db_first
     @watched
@@ -372,22 +363,10 @@ class Service:
         Cancellation:
             The message may have been stored: roll the transaction back.
         """
-        data, media_type = encode(payload)
-        return await self._database.add_async(
-            db,
-            data,
-            to=to,
-            queue=queue,
-            exchange=exchange,
-            routing_key=routing_key,
-            headers=headers,
-            content_type=media_type if content_type is None else content_type,
-            ttl=ttl,
-            delay=delay,
-            at=at,
-            receipts=_asks_for_receipt(receipts, exchange, key),
-            key=key,
-        )
+        message = _message(payload, headers, content_type)
+        asks = _asks_for_receipt(receipts, exchange, key)
+        options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at, key, asks)
+        return await self._database.add_async(db, message, options)
 
     def state(self, message_id: str) -> MessageState:
         """Look up what has become of a message that asks for a receipt. This blocks.
@@ -578,6 +557,13 @@ def _identity_of(name: str, who: Identity | str | Path | None) -> Identity:
             "name of its identity, so change one of the two"
         )
     return identity
+
+
+def _message(
+    payload: object, headers: Mapping[str, str] | None, content_type: str | None
+) -> OutgoingMessage:
+    data, media_type = encode(payload)
+    return outgoing_message(data, headers, media_type if content_type is None else content_type)
 
 
 def _asks_for_receipt(receipts: object, exchange: object, key: object) -> bool:

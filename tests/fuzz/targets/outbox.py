@@ -105,7 +105,7 @@ class _Steps:
         self._database = database
         self._outbox = Outbox(database, identity=identity, receipts=_POLICY)
         self._relays = SqliteRelayDatabase(identity.path, standby=False)
-        self._relays._store, self._relays._lock = self._outbox._store, 0
+        self._relays._store, self._relays._lock = self._outbox._db, 0
         self._tables = OutboxTables(self._relays, identity, _POLICY, encrypted=True)
         self._in_flight: list[SealedRow] = []
         self._added = dict(_original()[1])

@@ -105,6 +105,7 @@ def relay(
     """
     from ciphermq.cli.common.connecting import load_identity
     from ciphermq.cli.common.logs import logging_to_stderr
+    from ciphermq.client.outbox.base import store_of
     from ciphermq.client.outbox.resending import RECEIPTS_KEPT, Receipts
     from ciphermq.client.relay_program import run_relay
 
@@ -121,7 +122,7 @@ def relay(
         raise UsageError("an Outbox in PostgreSQL is always encrypted: leave out --plaintext")
     opened = _open(database) if plaintext else _open(database, identity, policy)
     with opened as outbox, logging_to_stderr():
-        run_relay(outbox, access.url, http, identity=identity, timeout=access.timeout)
+        run_relay(store_of(outbox), access.url, http, identity=identity, timeout=access.timeout)
 
 
 @group.command()
@@ -135,12 +136,13 @@ def status(database: DatabaseArgument, as_json: JsonOption = False) -> None:
     import msgspec
 
     from ciphermq.client.outbox import outcomes
+    from ciphermq.client.outbox.base import store_of
     from ciphermq.client.outbox.status import read_backlogs, read_key_backlogs
 
     with _open(database) as outbox:
-        found, backlogs = outbox.status(), outbox._read(read_backlogs())  # noqa: SLF001
-        keys = outbox._read(read_key_backlogs()) if found.held else []  # noqa: SLF001
-        firsts = [outbox._read(outcomes.state(each.first_id)) for each in keys]  # noqa: SLF001
+        found, backlogs = outbox.status(), store_of(outbox).read(read_backlogs())
+        keys = store_of(outbox).read(read_key_backlogs()) if found.held else []
+        firsts = [store_of(outbox).read(outcomes.state(each.first_id)) for each in keys]
     said = f"{found.waiting:,} waiting, {found.owed:,} without a receipt, {found.failed:,} failed"
     if found.waiting or found.owed:
         said += f"; the oldest has waited for {found.oldest_age:,.0f} s"
@@ -300,10 +302,11 @@ def cancel(
     """
     from ciphermq._common.clock import now_ms
     from ciphermq.client.outbox import outcomes
+    from ciphermq.client.outbox.base import store_of
 
     with _open(database) as outbox:
         held = _cancel_held(outbox, message_ids) if with_held else 0
-        count, sent = outbox._write(outcomes.cancel(message_ids, now_ms()))  # noqa: SLF001
+        count, sent = store_of(outbox).write(outcomes.cancel(message_ids, now_ms()))
     said = f"{counted(count + held, 'message')} cancelled"
     if sent:
         said += (
@@ -321,11 +324,12 @@ def cancel(
 def _cancel_held(outbox: OutboxBase, message_ids: list[str]) -> int:
     """Cancel what is held behind these messages, the last first, so that none is released."""
     from ciphermq.client.outbox import key_order, outcomes
+    from ciphermq.client.outbox.base import store_of
     from ciphermq.protocol import ids
 
     named, count = outcomes.by_row(message_ids), 0
     for first in named:
-        for some in key_order.pages(outbox._read(key_order.behind(first))):  # noqa: SLF001
+        for some in key_order.pages(store_of(outbox).read(key_order.behind(first))):
             count += outbox.cancel(*(ids.message_id(it, 0) for it in some if it not in named))
     return count
 
@@ -355,13 +359,14 @@ def forget_failed(
     """
     from ciphermq._common.clock import now_ms
     from ciphermq.client.outbox import outcomes
+    from ciphermq.client.outbox.base import store_of
 
     until_ms = 1 << 62 if until is None else int(until.timestamp() * 1000)
     forgetting = outcomes.forget_failed(
         until_ms, unless_retryable_at=None if retryable else now_ms()
     )
     with _open(database) as outbox:
-        count, kept = outbox._write(forgetting)  # noqa: SLF001
+        count, kept = store_of(outbox).write(forgetting)
     said = f"{counted(count, 'failed message')} forgotten"
     if kept:
         said += f"; {kept:,} kept for `ciphermq outbox retry`, which --retryable would discard"

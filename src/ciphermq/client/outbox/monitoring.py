@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from ciphermq._common import threads
 from ciphermq._common.clock import now_ms
 from ciphermq._common.http.metrics import Family, Values, render
 from ciphermq._common.http.probes import serving_probes
-from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.outbox.status import OutboxStatus, read_status
+from ciphermq.client.outbox.store import OutboxStore
 from ciphermq.errors import StoreError
 
 PREFIX: Final = "ciphermq_outbox_"
@@ -56,10 +56,10 @@ class MonitoredRelay(Protocol):
 class RelayMonitor:
     """Answers for one Outbox and its relay."""
 
-    def __init__(self, outbox: OutboxBase) -> None:
+    def __init__(self, outbox: OutboxStore[Any]) -> None:
         self.relay: MonitoredRelay | None = None
         """None until the broker is connected for the first time."""
-        self._database = outbox.for_relay(standby=True)[0]
+        self._database = outbox.relay_database(standby=True)
         self._opened = False
         self._thread = threads.Threads(1, "ciphermq outbox metrics")
         self._count: asyncio.Future[OutboxStatus | None] | None = None
@@ -114,7 +114,7 @@ class RelayMonitor:
 
 
 @asynccontextmanager
-async def monitoring(outbox: OutboxBase, address: str) -> AsyncIterator[RelayMonitor]:
+async def monitoring(outbox: OutboxStore[Any], address: str) -> AsyncIterator[RelayMonitor]:
     """Serve health and metrics at ``HOST:PORT`` while the block runs."""
     monitor = RelayMonitor(outbox)
     try:

@@ -13,7 +13,7 @@ from pathlib import Path
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.outbox.sqlite_outbox import adding_key
+from ciphermq.client.outbox.store import adding_key
 from ciphermq.errors import BatchError, CipherMQError
 from ciphermq.protocol.envelope import read_header
 

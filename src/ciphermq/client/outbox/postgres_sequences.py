@@ -11,7 +11,7 @@ from typing import Final
 
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import failed_payloads, kept_payloads
-from ciphermq.client.outbox.base import INSERT_ROW
+from ciphermq.client.outbox.store import INSERT_ROW
 from ciphermq.errors import StoreError
 
 # ruff: noqa: S608 - only constants are put into statements

@@ -19,7 +19,6 @@ application that holds a transaction open in the event loop must be able to end 
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from typing import Final, ParamSpec, Self, TypeVar
@@ -30,7 +29,7 @@ from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.signals import stopping_on_signals
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.outbox.active_relay import ActiveRelay, RelayParts
-from ciphermq.client.outbox.base import OutboxBase
+from ciphermq.client.outbox.base import OutboxBase, store_of
 from ciphermq.client.outbox.polling import OUTBOX_BUSY_POLL
 from ciphermq.client.outbox.relay_operations import (
     OutboxTables,
@@ -106,9 +105,11 @@ class Relay:
     ) -> None:
         self.confirmed = 0
         """How many messages the broker has confirmed since this relay began."""
-        self._outbox = outbox
+        store = self._outbox = store_of(outbox)
         self._context = client.context
-        self._database, policy, encrypted = outbox.for_relay(standby=standby)
+        self._database = store.relay_database(standby=standby)
+        policy = store.receipts
+        encrypted = store.keys is not None
         # Another process may add rows that ask for receipts, whatever this Outbox object says.
         self._rows = OutboxTables(
             self._database, client.context.identity, policy or Receipts(), encrypted=encrypted
@@ -356,7 +357,7 @@ class Relay:
         if (state := await self._in_thread(self._rows.begin)) is not None:
             self._active = ActiveRelay(self._parts, state)
             self._active.closing = self._closing
-            self._outbox._active_relays[os.getpid()] = self._wake  # noqa: SLF001
+            self._outbox.set_active_relay(self._wake)
             self._database.listen(self._notified)
             log = _log.debug if resumes else _log.info
             log("this relay is the active one", outbox=self._database.place)
@@ -365,7 +366,7 @@ class Relay:
         """Forget all that was read from the tables."""
         active, self._active = self._active, None
         if active is not None:
-            self._outbox._active_relays.clear()  # noqa: SLF001
+            self._outbox.set_active_relay(None)
             self._ignored += active.tracker.ignored
             await active.close()
 

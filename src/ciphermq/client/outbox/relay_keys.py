@@ -10,8 +10,8 @@ from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, query
 from ciphermq.client.outbox import kept_payloads, key_order
-from ciphermq.client.outbox.base import RelayDatabase
 from ciphermq.client.outbox.outcomes import routes_where
+from ciphermq.client.outbox.store import RelayDatabase
 
 OUTBOX_KEY_CHECK: Final = 5.0  # limit
 """How often a relay checks some keys for messages that a process of an earlier release has ended.

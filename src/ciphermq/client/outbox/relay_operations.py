@@ -43,12 +43,12 @@ from ciphermq.client.outbox import (
     reader_certificates,
     revoked_readers,
 )
-from ciphermq.client.outbox.base import RelayDatabase
 from ciphermq.client.outbox.outcomes import fail_where, numbers
 from ciphermq.client.outbox.relay_keys import RelayKeys
 from ciphermq.client.outbox.resending import Receipts, backoff_ms
 from ciphermq.client.outbox.revoked_readers import RevokedKey
 from ciphermq.client.outbox.row_reader import RowReader, WaitingMessages
+from ciphermq.client.outbox.store import RelayDatabase
 from ciphermq.client.sending.sealing import Route
 from ciphermq.errors import CipherMQError, StoreError, UsageError
 from ciphermq.protocol import spans

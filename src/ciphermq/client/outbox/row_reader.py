@@ -15,10 +15,10 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Sql, query
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import failed_payloads, kept_payloads
-from ciphermq.client.outbox.base import RelayDatabase
 from ciphermq.client.outbox.data_keys import OpenedKeys
 from ciphermq.client.outbox.outcomes import numbers
 from ciphermq.client.outbox.resending import Destination, destinations
+from ciphermq.client.outbox.store import RelayDatabase
 from ciphermq.client.sending.batching import BatchGroup, BatchItem
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.sealing.rows import RowClaims, RowKey

@@ -30,44 +30,32 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import datetime
+from functools import partial
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from ciphermq._common import arguments, limits
-from ciphermq._common.clock import from_source, now_ms
 from ciphermq._common.quantities import Seconds
-from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.offline_renewal import check_or_renew
-from ciphermq.client.outbox import key_order, marks
-from ciphermq.client.outbox.base import INSERT_ROW, Addition, OutboxBase, RelayDatabase
-from ciphermq.client.outbox.data_keys import AddingKey
+from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.outbox.key_order import OrderKey
+from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.outcomes import FailedMessages
 from ciphermq.client.outbox.resending import Receipts
-from ciphermq.client.outbox.sqlite_tables import ORDER, SCHEMA, SqliteRelayDatabase, perform_on
+from ciphermq.client.outbox.sqlite_store import SqliteOutboxStore
+from ciphermq.client.outbox.sqlite_tables import SCHEMA
+from ciphermq.client.outbox.store import (
+    adding_key,
+    receipts_policy,
+)
 from ciphermq.client.sending.outgoing import outgoing_message
-from ciphermq.client.sending.sealing import Route
-from ciphermq.client.sending.splitting import bodies
 from ciphermq.client.sqlite import SqliteStore
-from ciphermq.crypto.sealing.rows import RowClaims, RowKey
-from ciphermq.errors import StoreError, UsageError
-from ciphermq.protocol import bitmap, ids
+from ciphermq.errors import StoreError
 from ciphermq.protocol.message import OutgoingMessage, Payload
 
-__all__ = ["FailedMessages", "Outbox", "adding_key"]
-
-T = TypeVar("T")
-
-
-def adding_key(identity: Identity | str | Path) -> AddingKey:
-    """The data key for an Outbox's argument `identity`, which is opened when it is needed."""
-    if isinstance(identity, Identity):
-        return AddingKey(identity, check_or_renew)
-    return AddingKey(lambda: load_identity(identity, None), check_or_renew)
+__all__ = ["FailedMessages", "Outbox"]
 
 
 class Outbox(OutboxBase):
@@ -94,6 +82,8 @@ class Outbox(OutboxBase):
         UsageError: `receipts` is given without `identity`.
     """
 
+    _store: SqliteOutboxStore
+
     def __init__(
         self,
         where: str | Path | sqlite3.Connection,
@@ -104,20 +94,22 @@ class Outbox(OutboxBase):
         clock: Callable[[], float] = time.time,
     ) -> None:
         keys = None if identity is None else adding_key(identity)
-        super().__init__(keys, receipts, from_source(clock))
+        policy = receipts_policy(receipts, identity)
         if keys is not None:
             keys.get()  # not later, while the database is locked
-        self._store = SqliteStore(
+        self._db = SqliteStore(
             where,
             name="outbox",
             schema=SCHEMA,
             failure=StoreError,
             timeout=arguments.seconds("timeout", timeout),
         )
+        connect = partial(nullcontext, self._db)
+        super().__init__(SqliteOutboxStore(self._db.path, connect, keys, policy, clock))
 
     def close(self) -> None:
         """Close the file. An application's own connection stays open."""
-        self._store.close()
+        self._db.close()
 
     def __enter__(self) -> Self:
         return self
@@ -141,7 +133,7 @@ class Outbox(OutboxBase):
             StoreError: The Outbox can't be written.
             UsageError: A transaction is open already, or the block has committed or rolled back.
         """
-        with self._store.transaction() as connection:
+        with self._db.transaction() as connection:
             yield connection
 
     def add(
@@ -190,11 +182,12 @@ class Outbox(OutboxBase):
             StoreError: The Outbox can't be written.
             CertificateError: The certificate of the Outbox's `identity` is not valid.
         """
-        message_ids: list[str] = []
         message = outgoing_message(payload, headers, content_type)
-        addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at, key=key)
-        self._add_rows([message], addition, None, 0, message_ids)
-        return message_ids[0] if message_ids else None
+        options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at, key)
+        if self._store.keys is None:
+            self._store.add_plaintext(self._db, [message], options, None, 0)
+            return None
+        return self._store.add(self._db, message, options)
 
     def add_many(
         self,
@@ -244,34 +237,11 @@ class Outbox(OutboxBase):
             CertificateError: The certificate of the Outbox's `identity` is not valid.
         """
         source, position = self._checked_source(source, position, message_ids)
-        addition = self._addition(to, queue, exchange, routing_key, ttl, delay, at)
-        return self._add_rows(messages, addition, source, position, message_ids)
-
-    def _add_rows(
-        self,
-        messages: Iterable[Payload | OutgoingMessage],
-        addition: Addition,
-        source: str | None,
-        position: int,
-        message_ids: list[str] | None,
-    ) -> int:
-        if self._keys is not None:
-            rows = self._write(self._add(messages, addition, self._keys.get(), source, position))
-            return self._counted(rows, message_ids)
-        added = 0
-        with self._store.joined():
-            number = perform_on(self._store, _stored_route(addition.routes[0]))
-            self._check_not_encrypted()
-            for body in bodies(messages, most=limits.COMMON_PLAINTEXT):
-                self._store.run(
-                    "INSERT INTO ciphermq_outbox_waiting (route, count, expires_ms, body, due_ms)"
-                    " VALUES (?, ?, ?, ?, ?)",
-                    (number, body.count, addition.expires_ms, body.data, addition.due_ms),
-                )
-                added += body.count
-            if source is not None:
-                perform_on(self._store, marks.store(source, position))
-        return added
+        options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at)
+        if self._store.keys is None:
+            return self._store.add_plaintext(self._db, messages, options, source, position)
+        added = self._store.add_many(self._db, messages, options, source, position)
+        return self._counted(added, message_ids)
 
     def encrypt_waiting(self) -> int:
         """Encrypt the rows from before the Outbox got its `identity`, so that a relay sends them.
@@ -285,37 +255,7 @@ class Outbox(OutboxBase):
             UsageError: The Outbox has no `identity`.
             StoreError: The Outbox can't be written.
         """
-        if self._keys is None:
-            raise UsageError("only an Outbox with an `identity` can encrypt its rows")
-        return self._write(self._encrypt_waiting(self._keys.get()))
-
-    def _encrypt_waiting(self, key: RowKey) -> Operation[int]:
-        rows = yield Sql(
-            "SELECT seq, count, expires_ms, due_ms, receivers, exchange, routing_key"
-            " FROM ciphermq_outbox_waiting JOIN ciphermq_outbox_route r ON r.id = route"
-            " WHERE data_key IS NULL"
-        )
-        for seq, count, expires_ms, due_ms, to, *where in rows:
-            route, base_id = Route(to.split(","), *where), ids.new_batch_id(now_ms())
-            yield from self._route_number(route, key)
-            ((data,),) = yield Sql("SELECT body FROM ciphermq_outbox_waiting WHERE seq = $1", seq)
-            claims = RowClaims(base_id, count, expires_ms, due_ms, False, route.to, *where)
-            everything = bitmap.full(count).to_bytes((count + 7) // 8, "little")
-            yield Sql(
-                "UPDATE ciphermq_outbox_waiting SET id = $1, data_key = $2, body = $3,"
-                " unsettled = $4 WHERE seq = $5",
-                *(base_id, key.id, key.encrypt(data, claims), everything, seq),
-            )
-        yield from self._hold_keys()
-        return sum(row[1] for row in rows)
-
-    def _check_not_encrypted(self) -> None:
-        """Stop one process that lacks `identity` from writing plaintext among encrypted rows."""
-        if self._store.ask("SELECT 1 FROM ciphermq_outbox_key LIMIT 1"):
-            raise UsageError(
-                f"the outbox {self._store.place} is encrypted, and this message would not be: open "
-                "it with its `identity` (`send --encrypt-outbox`), or use another file"
-            )
+        return self._store.encrypt_waiting()
 
     @property
     def path(self) -> Path:
@@ -324,58 +264,4 @@ class Outbox(OutboxBase):
         Raises:
             UsageError: The database is in memory only.
         """
-        if self._store.path is None:
-            raise UsageError("an Outbox in memory can't be relayed: a crash would lose it")
-        return self._store.path
-
-    # --- the database -----------------------------------------------------------------------
-
-    def _place(self) -> str:
-        return str(self._store.path)
-
-    def _read(self, operation: Operation[T]) -> T:
-        return perform_on(self._store, operation)
-
-    async def _read_async(self, operation: Operation[T]) -> T:
-        return self._read(operation)
-
-    def _write(self, operation: Operation[T]) -> T:
-        with self._store.joined():
-            return self._read(operation)
-
-    def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
-        yield Sql(
-            "INSERT OR IGNORE INTO ciphermq_outbox_key VALUES ($1, $2, $3)",
-            *(key.id, key.sealed, now_ms()),
-        )
-        return (yield from _stored_route(route))
-
-    def _insert(self, row: tuple[object, ...], route: Route, key: RowKey) -> Operation[int]:
-        ((seq,),) = yield Sql(f"{INSERT_ROW} RETURNING seq", *row)
-        return int(seq)
-
-    def _require_order_table(self) -> Operation[None]:
-        if not (yield from key_order.has_table()):  # not cached: a rollback removes it again
-            for statement in ORDER.split(";"):
-                yield Sql(statement)
-
-    def _relay_database(self, *, standby: bool) -> RelayDatabase:
-        keeps = self._receipts is not None and self._receipts.keep_payloads
-        return SqliteRelayDatabase(self.path, standby=standby, keeps_payloads=keeps)
-
-
-def _stored_route(route: Route) -> Operation[int]:
-    """Store a route unless it is there, and return its number."""
-    names = ",".join(route.to), route.exchange, route.routing_key
-    # The write comes first: a transaction that has read can't wait for SQLite's lock.
-    yield Sql(
-        "INSERT OR IGNORE INTO ciphermq_outbox_route (receivers, exchange, routing_key)"
-        " VALUES ($1, $2, $3)",
-        *names,
-    )
-    rows = yield Sql(
-        "SELECT id FROM ciphermq_outbox_route"
-        " WHERE receivers = $1 AND exchange = $2 AND routing_key = $3",
-        *names,
-    )
-    return int(rows[0][0])
+        return self._store.file()

@@ -25,14 +25,15 @@ from ciphermq.client.database.operations import Operation
 from ciphermq.client.database.schema import TableSet
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.inbox.postgres_inbox import PostgresInbox
-from ciphermq.client.outbox.base import OutboxBase
-from ciphermq.client.outbox.postgres_outbox import PostgresOutbox
+from ciphermq.client.outbox.options import SendOptions
+from ciphermq.client.outbox.postgres_store import PostgresOutboxStore
 from ciphermq.client.outbox.postgres_tables import TABLES
 from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.outbox.store import OutboxStore
 from ciphermq.client.receiving.inbox_base import TransactionWork
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import CipherMQError, InboxError, Requeue, UsageError
-from ciphermq.protocol.message import Payload
+from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import attempt_counts
 from ciphermq.service.database import ServiceDatabase, claim_outbox
 from ciphermq.service.postgres.application_session import (
@@ -79,23 +80,23 @@ class PostgresDatabase(ServiceDatabase):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._read_only_since: float | None = None
         self._has_stale_pool = False
-        self._opened_outbox: PostgresOutbox | None = None
+        self._opened_outbox: PostgresOutboxStore | None = None
         """The Outbox, once its tables are there."""
 
-    def _outbox(self) -> PostgresOutbox:
+    def _outbox(self) -> PostgresOutboxStore:
         if self._opened_outbox is None:  # threads that race do this twice, which does no harm
             identity, address = self.identity(), self._pool.login
             remedy = "a database or a schema of its own, as in ?options=-csearch_path%3DSCHEMA"
-            with PostgresOutbox(address, identity=identity, receipts=self.receipts) as outbox:
+            with closing(PostgresOutboxStore(address, identity, self.receipts)) as outbox:
                 outbox.create_tables()
-                outbox._write(claim_outbox(identity.name, remedy))  # noqa: SLF001
+                outbox.write(claim_outbox(identity.name, remedy))
             self._opened_outbox = outbox
         return self._opened_outbox
 
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
         self._pool.check(is_async=is_async)
 
-    def open(self) -> OutboxBase:
+    def open(self) -> OutboxStore[Any]:
         if self._pool.is_applications:
             try:
                 self._adopt(self._borrowed_session())
@@ -125,7 +126,7 @@ class PostgresDatabase(ServiceDatabase):
         if not (self._is_adopted or getattr(self._pool, "is_async", False)):
             with suppress(CipherMQError):  # the pool may be closed
                 self._adopt(self._borrowed_session())
-        return self._outbox()._read(operation)  # noqa: SLF001
+        return self._outbox().read(operation)
 
     def update_history(self, operation: Operation[T]) -> T:
         return self._history.run(operation)
@@ -245,9 +246,8 @@ class PostgresDatabase(ServiceDatabase):
         try:
             async with inbox._transaction_async(borrowed.connection, work):  # noqa: SLF001
                 has_begun, self._read_only_since = True, None
-                borrowed.must_discard = (
-                    True  # after a failure, tasks of the handler may still use it
-                )
+                # After a failure, tasks of the handler may still use the connection.
+                borrowed.must_discard = True
                 yield
                 borrowed.must_discard = False
         except (InboxError, UsageError) as error:
@@ -266,7 +266,9 @@ class PostgresDatabase(ServiceDatabase):
         """Find out whether the application's pool stays with a former primary."""
         if not (self._pool.is_applications and failures.is_read_only(error)):
             return
-        now, since, self._read_only_since = clock.source.monotonic(), self._read_only_since, None
+        now = clock.source.monotonic()
+        since = self._read_only_since
+        self._read_only_since = None
         self._history.probe(anew=False)  # raises while there is no primary
         self._read_only_since = now if since is None else since
         self._has_stale_pool = now - self._read_only_since > SERVICE_STALE_POOL
@@ -314,32 +316,30 @@ class PostgresDatabase(ServiceDatabase):
 
     # --- sending --------------------------------------------------------------------------------
 
-    def add(self, db: object, payload: Payload, *, receipts: bool, **options: Any) -> str:
+    def add(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
         if not self._is_adopted:
             self._adopt_from_sender(session_on(db))
-        added = self._outbox()._add_message(db, payload, receipts=receipts, **options)  # noqa: SLF001
+        added = self._outbox().add(db, message, options)
         self._sends += 1
         note_send(db)
         return added
 
-    async def add_async(
-        self, db: object, payload: Payload, *, receipts: bool, **options: Any
-    ) -> str:
+    async def add_async(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
         if not self._is_adopted:
             await in_thread(self._adopt_from_sender, await session_on_async(db))
         if (outbox := self._opened_outbox) is None:
             outbox = await in_thread(self._outbox)
-        added = await outbox._add_message_async(db, payload, receipts=receipts, **options)  # noqa: SLF001
+        added = await outbox.add_async(db, message, options)
         self._sends += 1
         note_send(db)
         return added
 
     def _wake_relay(self, borrowed: BorrowedConnection) -> None:
-        if (outbox := self._opened_outbox) is None or outbox._wake_own_relay():  # noqa: SLF001
+        if (outbox := self._opened_outbox) is None or outbox.wake_relay():
             return
         # Each way uses a connection that the process has anyway: another might be the last.
         if self._pool.is_applications:
-            outbox._wake_other_process()  # noqa: SLF001 - `_adopt` has connected it
+            outbox.wake_other_process()  # `_adopt` has connected it
         else:
             borrowed.wakes_relay = True
 
@@ -374,7 +374,7 @@ class PostgresDatabase(ServiceDatabase):
             if (former := self._opened_outbox) is not None:
                 self._opened_outbox = None
                 former.close()
-        session.check_same_database(self._outbox()._read, str(self._pool.login))  # noqa: SLF001
+        session.check_same_database(self._outbox().read, str(self._pool.login))
         self._is_adopted = True
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sqlite3
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -15,16 +14,16 @@ from ciphermq._common import clock
 from ciphermq.client.database.operations import Operation
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.inbox.sqlite_inbox import Inbox
-from ciphermq.client.outbox.base import OutboxBase
+from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.resending import Receipts
-from ciphermq.client.outbox.sqlite_outbox import Outbox, adding_key
+from ciphermq.client.outbox.sqlite_store import SqliteOutboxStore
 from ciphermq.client.outbox.sqlite_tables import SCHEMA, perform_on
+from ciphermq.client.outbox.store import OutboxStore, adding_key
 from ciphermq.client.receiving.inbox_base import TransactionWork
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.sqlite import SqliteStore, begin_as_a_write_would
 from ciphermq.errors import InboxError, StoreError, UsageError
-from ciphermq.protocol import ids
-from ciphermq.protocol.message import Payload
+from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import attempt_counts
 from ciphermq.service.database import ServiceDatabase, SharedTransaction, claim_outbox
 from ciphermq.service.sqlite.guard import SqliteGuard, cancelling, guarding
@@ -60,8 +59,9 @@ class SqliteDatabase(ServiceDatabase):
         self._busy_since = self._busy_until = 0.0
 
     @cached_property
-    def _outbox(self) -> _SharedOutbox:
-        return _SharedOutbox(self._path.resolve(), self.identity(), self.receipts)
+    def _outbox(self) -> SqliteOutboxStore:
+        keys = adding_key(self.identity())
+        return SqliteOutboxStore(self._path.resolve(), self._connect, keys, self.receipts)
 
     def _connect(self) -> closing[SqliteStore]:
         if not self._path.parent.is_dir():
@@ -88,7 +88,7 @@ class SqliteDatabase(ServiceDatabase):
         if concurrency not in (None, 1):
             raise UsageError("SQLite has one writer: leave out `concurrency`, or use PostgreSQL")
 
-    def open(self) -> OutboxBase:
+    def open(self) -> OutboxStore[Any]:
         name = self.identity().name
         with self._connect() as store, store.transaction():
             perform_on(store, claim_outbox(name, "a file of its own"))
@@ -187,19 +187,44 @@ class SqliteDatabase(ServiceDatabase):
         finally:
             _writing.set(former)
 
-    def add(self, db: object, payload: Payload, *, receipts: bool, **options: Any) -> str:
+    def add(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
         if not isinstance(db, sqlite3.Connection):
             raise UsageError(
                 f"`db` must be a sqlite3 connection to {self._path}, not this {type(db).__name__}: "
                 "give the handler's `db`, or that of `with service.transaction() as db:`"
             )
         with _rows_as_tuples(db):
-            added = self._outbox.add_on(db, payload, receipts=receipts, **options)
+            added = self._outbox.add(self._store_on(db), message, options)
         self._sends += 1
         return added
 
+    def _store_on(self, db: Any) -> SqliteStore:
+        if not begin_as_a_write_would(db):
+            raise UsageError(
+                "`db` is in autocommit mode and has no open transaction, so the message and your "
+                "own changes would not be committed together: execute BEGIN first"
+            )
+        store: SqliteStore | None = getattr(db, "outbox_store", None)
+        if store is None:
+            store = SqliteStore(
+                db, name="outbox", schema=SCHEMA, failure=StoreError, claim=self._check, joins=True
+            )
+            # Only a service's own connection is known to have tables that no rollback removes.
+            if hasattr(db, "outbox_store"):
+                db.outbox_store = store
+        self._check(store.path)
+        return store
+
+    def _check(self, path: Path | None) -> None:
+        file = self._outbox.file()
+        if path is None or (path != file and path.resolve() != file):
+            raise UsageError(
+                f"`db` is a connection to {path or 'a database in memory'}, and the service sends "
+                f"only what is in {file}"
+            )
+
     def _wake_relay(self, borrowed: None) -> None:
-        self._outbox._wake_own_relay()  # noqa: SLF001
+        self._outbox.wake_relay()
 
     def handler_transaction_async(self, inbox: Inbox, message: Message) -> NoReturn:
         _refuse_async("define the handler without `async`")
@@ -211,7 +236,7 @@ class SqliteDatabase(ServiceDatabase):
         _refuse_async("write `with`, in a plain function")
 
     async def add_async(
-        self, db: object, payload: Payload, *, receipts: bool, **options: Any
+        self, db: object, message: OutgoingMessage, options: SendOptions
     ) -> NoReturn:
         _refuse_async("call `send`")
 
@@ -248,52 +273,3 @@ def _rows_as_tuples(db: sqlite3.Connection) -> Iterator[None]:
         yield
     finally:
         db.row_factory = former
-
-
-class _SharedOutbox(Outbox):
-    """An Outbox without a connection. One for each connection would sign a data key each time."""
-
-    def __init__(self, path: Path, identity: Identity, receipts: Receipts) -> None:
-        self._adding = adding_key(identity)
-        OutboxBase.__init__(self, self._adding, receipts, clock.from_source(time.time))
-        self._file = path
-
-    @property
-    def path(self) -> Path:
-        return self._file
-
-    def add_on(
-        self, db: sqlite3.Connection, payload: Payload, *, receipts: bool, **options: Any
-    ) -> str:
-        """Store a message in the transaction of `db`."""
-        if not begin_as_a_write_would(db):
-            raise UsageError(
-                "`db` is in autocommit mode and has no open transaction, so the message and your "
-                "own changes would not be committed together: execute BEGIN first"
-            )
-        store = self._store_on(db)
-        adding = self._add_one(payload, self._adding.get(), receipts=receipts, **options)
-        with store.joined():
-            return ids.message_id(perform_on(store, adding)[0][0], 0)
-
-    def _store_on(self, db: Any) -> SqliteStore:
-        store: SqliteStore | None = getattr(db, "outbox_store", None)
-        if store is None:
-            store = SqliteStore(
-                db, name="outbox", schema=SCHEMA, failure=StoreError, claim=self._check, joins=True
-            )
-            # Only a service's own connection is known to have tables that no rollback removes.
-            if hasattr(db, "outbox_store"):
-                db.outbox_store = store
-        self._check(store.path)
-        return store
-
-    def _place(self) -> str:
-        return str(self._file)
-
-    def _check(self, path: Path | None) -> None:
-        if path is None or (path != self._file and path.resolve() != self._file):
-            raise UsageError(
-                f"`db` is a connection to {path or 'a database in memory'}, and the service sends "
-                f"only what is in {self._file}"
-            )

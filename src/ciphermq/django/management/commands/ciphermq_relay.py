@@ -12,7 +12,9 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 from django.utils.module_loading import autodiscover_modules
 
-from ciphermq.client.outbox.postgres_outbox import OUTBOXES, PostgresOutbox
+from ciphermq.client.outbox.base import store_of
+from ciphermq.client.outbox.postgres_outbox import PostgresOutbox
+from ciphermq.client.outbox.postgres_store import OUTBOXES, PostgresOutboxStore
 from ciphermq.client.relay_program import run_relay
 from ciphermq.errors import CipherMQError
 
@@ -36,7 +38,7 @@ class RelayCommand(BaseCommand):
 
     def handle(self, *, outbox: str | None, url: str | None, http: str | None, **_: Any) -> None:
         try:
-            run_relay(_named(outbox) if outbox else _only_outbox(), url=url, http=http)
+            run_relay(store_of(_named(outbox)) if outbox else _only_outbox(), url=url, http=http)
         except CipherMQError as error:
             raise CommandError(str(error)) from error
 
@@ -57,13 +59,13 @@ def _named(path: str) -> PostgresOutbox:
     return found
 
 
-def _only_outbox() -> PostgresOutbox:
+def _only_outbox() -> PostgresOutboxStore:
     """The project's own object, since that has the identity and the settings of receipts."""
     autodiscover_modules("tasks", "outbox")
     if urls := getattr(settings, "ROOT_URLCONF", None):
         import_module(urls)
     # Several modules may each make an object for the same Outbox.
-    alike = {(id(one._database), one._identity, one._receipts): one for one in OUTBOXES}  # noqa: SLF001
+    alike = {(id(one.database), one.identity, one.receipts): one for one in OUTBOXES}
     found = list(alike.values())
     if not found:
         raise CommandError(

@@ -1,0 +1,75 @@
+"""The arguments of adding to an Outbox, and their checks, which need no database."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import datetime
+from typing import Final, NamedTuple
+
+from ciphermq._common import limits
+from ciphermq._common.quantities import Seconds
+from ciphermq.client.outbox import key_order
+from ciphermq.client.outbox.key_order import OrderKey
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.sending.outgoing import due_ms, expiry_ms
+from ciphermq.client.sending.sealing import Route
+from ciphermq.errors import UsageError
+from ciphermq.protocol.body import Body, encoded_size
+from ciphermq.protocol.message import OutgoingMessage
+
+LARGEST_ROW: Final = limits.COMMON_PLAINTEXT
+"""Any broker takes it: a message that is refused later would hold up those behind it."""
+
+
+class Addition(NamedTuple):
+    """`SendOptions` after their checks."""
+
+    routes: list[Route]
+    expires_ms: int
+    due_ms: int
+    receipts: Receipts | None
+    """None: the messages ask for no receipts, and the broker's confirmation settles them."""
+    order_key: bytes | None = None
+
+
+class SendOptions(NamedTuple):
+    """Where messages go, and when, as the application has given it. See `Service.send`."""
+
+    to: str | Iterable[str]
+    queue: str | None = None
+    exchange: str = ""
+    routing_key: str = ""
+    ttl: Seconds | None = None
+    delay: Seconds | None = None
+    at: datetime | None = None
+    key: OrderKey | None = None
+    receipts: bool = True
+    """False: even an Outbox with receipts asks for none."""
+
+    def checked(self, policy: Receipts | None, now_ms: int) -> Addition:
+        """Check the options for an Outbox whose settings of receipts are `policy`."""
+        asked = policy if self.receipts else None
+        route = Route.of(
+            self.to, queue=self.queue, exchange=self.exchange, routing_key=self.routing_key
+        )
+        key = None
+        if self.key is not None:
+            expires = self.ttl is not None
+            key = key_order.checked(self.key, route, receipts=bool(asked), expires=expires)
+        if asked and route.exchange:
+            raise UsageError(
+                "a sender can't know who owes a receipt for a message through an exchange: send "
+                "it to inboxes or a queue, or through an Outbox without receipts"
+            )
+        expires_ms = expiry_ms(now_ms, self.ttl)
+        due = due_ms(now_ms, self.delay, self.at, expires_ms)
+        # Each inbox gets a row of its own, so that one receiver's absence concerns no other.
+        apart = asked and not route.routing_key
+        routes = [Route(name) for name in route.to] if apart else [route]
+        return Addition(routes, expires_ms, due, asked, key)
+
+
+def single_body(message: OutgoingMessage) -> Body:
+    """The plaintext of a row with one message. Raises `BatchTooLarge`."""
+    encoded_size(message, LARGEST_ROW)
+    return Body.of([message])

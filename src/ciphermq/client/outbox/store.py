@@ -1,0 +1,263 @@
+"""An Outbox's tables, as the rest of the package uses them.
+
+The public Outboxes hold a store. `Service`, the relay and the commands use the store directly.
+"""
+
+from __future__ import annotations
+
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Final, Generic, Protocol, TypeVar
+
+from ciphermq._common import clock
+from ciphermq.client.database.operations import Operation
+from ciphermq.client.environment import load_identity
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.offline_renewal import check_or_renew
+from ciphermq.client.outbox import key_order, marks
+from ciphermq.client.outbox.capacity import OutboxCapacity
+from ciphermq.client.outbox.data_keys import AddingKey, hold_sealing_keys
+from ciphermq.client.outbox.key_order import HELD
+from ciphermq.client.outbox.options import LARGEST_ROW, Addition, SendOptions, single_body
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.sending.sealing import Route
+from ciphermq.client.sending.splitting import bodies
+from ciphermq.crypto.sealing.rows import RowClaims, RowKey
+from ciphermq.errors import UsageError
+from ciphermq.protocol import bitmap, ids
+from ciphermq.protocol.body import Body
+from ciphermq.protocol.message import OutgoingMessage, Payload
+
+T = TypeVar("T")
+Db = TypeVar("Db")
+
+AddedRows = list[tuple[bytes, int]]
+"""Each new row's id, and its number of messages."""
+
+INSERT_ROW: Final = (
+    "INSERT INTO ciphermq_outbox_waiting"
+    " (route, count, expires_ms, due_ms, body, id, data_key, receipts, unsettled, again_ms)"
+    " SELECT $1::bigint, $2::int, $3::bigint, $4::bigint, $5::bytea, $6::bytea, $7::bytea,"
+    f" $8::int, $9::bytea, CASE WHEN $8::int = {HELD} THEN -{HELD} ELSE 0 END"
+)
+
+
+class RelayDatabase(Protocol):
+    """A relay's own connection to an Outbox. One thread uses it, and each call may block.
+
+    Failures raise `StoreError`.
+    """
+
+    place: str
+    """Names the database in messages."""
+    deposed: bool
+    """Whether the last failure was only that another relay may have taken over, or that the tables
+    may have been restored."""
+
+    @property
+    def active(self) -> bool:
+        """Whether this relay may send. A failure can end that: then it reads the tables anew."""
+
+    def open(self) -> None:
+        """Connect, and check the tables."""
+
+    def acquire(self) -> bool:
+        """Become the active relay, unless another is."""
+
+    def listen(self, wake: Callable[[], None]) -> None:
+        """Call `wake`, in any thread, when another process reports a commit. This doesn't block."""
+
+    def watching(self, condition: str, wake: Callable[[], None]) -> AbstractContextManager[float]:
+        """Poll in place of an idle relay, and call `wake` once `condition` holds. Yields how long
+        the relay may sleep. This doesn't block."""
+
+    def renew(self) -> None:
+        """Stay the active relay. It is called often."""
+
+    def may_be_restored(self) -> Operation[bool]:
+        """Whether the tables may lack commits of an earlier relay. A relay's first write asks."""
+
+    def check_route(self, number: int, route: Route) -> None:
+        """Stop being the active relay, and raise, if this number is now another route's."""
+
+    def read(self, operation: Operation[T]) -> T:
+        """Perform an operation that changes nothing."""
+
+    def write(self, operation: Operation[T]) -> T:
+        """Perform an operation in one transaction, if this is still the active relay."""
+
+    def wipe_log(self) -> bool:
+        """Remove deleted rows from the database's log, where that is possible; False: not now."""
+
+    def close(self) -> None:
+        """Let another relay take over, and disconnect."""
+
+
+def adding_key(identity: Identity | str | Path) -> AddingKey:
+    """The data key for an Outbox's argument `identity`, which is opened when it is needed."""
+    if isinstance(identity, Identity):
+        return AddingKey(identity, check_or_renew)
+    return AddingKey(lambda: load_identity(identity, None), check_or_renew)
+
+
+def receipts_policy(receipts: object, identity: object) -> Receipts | None:
+    """The settings for an Outbox's argument `receipts`. None: it asks for no receipts."""
+    if not isinstance(receipts, bool | Receipts):
+        raise UsageError(f"receipts is True, False or a Receipts object, not {receipts!r}")
+    if receipts and identity is None:
+        raise UsageError(
+            "an Outbox with receipts keeps messages for long, so it must encrypt them: give it "
+            "the sender's `identity`"
+        )
+    return Receipts() if receipts is True else receipts or None
+
+
+class OutboxStore(ABC, Generic[Db]):
+    """Adds encrypted rows on a caller's connection, a `Db`, and does all else on its own."""
+
+    def __init__(
+        self, keys: AddingKey | None, receipts: Receipts | None, now: Callable[[], float]
+    ) -> None:
+        self.keys = keys
+        """None: the Outbox was opened without an identity."""
+        self.receipts = receipts
+        self._clock = clock.from_source(now)
+        self._capacity = OutboxCapacity()
+        self._held_key = b""
+        """The sealing key that was the current one at the last `hold_sealing_keys`."""
+        self._active_relays: dict[int, Callable[[], None]] = {}
+        """Wakes this object's relay while that is the active one. By process, for a fork."""
+
+    def now_ms(self) -> int:
+        """The time on the Outbox's clock."""
+        return int(self._clock() * 1000)
+
+    @abstractmethod
+    def place(self) -> str:
+        """The `RelayDatabase.place` of this Outbox."""
+
+    @abstractmethod
+    def read(self, operation: Operation[T]) -> T:
+        """Perform an operation that changes nothing."""
+
+    @abstractmethod
+    async def read_async(self, operation: Operation[T]) -> T:
+        """Do what `read` does, in an event loop."""
+
+    @abstractmethod
+    def write(self, operation: Operation[T]) -> T:
+        """Perform an operation in one transaction."""
+
+    # --- the relay --------------------------------------------------------------------------
+
+    @abstractmethod
+    def relay_database(self, *, standby: bool) -> RelayDatabase:
+        """A relay's connection, not yet open. `standby`: it waits while another is active."""
+
+    def set_active_relay(self, wake: Callable[[], None] | None) -> None:
+        """Note how to wake this object's relay. None: that relay is no longer the active one."""
+        self._active_relays = {} if wake is None else {os.getpid(): wake}
+
+    def wake_relay(self) -> bool:
+        """Wake the active relay if it is this object's, and tell whether it is."""
+        if (wake := self._active_relays.get(os.getpid())) is not None:
+            wake()
+        return wake is not None
+
+    # --- adding -----------------------------------------------------------------------------
+
+    def add(self, db: Db, message: OutgoingMessage, options: SendOptions) -> str:
+        """Store a message in the transaction of `db`, and return its id."""
+        addition = options.checked(self.receipts, self.now_ms())
+        adding = self._add_bodies([single_body(message)], addition, self._data_key())
+        return ids.message_id(self._perform(db, adding)[0][0], 0)
+
+    def add_many(
+        self,
+        db: Db,
+        messages: Iterable[Payload | OutgoingMessage],
+        options: SendOptions,
+        source: str | None,
+        position: int,
+    ) -> AddedRows:
+        """Store messages, and how far their source has been read, in the transaction of `db`."""
+        addition = options.checked(self.receipts, self.now_ms())
+        adding = self._add_messages(messages, addition, self._data_key(), source, position)
+        return self._perform(db, adding)
+
+    def _data_key(self) -> RowKey:
+        if self.keys is None:
+            raise UsageError("only an Outbox with an `identity` can encrypt its rows")
+        return self.keys.get()
+
+    def _add_messages(
+        self,
+        messages: Iterable[Payload | OutgoingMessage],
+        addition: Addition,
+        key: RowKey,
+        source: str | None,
+        position: int,
+    ) -> Operation[AddedRows]:
+        added = yield from self._add_bodies(bodies(messages, most=LARGEST_ROW), addition, key)
+        if source is not None:
+            yield from marks.store(source, position)
+        return added
+
+    def _add_bodies(
+        self, plaintexts: Iterable[Body], addition: Addition, key: RowKey
+    ) -> Operation[AddedRows]:
+        routes, expires_ms, due, receipts, order_key = addition
+        if keyed := order_key is not None:
+            yield from self._require_order_table()
+        numbers = []
+        for route in routes:
+            numbers.append((yield from self._route_number(route, key)))
+            if receipts is not None:
+                most, now = receipts.max_messages, self.now_ms()
+                yield from self._capacity.check(numbers[-1], route, most, now, keyed=keyed)
+        yield from self._hold_keys()
+        added, new_id = [], ids.new_keyed_id if keyed else ids.new_batch_id
+        for body in plaintexts:
+            base_id, asks = new_id(self.now_ms()), receipts is not None
+            everything = bitmap.full(body.count).to_bytes((body.count + 7) // 8, "little")
+            for number, route in zip(numbers, routes, strict=True):
+                where = route.to, route.exchange, route.routing_key
+                claims = RowClaims(base_id, body.count, expires_ms, due, asks, *where)
+                row = (
+                    *(number, body.count, expires_ms, due, key.encrypt(body.data, claims)),
+                    *(base_id, key.id, HELD if keyed else int(asks), everything),
+                )
+                seq = yield from self._insert(row, route, key)
+                if order_key is not None:
+                    yield from key_order.enter((base_id, number), seq, route, order_key)
+                self._capacity.use(route, body.count, keyed=keyed)
+            added.append((base_id, body.count))
+        return added
+
+    def _hold_keys(self) -> Operation[None]:
+        """Protect the rows from key rotation. It takes statements only once for each period."""
+        if self.keys is not None:
+            identity = self.keys.identity
+            if (key_id := identity.current_key.key_id) != self._held_key:
+                yield from hold_sealing_keys(identity, self.place)
+                self._held_key = key_id
+
+    @abstractmethod
+    def _perform(self, db: Db, operation: Operation[T]) -> T:
+        """Perform an operation in the transaction of a caller's connection."""
+
+    @abstractmethod
+    def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
+        """The route's number. This or `_insert` stores the route and the key unless they are
+        there. Nothing of that may be cached: the transaction may be rolled back."""
+
+    @abstractmethod
+    def _insert(self, row: tuple[object, ...], route: Route, key: RowKey) -> Operation[int]:
+        """Store a row, which has the values for `INSERT_ROW`, and return its `seq`."""
+
+    @abstractmethod
+    def _require_order_table(self) -> Operation[None]:
+        """Create the table of `key_order`, or raise `StoreError`, unless it is there."""
