@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
 from types import FrameType, TracebackType
@@ -50,13 +52,20 @@ def run(
     own log from level INFO, unless the application sets up logging. It exits if it meets an error
     that waiting can't fix, or if a handler hangs. Without --identity, it uses the service's own.
     """
+    with running_application():
+        run_service(load_service(target), access, database, http)
+
+
+@contextmanager
+def running_application() -> Iterator[None]:
+    """Show the application's log during the block, and its part of an error's traceback."""
     import traceback
 
     from ciphermq.cli.common.logs import showing_application_log
 
     try:
         with showing_application_log():
-            _run(load_service(target), access, database, http)
+            yield
     except typer.Abort:
         raise
     except Exception as error:
@@ -131,9 +140,10 @@ def _import_application(module: str) -> object:
     return imported or import_module(module)
 
 
-def _run(
+def run_service(
     service: Service, access: ConnectionOptions, database: str | None, http: str | None
 ) -> None:
+    """Run a service until a signal stops it."""
     from ciphermq._common.signals import stopping_on_signals
     from ciphermq.cli.common import loop
     from ciphermq.cli.common.connecting import load_identity
