@@ -20,7 +20,7 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, query
 from ciphermq.client.identity import enrol
-from ciphermq.client.outbox import postgres_tables, relay, relay_keys, relay_operations, row_reader
+from ciphermq.client.outbox import postgres_tables, relay, relay_keys, relay_operations
 from ciphermq.client.outbox import sqlite_outbox as outboxes
 from ciphermq.errors import (
     CertificateError,
@@ -164,16 +164,11 @@ async def test_rows_that_this_machine_cant_open_stay(
 
 
 async def test_a_row_of_another_identity_stays_and_holds_up_nothing(
-    monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, make_outbox: MakeOutbox
+    alice: Client, bob: Client, make_outbox: MakeOutbox
 ) -> None:
     stored, wrong = make_outbox(), make_outbox(bob.identity)
     foreign, cancelled = wrong.add(b"foreign"), wrong.add(b"cancelled")
     sent = [(stored.add(b"behind them"), b"behind them")]
-    with monkeypatch.context() as too_many:
-        too_many.setattr(row_reader, "FOREIGN_ROWS", 1)
-        with pytest.raises(IdentityError, match=cancelled):
-            await alice.drain(stored.outbox, limit=TIMEOUT)
-    assert stored.outbox.promised == 3
     with pytest.raises(IdentityError, match=foreign):
         await alice.drain(stored.outbox, limit=TIMEOUT)
     assert await received(bob, 1) == sent

@@ -14,7 +14,7 @@ import typer
 
 from ciphermq._common import limits
 from ciphermq.cli.common.connection_options import ConnectionOptions, with_access
-from ciphermq.cli.common.options import JsonOption
+from ciphermq.cli.common.options import JsonOption, YesOption, confirm
 from ciphermq.cli.common.output import counted, print_json, print_table, printable, report
 from ciphermq.cli.common.values import DurationParser, TimeParser
 from ciphermq.errors import StoreError, Unfinished, UsageError
@@ -332,6 +332,34 @@ def _cancel_held(outbox: OutboxBase, message_ids: list[str]) -> int:
         for some in key_order.pages(store_of(outbox).read(key_order.behind(first))):
             count += outbox.cancel(*(ids.message_id(it, 0) for it in some if it not in named))
     return count
+
+
+@group.command("cancel-foreign")
+@with_access
+def cancel_foreign(
+    access: ConnectionOptions,
+    database: DatabaseArgument,
+    yes: YesOption = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Discard the messages that another identity or deployment has added.
+
+    A relay skips such messages: those from before ./ciphermq was made anew, for example. Give
+    that relay's identity. This needs no broker.
+    """
+    from ciphermq.cli.common.connecting import load_identity
+    from ciphermq.client.outbox import foreign_rows
+    from ciphermq.client.outbox.base import store_of
+
+    identity = load_identity(access)
+    with _open(database) as outbox:
+        store = store_of(outbox)
+        rows = store.read(foreign_rows.find(identity))
+        if rows:
+            found = counted(sum(rows.values()), "message")
+            confirm(f"Discard {found} that {identity.path} has not added, for good?", yes=yes)
+        count = foreign_rows.cancel(store, rows)
+    report(f"{counted(count, 'message')} cancelled", {"messages": count}, as_json=as_json)
 
 
 @group.command("forget-failed")

@@ -188,13 +188,6 @@ class OpenedKeys:
         self._keys[key_id] = key
         return key
 
-    def is_foreign(self, sealed: bytes) -> bool:
-        """Whether a key names another client as its maker. That is not verified."""
-        try:
-            return read_header(sealed).sender != self._identity.name
-        except BatchError:
-            return False
-
     def _open(self, sealed: bytes) -> RowKey:
         identity = self._identity
         return RowKey.open(sealed, identity.name, identity.keyring, identity.verifier, now_ms())

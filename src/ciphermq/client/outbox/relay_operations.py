@@ -37,6 +37,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, query, together
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import (
+    foreign_rows,
     kept_payloads,
     key_order,
     marks,
@@ -203,6 +204,7 @@ class OutboxTables:
         """By number: the routes of all rows that were read. Other threads may look one up."""
         self.reader = RowReader(database, identity, self.routes, encrypted=encrypted)
         self.keys = RelayKeys(database)
+        self._identity = identity
         self._name = identity.name
         self._policy = policy
         self._next_routes: deque[int] = deque()
@@ -269,6 +271,9 @@ class OutboxTables:
         stale = {row.route for row in sealed if row.is_stale}
         if self.keys.has_table:  # a `resend` has put other messages before a row that is held
             stale |= yield from key_order.routes_of_held([n for row in sealed for n in row.kept])
+        if firsts := [row.kept[0] for row in sealed if row.kept]:
+            # This broker would confirm another deployment's batch, which no receiver can open.
+            stale |= yield from foreign_rows.routes_of(firsts, self._identity)
         again = [row for row in sealed if row.route in stale and row.kept]
         for row in again:
             yield from _drop_sealed(row)
@@ -294,8 +299,9 @@ class OutboxTables:
         ((left,),) = self.database.read(
             query(
                 "SELECT EXISTS (SELECT 1 FROM ciphermq_outbox_waiting"
-                f" WHERE {self.reader.not_skipped})"
-                " OR EXISTS (SELECT 1 FROM ciphermq_outbox_sealed)"
+                f" WHERE {foreign_rows.not_among(1)})"
+                " OR EXISTS (SELECT 1 FROM ciphermq_outbox_sealed)",
+                list(self.reader.skipped),
             )
         )
         return not left

@@ -5,18 +5,18 @@ Nothing that a batch is made of comes from the database unverified, if the Outbo
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from ciphermq._common import limits
+from ciphermq._common import clock, limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Sql, query
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.outbox import failed_payloads, kept_payloads
+from ciphermq.client.outbox import failed_payloads, foreign_rows, kept_payloads
 from ciphermq.client.outbox.data_keys import OpenedKeys
-from ciphermq.client.outbox.outcomes import numbers
 from ciphermq.client.outbox.resending import Destination, destinations
 from ciphermq.client.outbox.store import RelayDatabase
 from ciphermq.client.sending.batching import BatchGroup, BatchItem
@@ -41,9 +41,9 @@ from ciphermq.protocol.numbering import MAX_RUNS
 UNUSED_KEY_KEPT: Final = 7 * limits.DAY  # limit
 """How long an Outbox keeps a data key without rows: an open transaction may have some."""
 
-FOREIGN_ROWS: Final = 256  # limit
-"""Rows of another identity that a relay skips. A further one holds up its destination: then the
-relay probably has the wrong identity."""
+_SEARCH_PAUSE: Final = 10
+"""No index leaves skipped rows out. So after a search that has found only those, a route is not
+searched for this many times as long as the search took."""
 
 _COLUMNS: Final = (
     "seq, route, count, expires_ms, due_ms, id, data_key, receipts, unsettled, first_number,"
@@ -140,8 +140,10 @@ class RowReader:
         not only while the Outbox has a data key."""
         self.destinations: set[Destination] = set()
         """The destinations of `routes`. Other threads may look one up."""
-        self.skipped: dict[int, CipherMQError] = {}
-        """By `seq`: rows that another identity has added. They stay, for a relay of that one."""
+        self.skipped: dict[bytes, CipherMQError] = {}
+        """The data keys of `foreign_rows`, each with the reason why it can't be opened."""
+        self._search_at: dict[int, float] = {}
+        self._identity = identity
         self._database = database
         self._keys = OpenedKeys(identity)
         self._routes = routes
@@ -169,26 +171,21 @@ class RowReader:
         keys = query("SELECT 1 FROM ciphermq_outbox_key LIMIT 1")
         return self._encrypted or bool(self._database.read(keys))
 
-    @property
-    def not_skipped(self) -> str:
-        """The condition for the rows that are not `skipped`."""
-        return f"seq NOT IN ({numbers(self.skipped) or 0})"
-
     def first_skipped(self) -> CipherMQError | None:
         """The error of the oldest skipped row that is still there."""
         if not self.skipped:
             return None
-        among = f"seq IN ({numbers(self.skipped)})"
-        ((seq,),) = self._database.read(
-            query(f"SELECT min(seq) FROM ciphermq_outbox_waiting WHERE {among}")
-        )
-        return self.skipped.get(seq)
+        oldest = f"SELECT {_COLUMNS}, NULL FROM {_WAITING} WHERE data_key = ANY ($1::bytea[])"
+        found = self._database.read(query(f"{oldest} ORDER BY seq LIMIT 1", list(self.skipped)))
+        for row in map(StoredRow, found):
+            return _held(row, self.skipped[row.key_id or b""])
+        return None
 
     def next_batches(self, route: int, batches: int) -> list[WaitingMessages]:
         """A route's oldest rows that are to be sealed, for up to `batches` batches."""
         if route not in self._routes:
             self.read_routes(route)
-        rows, are_all, has_keys = self._database.read(_oldest(route, batches, self.not_skipped))
+        rows, are_all, has_keys = self._search(route, batches)
         if (known := self._routes.get(route)) is not None:
             self._database.check_route(route, known)
         if has_keys and not (self._encrypted or self._warned):
@@ -201,6 +198,8 @@ class RowReader:
         opened: list[StoredRow] = []
         refused: list[WaitingMessages] = []
         for row in rows:
+            if row.key_id in self.skipped:
+                continue
             try:
                 row.data = self._plaintext(row, has_keys=has_keys)
                 opened.append(row)
@@ -224,15 +223,32 @@ class RowReader:
             found[-1] = found[-1]._replace(is_last=True)
         return found + refused
 
+    def _search(self, route: int, batches: int) -> tuple[list[StoredRow], bool, bool]:
+        began = clock.source.monotonic()
+        if self.skipped and began < self._search_at.get(route, began):
+            return [], False, False
+        rows, are_all, has_keys = self._database.read(_oldest(route, batches, list(self.skipped)))
+        if self.skipped and not rows:
+            self._search_at[route] = began + (clock.source.monotonic() - began) * _SEARCH_PAUSE
+        return rows, are_all, has_keys
+
     def _skips(self, row: StoredRow, error: IdentityError) -> bool:
-        """Skip a row if another identity has added it: two senders' messages have no order. It must
-        not fail, since the mistake may be this relay's."""
-        if len(self.skipped) >= FOREIGN_ROWS or row.key_id is None:
+        """Skip all rows under this row's data key, if another identity has added them."""
+        key_id = row.key_id or b""
+        if not foreign_rows.is_foreign(self._sealed_key(key_id) or b"", self._identity):
             return False
-        if not self._keys.is_foreign(self._sealed_key(row.key_id) or b""):
-            return False
-        held = self.skipped[row.seq] = _held(row, error)
-        _log.warning("the relay skips a row of another identity", code=held.code, reason=str(held))
+        self._database.write(foreign_rows.mark_unsent(key_id))
+        if not self.skipped:
+            identity = shlex.quote(str(self._identity.path))
+            _log.warning(
+                "the relay skips rows of another identity or deployment",
+                outbox=self._database.place,
+                code=error.code,
+                reason=str(_held(row, error)),
+                remedy="to discard them, run: ciphermq outbox cancel-foreign DATABASE "
+                f"--identity {identity}",
+            )
+        self.skipped[key_id] = error
         return True
 
     def _plaintext(self, row: StoredRow, *, has_keys: bool = True) -> bytes:
@@ -317,21 +333,23 @@ def _held(row: StoredRow, error: CipherMQError) -> CipherMQError:
 
 
 def _oldest(
-    route: int, batches: int, condition: str
+    route: int, batches: int, skipped: list[bytes]
 ) -> Operation[tuple[list[StoredRow], bool, bool]]:
     """Such rows, whether they are all, and whether the Outbox has a data key.
 
     A row may have 1 MiB, so only the first page comes with bodies, and only with small ones.
     """
     page, has_keys = _FIRST_PAGE, "EXISTS (SELECT 1 FROM ciphermq_outbox_key)"
+    condition = f"AND {foreign_rows.not_among(3)}" if skipped else ""
     while True:
         heads = yield Sql(
             f"SELECT {_COLUMNS}, CASE WHEN length(body) < $2::int THEN body END, {has_keys}"
             # With `route =`, PostgreSQL may search the primary key through all rows that were sent.
             " FROM ciphermq_outbox_waiting WHERE route BETWEEN $1::bigint AND $1::bigint"
-            f" AND again_ms = 0 AND {condition} ORDER BY route, seq LIMIT {page:d}",
+            f" AND again_ms = 0 {condition} ORDER BY route, seq LIMIT {page:d}",
             route,
             _SMALL_BODY if page == _FIRST_PAGE else 0,
+            *([skipped] if skipped else []),
         )
         seqs = [
             row.seq for group in _grouped(map(StoredRow, heads), batches) for row in group.items
