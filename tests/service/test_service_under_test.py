@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 
 import asyncpg
+import freezegun
 import pytest
-from sqlalchemy import event, text
+import time_machine
+from sqlalchemy import create_engine, event, text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import sessionmaker
 
 from ciphermq import Message, Service
-from ciphermq.errors import UsageError
+from ciphermq.errors import UsageError, WaitTimeout
+from ciphermq.testing import TemporaryBroker
 from support.services import Order, billing_service, place, until
 
 
@@ -99,3 +104,82 @@ async def test_a_pool_of_asyncpg_is_refused_with_its_remedy(database, broker):
     async with asyncpg.create_pool(database.url, min_size=0) as pool:
         with pytest.raises(UsageError, match="lifespan"):
             broker.run(Service("billing", database="unused.db"), database=pool)
+
+
+def own_jobs(broker, database):
+    """A running service that handles its own messages, and the list of what it has handled."""
+    service = Service("billing", database="unused.db")
+    handled = []
+
+    @service.handler(senders="billing")
+    def handle(order: Order, db):
+        handled.append(order.id)
+
+    broker.run(service, database=database)
+    return service, handled
+
+
+def test_an_uncommitted_send_is_not_idle(where, broker):
+    service, handled = own_jobs(broker, where)
+    for number in range(2):
+        with service.transaction() as db:
+            broker.wait_until_idle()
+            service.send(db, Order(number), to="billing")
+            with pytest.raises(WaitTimeout, match=r"not committed.*InlineBroker"):
+                broker.wait_until_idle(timeout=0.1)
+        broker.wait_until_idle()
+    assert handled == [0, 1]
+
+
+def test_a_running_commit_hook_is_not_idle(database, broker):
+    engine = create_engine(database.url.replace("postgresql", "postgresql+psycopg", 1))
+    service = Service("billing", database="unused.db")
+    begun = threading.Event()
+    may_end = threading.Event()
+
+    @service.handler(senders="shop")
+    def handle(order: Order, db):
+        event.listen(db, "after_commit", lambda _: begun.set() or may_end.wait(60))
+
+    broker.run(service, database=sessionmaker(engine))
+    broker.connect_sync("shop").sender("billing").send('{"id": 1}')
+    assert begun.wait(60)
+    with pytest.raises(WaitTimeout):
+        broker.wait_until_idle(timeout=0.5)
+    may_end.set()
+    broker.wait_until_idle()
+
+
+def test_a_message_between_two_attempts_is_not_idle(file, broker):
+    service = Service("billing", database="unused.db")
+    calls = []
+
+    @service.handler(senders="shop")
+    def handle(order: Order, db, message: Message):
+        calls.append(order.id)
+        if len(calls) == 1:
+            message.nack(delay=0.5)
+
+    broker.run(service, database=file)
+    broker.connect_sync("shop").sender("billing").send('{"id": 1}')
+    broker.wait_until_idle(allow_errors=True)
+    assert calls == [1, 1]
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [freezegun.freeze_time, lambda day: time_machine.travel(day, tick=False)],
+    ids=["freezegun", "time-machine"],
+)
+def test_a_set_clock_stops_no_message_and_no_timeout(setting, where):
+    with setting("2020-03-01"), TemporaryBroker() as broker:
+        service, handled = own_jobs(broker, where)
+        place(service, 1)
+        broker.wait_until_idle()
+        with setting("2050-03-01"):
+            place(service, 2)
+            broker.wait_until_idle()
+        assert handled == [1, 2]
+        place(service, 3, to="nobody")
+        with pytest.raises(WaitTimeout, match="nobody"):
+            broker.wait_until_idle(timeout=0.1)

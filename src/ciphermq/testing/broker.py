@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from ciphermq.service.service import Service
     from ciphermq.testing.dead_letters import DeadLetterWatch
     from ciphermq.testing.deployment import InProcessDeployment
+    from ciphermq.testing.open_transactions import OpenTransactions
     from ciphermq.testing.services import ServiceThread
 
 
@@ -54,6 +55,7 @@ class TemporaryBroker:
         self._sync_clients: list[sync.Client] = []
         self._services: list[ServiceThread] = []
         self._dead_letters: DeadLetterWatch | None = None
+        self._transactions: OpenTransactions | None = None
 
     @property
     def url(self) -> str:
@@ -164,11 +166,12 @@ class TemporaryBroker:
     ) -> None:
         """Wait until the services of `run` have handled and sent all messages that are due.
 
-        The receipts that they owe each other have arrived then.
+        The receipts that they owe each other have arrived then, and commit hooks have ended. A
+        message whose transaction is still open counts as not sent.
 
         Args:
             *others: Services that run in another thread otherwise, as in FastAPI's `TestClient`.
-            timeout: How long to wait.
+            timeout: How long to wait, by the real clock.
             allow_errors: Whether to go on waiting when a message has failed or is a dead letter.
                 By default the exception of a handler in a service of `run`, or of its decoding, is
                 raised here.
@@ -177,15 +180,26 @@ class TemporaryBroker:
             AssertionError: A message has become a dead letter for any other reason. Each dead
                 letter is reported once.
             WaitTimeout: Something is left to do after `timeout`. The error says what.
+            UsageError: Another deployment's message holds up the `key` of one of these.
             CipherMQError: A service has failed.
         """
         from ciphermq.testing.dead_letters import DeadLetterWatch
+        from ciphermq.testing.open_transactions import OpenTransactions
         from ciphermq.testing.services import wait_while, why_busy
 
         seconds = arguments.seconds("timeout", timeout)
         dead = self._dead_letters = self._dead_letters or DeadLetterWatch()
+        self._transactions = self._transactions or OpenTransactions()
         with self.connect_sync("admin") as admin:
-            busy = partial(why_busy, self._services, others, admin, dead, allow_errors=allow_errors)
+            busy = partial(
+                why_busy,
+                self._services,
+                others,
+                admin,
+                dead,
+                self._transactions,
+                allow_errors=allow_errors,
+            )
             wait_while(busy, seconds)
 
     def stop(self) -> None:

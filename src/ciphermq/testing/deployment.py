@@ -22,6 +22,7 @@ from ciphermq.errors import ConfigError, ConnectionLost
 from ciphermq.server.assembly import assemble
 from ciphermq.server.server import Server
 from ciphermq.server.settings import ServerSettings, StorageSection, TlsSection
+from ciphermq.testing import real_clock
 from ciphermq.testing.ports import PortPool
 
 _HOST: Final = "127.0.0.1"
@@ -55,6 +56,7 @@ class InProcessDeployment:
 
     def __init__(self, sections: Mapping[str, Mapping[str, Any]]) -> None:
         with ExitStack() as stack:
+            stack.enter_context(real_clock.in_use())
             directory = stack.enter_context(TemporaryDirectory(prefix="ciphermq-test-"))
             # The port stays reserved while the server is stopped, so that it can come back on it.
             ports = PortPool()

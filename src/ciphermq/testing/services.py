@@ -12,23 +12,26 @@ from typing import Final
 from ciphermq import sync
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import query
-from ciphermq.client.outbox import key_order
+from ciphermq.client.outbox import foreign_rows, key_order
 from ciphermq.client.receiving.handling import names_of
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import UsageError, WaitTimeout
 from ciphermq.service.runner import ServiceRunner
 from ciphermq.service.service import Service
+from ciphermq.testing import real_clock
 from ciphermq.testing.dead_letters import DeadLetterWatch
 from ciphermq.testing.engines import in_any_loop
+from ciphermq.testing.open_transactions import OpenTransactions
 
 # ruff: noqa: SLF001 - a service shows its runner only to this helper and to `ciphermq run`
 
 _POLL: Final = 0.02
 
 _UNSETTLED: Final = (
-    "SELECT DISTINCT receivers, routing_key, again_ms = 0 FROM ciphermq_outbox_waiting"
+    "SELECT DISTINCT receivers, routing_key, again_ms = 0 FROM ciphermq_outbox_waiting"  # noqa: S608
     " JOIN ciphermq_outbox_route r ON r.id = route WHERE due_ms <= $1::bigint"
     " AND again_ms >= -1"  # a held message waits for one of these, or for one that is not due
+    f" AND {foreign_rows.not_among(2)}"
     " UNION SELECT receivers, routing_key, 1 = 1 FROM ciphermq_outbox_sealed"
     " JOIN ciphermq_outbox_route r ON r.id = route"
 )
@@ -61,7 +64,11 @@ class ServiceThread:
             finally:
                 begun.set()
 
-        self._thread = threading.Thread(target=lambda: asyncio.run(run()), daemon=True)
+        def run_in_own_loop() -> None:
+            with asyncio.Runner(loop_factory=real_clock.RealClockLoop) as loop:
+                loop.run(run())
+
+        self._thread = threading.Thread(target=run_in_own_loop, daemon=True)
         self._thread.start()
         begun.wait()
 
@@ -92,9 +99,9 @@ class ServiceThread:
 
 def wait_while(reason: Callable[[], str | None], timeout: float) -> None:
     """Wait until there is no reason to, or raise `WaitTimeout` with the last one."""
-    deadline = time.monotonic() + timeout
+    deadline = real_clock.monotonic() + timeout
     while (found := reason()) is not None:
-        if time.monotonic() >= deadline:
+        if real_clock.monotonic() >= deadline:
             raise WaitTimeout(f"after {timeout:g} s, {found}")
         time.sleep(_POLL)
 
@@ -104,6 +111,7 @@ def why_busy(
     others: Sequence[Service],
     admin: sync.Client,
     dead_letters: DeadLetterWatch,
+    transactions: OpenTransactions,
     *,
     allow_errors: bool,
 ) -> str | None:
@@ -114,7 +122,7 @@ def why_busy(
     runners = {each.name: each._runner for each in services if each._runner is not None}
     calls = [each.metrics.calls for each in runners.values()]
     reasons = (f"{each.name}: {why}" for each in services if (why := each.why_not_ready()))
-    reason = next(reasons, None) or next(_work_left(runners, admin), None)
+    reason = next(reasons, None) or next(_work_left(runners, admin, transactions), None)
     dead = dead_letters.new(admin, [each.failed for each in threads])
     if dead and not allow_errors:
         raise AssertionError(f"{'; '.join(dead)}. If the test expects that, give allow_errors=True")
@@ -129,13 +137,27 @@ def why_busy(
     return reason
 
 
-def _work_left(runners: dict[str, ServiceRunner], admin: sync.Client) -> Iterator[str]:
+def _work_left(
+    runners: dict[str, ServiceRunner], admin: sync.Client, transactions: OpenTransactions
+) -> Iterator[str]:
     """Looks in the direction in which messages move, so that none is missed on its way."""
     queues = [queue for runner in runners.values() for queue in runner.queues]
     for name, runner in runners.items():
+        if transactions.may_have_message(runner.database):
+            yield (
+                f"a transaction in which {name} has sent is not committed. For a test that never "
+                "commits, such as Django's TestCase, use `InlineBroker`"
+            )
+        foreign = runner.database.read(foreign_rows.keys_in(runner.database.identity()))
+        if runner.database.read(foreign_rows.hold_others(foreign)):
+            raise UsageError(
+                f"a message of {name} waits behind one with the same `key` from another "
+                "deployment, such as an earlier test's: give each test its own database or keys, "
+                "or remove that message with `ciphermq outbox cancel-foreign`"
+            )
         if runner.database.read(key_order.has_new()):
             yield f"the relay of {name} has not seen all messages with a key"
-        for to, queue, unsent in runner.database.read(query(_UNSETTLED, now_ms())):
+        for to, queue, unsent in runner.database.read(query(_UNSETTLED, now_ms(), foreign)):
             if unsent:
                 yield f"{name} has not sent all to {to}: has the test named that identity?"
             elif (queue or to) in queues:
@@ -147,3 +169,7 @@ def _work_left(runners: dict[str, ServiceRunner], admin: sync.Client) -> Iterato
         info = admin.queue_info(queue)
         if count := info["messages_ready"] + info["messages_unacked"]:
             yield f"the queue {queue} still has {count} messages"
+    for name, runner in runners.items():
+        # A message is acked at its commit, before the hooks that follow the commit.
+        if any(worker._caller.running for worker in runner._workers):
+            yield f"a handler of {name}, or a hook after its commit, is still running"

@@ -1,0 +1,46 @@
+"""Finds a transaction with a message in it, which no other connection can see before its commit."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from typing import Final
+
+from ciphermq.client.database.operations import query
+from ciphermq.service.database import ServiceDatabase
+
+_WRITERS: Final = (
+    "SELECT 1 FROM pg_locks WHERE relation = 'ciphermq_outbox_waiting'::regclass"
+    " AND mode = 'RowExclusiveLock'"
+    " AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
+)
+_FILE: Final = "SELECT file FROM pragma_database_list WHERE name = 'main'"
+
+
+class OpenTransactions:
+    """Watches the databases of one broker's services."""
+
+    def __init__(self) -> None:
+        self._ended: dict[ServiceDatabase, int] = {}
+        """How many sends had been made when a SQLite file last had no writer."""
+
+    def may_have_message(self, database: ServiceDatabase) -> bool:
+        """Whether a transaction is open that may have added to the Outbox."""
+        if not database.is_local:
+            return bool(database.read(query(_WRITERS)))
+        # SQLite doesn't tell which tables its writer has changed.
+        sends = database._sends  # noqa: SLF001
+        if sends != self._ended.get(database, 0):
+            if _has_writer(database.read(query(_FILE))[0][0]):
+                return True
+            self._ended[database] = sends
+        return False
+
+
+def _has_writer(file: str) -> bool:
+    with closing(sqlite3.connect(file, timeout=0)) as db:
+        try:
+            db.execute("BEGIN IMMEDIATE")
+        except sqlite3.OperationalError:
+            return True
+    return False
