@@ -115,7 +115,7 @@ def test_a_receivers_threads_return_their_connections_to_the_pool(ciphermq_broke
 
 def test_other_combinations_are_refused(ciphermq_broker):
     own = ciphermq.Service("billing", database=connection)
-    with pytest.raises(UsageError, match="sqlite"):
+    with pytest.raises(UsageError, match="in memory"):
         own.on_start(lambda db: None)
         ciphermq_broker.run(own, database=connections["other"])
 
@@ -130,7 +130,7 @@ PSYCOPG2_HOOK = """
 import django
 django.setup()
 from django.db import connection, transaction
-from ciphermq.service.postgres.borrowed import APPLICATION
+from ciphermq.service.borrowed import APPLICATION
 
 def hook():
     with connection.cursor() as cursor:

@@ -38,7 +38,7 @@ class Rig:
 
     def __init__(self, stack, where, broker, shop):
         self.stack, self.where, self.broker, self.shop = stack, where, broker, shop
-        self.is_sqlite = stack.kind == "sqlite"
+        self.is_sqlite = stack.is_sqlite
         self.service = Service("billing", database="unused.db", identity=broker.identity("billing"))
         self.calls = []
         place = (
@@ -96,7 +96,7 @@ def _no_time_limits(monkeypatch):
 
 @pytest.fixture
 def rig(request, file):
-    where = file if request.param == "sqlite" else request.getfixturevalue("database")
+    where = file if "sqlite" in request.param else request.getfixturevalue("database")
     return Rig(Stack(request.param), where, *map(request.getfixturevalue, ("broker", "shop")))
 
 
@@ -209,7 +209,7 @@ SEEN = (
 )
 
 
-@on(*SHARING[1:])
+@on(*(each for each in SHARING if "sqlite" not in each))
 async def test_one_calls_settings_dont_reach_the_next(rig):
     rig.execute(SETTERS)
     statements = [

@@ -87,7 +87,7 @@ class Call:
         self.count += 1
         what = f"{self.name} {self.attempt} {self.count} unsent"
         # Python has this statement in its cache, and begins no transaction for it.
-        if self.stack.kind == "sqlite":
+        if self.stack.is_sqlite:
             raw.execute("WITH it AS (SELECT ?) INSERT INTO effects SELECT * FROM it", [what])
         else:
             await self.stack.execute_raw(raw, f"INSERT INTO effects VALUES ('{what}')")
@@ -112,7 +112,7 @@ class Call:
         elif step.startswith("raw sql "):
             await stack.execute_raw(raw, step.removeprefix("raw sql "))
         elif step == "setting":
-            sqlite = stack.kind == "sqlite"
+            sqlite = stack.is_sqlite
             await stack.execute(db, "PRAGMA cache_size = 9" if sqlite else "SET work_mem = '1MB'")
         elif step == "quoted commit":
             await stack.execute(db, "SELECT '; COMMIT', CASE WHEN true THEN 1 END -- ; rollback")
@@ -180,7 +180,7 @@ def rows(where, query):
 
 @pytest.fixture
 def place(stack, request, file):
-    if stack.kind == "sqlite":
+    if stack.is_sqlite:
         with closing(sqlite3.connect(file)) as db:
             db.executescript(TABLES)
         return file

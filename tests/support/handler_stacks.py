@@ -25,6 +25,7 @@ STACKS = (
     *("engine psycopg", "engine psycopg2", "engine asyncpg async"),
     *("session psycopg", "session psycopg2", "session psycopg async", "session asyncpg async"),
     "django",
+    *("engine sqlite", "session sqlite", "session sqlite flask", "django sqlite"),
 )
 
 
@@ -37,6 +38,8 @@ class Stack:
         self.words = name.split()
         self.kind = self.words[0]
         self.is_async = "async" in self.words
+        self.global_session = None
+        self.is_sqlite = "sqlite" in self.words
         self.is_alchemy = self.kind in ("engine", "session")
 
     async def database(self, where, stack: AsyncExitStack):
@@ -48,6 +51,9 @@ class Stack:
             return url_of(where.name, stack.enter_context(pooler))
         if self.kind == "url":
             return where.url
+        if self.kind == "django" and self.is_sqlite:
+            options = {"ENGINE": "django.db.backends.sqlite3", "NAME": where, "OPTIONS": {}}
+            return django_connection("postgresql://", CONN_MAX_AGE=None, **options)
         if self.kind == "django":
             return django_connection(where.url, CONN_MAX_AGE=None)
         if self.kind == "pool":
@@ -55,12 +61,30 @@ class Stack:
                 return await stack.enter_async_context(asyncpg.create_pool(where.url, min_size=0))
             pools = psycopg_pool.ConnectionPool, psycopg_pool.AsyncConnectionPool
             return pools[self.is_async](where.url, open=False)
+        if self.is_sqlite:
+            url = f"sqlite:///{where}"
+        else:
+            url = where.url.replace(":", f"+{self.words[1]}:", 1)
+        if "flask" in self.words:
+            return self._flask(url, stack)
         create = create_async_engine if self.is_async else sqlalchemy.create_engine
-        engine = create(where.url.replace(":", f"+{self.words[1]}:", 1))
+        engine = create(url)
         stack.push_async_callback(lambda: result_of(engine.dispose()))
         if self.kind == "engine":
             return engine
         return async_sessionmaker(engine) if self.is_async else sessionmaker(engine)
+
+    def _flask(self, url, stack):
+        from flask import Flask
+        from flask_sqlalchemy import SQLAlchemy
+
+        self.app = Flask("billing")
+        self.app.config["SQLALCHEMY_DATABASE_URI"] = url
+        db = SQLAlchemy(self.app)
+        with self.app.app_context():
+            stack.callback(db.engine.dispose)
+        self.global_session = db.session
+        return db
 
     def handler(self, function):
         """A handler that takes text, `db` and the message."""
@@ -69,7 +93,7 @@ class Stack:
             await function(payload, db, message)
 
         def plain(payload: str, db, message):
-            self.call(function(payload, db, message))
+            self.call(function(payload, self.global_session or db, message))
 
         return asynchronous if self.is_async else plain
 

@@ -25,7 +25,7 @@ def is_used() -> bool:
 def as_in_request() -> Iterator[None]:
     """Close this thread's unusable and obsolete connections, before and after the block."""
     # A transaction that is open now belongs to the caller of `run`, such as a TestCase.
-    callers = [each for each in _connections() if _has_transaction(each)]
+    callers = [each for each in of_this_thread() if _has_transaction(each)]
     _each_except(callers, _close_if_old)
     try:
         yield
@@ -47,7 +47,7 @@ async def as_in_async_request(call: Awaitable[T]) -> T:
 
 def close_all() -> None:
     """Close the connections of a thread that ends."""
-    _each_except([it for it in _connections() if it.in_atomic_block], lambda it: it.close())
+    _each_except([it for it in of_this_thread() if it.in_atomic_block], lambda it: it.close())
 
 
 def _has_transaction(connection: Any) -> bool:
@@ -62,14 +62,15 @@ def _close_if_old(connection: Any) -> None:
 
 
 def _each_except(others: list[Any], step: Callable[[Any], object]) -> None:
-    for connection in _connections():
+    for connection in of_this_thread():
         if connection not in others:
             # A failed check must not fail the message, and a database backend may raise anything.
             with suppress(Exception):
                 step(connection)
 
 
-def _connections() -> list[Any]:
+def of_this_thread() -> list[Any]:
+    """The connections that Django has made for this thread so far."""
     with suppress(Exception):  # Django is not used, or another thread is still importing it
         if sys.modules["django.conf"].settings.configured:
             connections = sys.modules["django.db"].connections

@@ -70,10 +70,11 @@ class SqliteStore:
                 if not guest:
                     _prepare(Path(where), self._connection)
             try:
-                self.path = _path_of(self._connection)
+                self.path = path_of(self._connection)
                 if claim is not None and self.path is not None:
                     claim(self.path)
-                self._migrate(schema, joins=joins)
+                if schema:
+                    self._migrate(schema, joins=joins)
             except BaseException:
                 self.close()
                 raise
@@ -344,7 +345,7 @@ def _prepare(path: Path, connection: sqlite3.Connection) -> None:
         raise
 
 
-def _path_of(connection: sqlite3.Connection) -> Path | None:
+def path_of(connection: sqlite3.Connection) -> Path | None:
     """The main database's file; None for one in memory."""
     for _, name, file in connection.execute("PRAGMA database_list"):
         if name == "main" and file:

@@ -11,19 +11,24 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from ciphermq.client.database.connection import close_all
-from ciphermq.django.tables import belong_in
+from django.db import router
 
-_OUR_TABLES: Final = (
-    "SELECT tablename FROM pg_catalog.pg_tables WHERE schemaname = current_schema()"
-    " AND tablename ~ '^ciphermq_(inbox|outbox|service)_' AND tablename !~ '_schema$'"
-)
-"""Tables in a later schema of the search_path may have another application's messages."""
+from ciphermq.client.database.connection import close_all
+from ciphermq.django.tables import APP_LABEL
+
+_OUR_TABLES: Final = {
+    # Tables in a later schema of the search_path may have another application's messages.
+    "postgresql": "SELECT tablename FROM pg_catalog.pg_tables WHERE schemaname = current_schema()"
+    " AND tablename ~ '^ciphermq_(inbox|outbox|service)_' AND tablename !~ '_schema$'",
+    # The relay's one row is made together with its table.
+    "sqlite": "SELECT name FROM sqlite_master WHERE type = 'table'"
+    " AND name REGEXP '^ciphermq_(inbox|outbox|service)_(?!schema$|relay$)'",
+}
 
 
 def install(connection: Any, **_: object) -> None:
     """Wrap the methods of one of Django's connections. Idempotent."""
-    if connection.vendor != "postgresql" or "sql_flush" in vars(connection.ops):
+    if connection.vendor not in _OUR_TABLES or "sql_flush" in vars(connection.ops):
         return
     connection.ops.sql_flush = partial(_sql_flush, connection, connection.ops.sql_flush)
     creation = connection.creation
@@ -52,8 +57,8 @@ def _sql_flush(
     # An application may call this method to empty some of its tables, and must keep its messages.
     introspection = connection.introspection
     everything = introspection.django_table_names(only_existing=True, include_views=False)
-    if belong_in(connection) and set(tables) == set(everything):
+    if router.allow_migrate(connection.alias, APP_LABEL) and set(tables) == set(everything):
         with connection.cursor() as cursor:
-            cursor.execute(_OUR_TABLES)
+            cursor.execute(_OUR_TABLES[connection.vendor])
             tables = [*tables, *(name for (name,) in cursor.fetchall())]
     return sql_flush(style, tables, **options)

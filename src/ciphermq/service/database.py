@@ -11,6 +11,7 @@ from contextlib import (
 )
 from typing import Any, ClassVar, TypeVar
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database import failures
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
@@ -18,12 +19,15 @@ from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.store import OutboxStore
 from ciphermq.client.receiving.handling import HandlerFailure, failure_of
+from ciphermq.client.receiving.inbox_base import TransactionWork
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import enclosing, outside_writes
 
 T = TypeVar("T")
+
+_log = get_logger("client")
 
 
 class CannotShare(Exception):
@@ -51,7 +55,6 @@ class SharedTransaction(ABC):
 class ServiceDatabase(ABC):
     """Making one opens nothing. Any thread may call it, and plain methods may block."""
 
-    default_concurrency: ClassVar[int]
     is_local: ClassVar[bool]
     """Whether only processes on this machine can share its Inbox."""
 
@@ -100,6 +103,10 @@ class ServiceDatabase(ABC):
     @abstractmethod
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
         """Raise `UsageError` if such a function can't get a connection."""
+
+    def slots(self, concurrency: int | None) -> int:
+        """How many calls of a handler with this `concurrency` run at a time."""
+        return 1
 
     @abstractmethod
     def open(self) -> OutboxStore[Any]:
@@ -180,6 +187,21 @@ def claim_outbox(name: str, remedy: str) -> Operation[None]:
         raise UsageError(
             f"the Outbox in this database belongs to {owners[0]!r}, and two services can't share "
             f"one: give {name!r} {remedy}"
+        )
+
+
+@contextmanager
+def staying_done(work: TransactionWork, message: Message) -> Iterator[None]:
+    """An error after the commit must not fail the message, whose effect is there."""
+    try:
+        yield
+    except Exception as error:
+        if not work.has_committed:
+            raise
+        _log.error(
+            "a message is done, but a hook that follows its commit has failed",
+            message=message.id,
+            exc_info=error,
         )
 
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import re
 from collections.abc import (
     AsyncIterator,
     Awaitable,
@@ -20,7 +18,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
-from ciphermq._common import arguments, textfile
+from ciphermq._common import arguments
 from ciphermq._common.quantities import Seconds
 from ciphermq._common.signals import stopping_on_signals
 from ciphermq.client.connecting import connect
@@ -38,12 +36,13 @@ from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import handlers, web_server
+from ciphermq.service.choice import chooser
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handlers import SERVICE_MAX_SIZE, SERVICE_TIMEOUT, HandlerDefinition
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.mistakes import NeverRunHint, needing_senders
 from ciphermq.service.runner import ServiceRunner
-from ciphermq.service.sqlite.database import SqliteDatabase
+from ciphermq.service.sqlite.file_database import SqliteFileDatabase
 from ciphermq.service.transactions import ServiceTransaction, db_first
 from ciphermq.service.typed.encoding import encode
 from ciphermq.service.unawaited import watched
@@ -65,9 +64,9 @@ class Service:
 
     Args:
         name: The service's client id, which is also the name of its inbox queue.
-        database: A SQLite file; or PostgreSQL, as a URL, a pool of psycopg or asyncpg,
-            SQLAlchemy's engine or `sessionmaker`, or `django.db.connection`. Replicas share it, and
-            other services don't.
+        database: A SQLite file; PostgreSQL, as a URL or a pool of psycopg or asyncpg; or an ORM on
+            either: SQLAlchemy's engine, `sessionmaker` or `scoped_session`, Flask-SQLAlchemy's
+            `db`, or `django.db.connection`. Replicas share it, and other services don't.
         identity: The `Identity` of `name`, or its directory. By default it is found by `name`, as
             in `connect`.
         url: The broker's address. The default is `$CIPHERMQ_URL`, else the identity's URL.
@@ -100,7 +99,7 @@ class Service:
         self._identity = identity
         self._url = None if url is None else arguments.text("url", url)
         self._on_connect: list[Callable[[Any], Any]] = []
-        self._database = self._database_at(database, identity)
+        self._choose = self._chooser(database, identity)
         self._handlers: dict[str, HandlerDefinition] = {}
         self._on_start: list[Callable[[Any], Any]] = []
         self._runner: ServiceRunner | None = None
@@ -138,7 +137,7 @@ class Service:
             exchange: An exchange to bind the queue to, and to accept messages from.
             routing_key: The binding's key, or its pattern for a topic exchange.
             concurrency: How many messages are handled at a time. The default is 4 with PostgreSQL.
-                SQLite allows only 1.
+                A SQLite file allows only 1, and an ORM on SQLite uses only 1.
             batch: How many waiting messages may share one transaction. Their calls share locks. If
                 one fails, all are repeated singly, with their effects outside the database.
             key: A function of the payload. Messages with the same key are handled in order, and
@@ -203,7 +202,7 @@ class Service:
         """Call the decorated function with each new SQLite connection that the application gets.
 
         Use it for `PRAGMA foreign_keys = ON`, a `row_factory` or SQL functions. A service on
-        PostgreSQL refuses to start with it: pools and engines have hooks of their own.
+        PostgreSQL or an ORM refuses to start with it: pools and ORMs have hooks of their own.
 
         Args:
             function: Takes a `sqlite3.Connection` without an open transaction.
@@ -494,59 +493,45 @@ class Service:
         """Make a runner, whose database is the service's in the block. `options`: of `connect`."""
         self._check_not_running()
         self._hint.note_run()
-        database = self._database_at(
+        database = self._chooser(
             self._where if where is None else where, identity or self._identity
-        )
+        )()
         defined = list(self._handlers.values())
         functions = [(each.function, each.concurrency) for each in defined]
         for function, slots in (*functions, *((each, None) for each in self._on_start)):
             with handlers.naming(function):
                 is_async = handlers.starts_async(function, database.check_function)
                 database.check_function(is_async=is_async, concurrency=slots)
-        if self._on_connect and not database.is_local:
+        if self._on_connect and not isinstance(database, SqliteFileDatabase):
             raise UsageError(
-                "`on_connect` is for SQLite: for PostgreSQL, give the service a pool or an engine "
-                "with a hook of its own, or put settings into the URL's `options`"
+                "`on_connect` is for a SQLite file: use the hook of your ORM or pool, or put "
+                "settings into the `options` of PostgreSQL's URL"
             )
         connecting = partial(
             connect, url or self._url, **{"close_timeout": SERVICE_CLOSE, **options}
         )
         self._runner = ServiceRunner(database, defined, self._on_start, connecting)
-        former, self._database = self._database, database
         try:
             yield self._runner
         finally:
-            self._runner, self._database = None, former
+            self._runner = None
 
     def _check_not_running(self) -> None:
         if self._runner is not None:
             raise UsageError(f"the service {self.name!r} is running already")
 
-    def _database_at(self, where: object, who: Identity | str | Path | None) -> ServiceDatabase:
+    @property
+    def _database(self) -> ServiceDatabase:
+        runner = self._runner
+        return self._choose() if runner is None else runner.database
+
+    def _chooser(
+        self, where: object, who: Identity | str | Path | None
+    ) -> Callable[[], ServiceDatabase]:
         if not isinstance(cast("object", who), Identity | str | Path | None):
             raise arguments.wrong("identity", "an `Identity` or its directory", who)
         identity = cache(partial(_identity_of, self.name, who))
-        if (path := _sqlite_file(where)) is not None:
-            return SqliteDatabase(path, identity, self._receipts, self._on_connect)
-        from ciphermq.service.postgres.database import PostgresDatabase
-
-        return PostgresDatabase(where, identity, self._receipts)
-
-
-def _sqlite_file(where: object) -> Path | None:
-    """The file that `where` names; None if it is meant for PostgreSQL."""
-    if isinstance(where, str):
-        where = where.strip().removeprefix("sqlite:///")
-        if re.match(r"[\w+]+://|\w+\s*=", where):
-            return None
-    elif not isinstance(where, os.PathLike):
-        return None
-    path = arguments.path("database", where)
-    if not path.name or path.name == ":memory:":
-        raise UsageError("`database` must name a file: a database in memory would lose messages")
-    if re.search(r"postgres(ql)?(\+\w+)?:/", str(path)):  # errors about a file would quote it
-        raise UsageError("give PostgreSQL's URL as text that begins with postgresql://")
-    return textfile.with_home(path).absolute()
+        return chooser(where, identity, self._receipts, self._on_connect)
 
 
 def _identity_of(name: str, who: Identity | str | Path | None) -> Identity:

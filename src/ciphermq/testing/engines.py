@@ -23,6 +23,7 @@ def in_any_loop(database: Any) -> Iterator[None]:
             "a pool of asyncpg works only in its own event loop, and the broker runs the service "
             "in another: give the database's URL, or use `service.lifespan(database=pool)`"
         )
+    database = getattr(database, "session_factory", database)  # that of a scoped session
     bound = getattr(database, "kw", {}).get("bind", database)  # that of a `sessionmaker`
     engine = getattr(bound, "sync_engine", None)
     if engine is None or not isinstance(engine.pool, import_module("sqlalchemy.pool").QueuePool):

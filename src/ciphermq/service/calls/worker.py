@@ -52,7 +52,7 @@ class QueueWorker:
         metrics: ServiceMetrics,
     ) -> None:
         self.handler = handler
-        self.concurrency = handler.concurrency or database.default_concurrency
+        self.concurrency = database.slots(handler.concurrency)
         self._caller = caller
         self._database = database
         self._metrics = metrics

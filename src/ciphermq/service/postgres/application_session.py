@@ -15,7 +15,7 @@ from ciphermq.client.database import failures
 from ciphermq.client.database.operations import Operation, Rows, query
 from ciphermq.client.outbox.postgres_tables import TABLES
 from ciphermq.errors import CipherMQError, UsageError
-from ciphermq.service.postgres.borrowed import APPLICATION
+from ciphermq.service.borrowed import APPLICATION
 
 _DATABASE: Final = (
     "SELECT datname || ' ' || oid::text FROM pg_catalog.pg_database"

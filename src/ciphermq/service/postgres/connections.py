@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from importlib import import_module
 from typing import Any
 from urllib.parse import quote, urlencode
@@ -19,15 +19,19 @@ from ciphermq.client.database.engines import engine_of
 from ciphermq.client.database.login import DatabaseLogin
 from ciphermq.errors import UsageError
 from ciphermq.service import outside_writes
-from ciphermq.service.postgres.borrowed import BorrowedConnection, BorrowedDjangoConnection
+from ciphermq.service.borrowed import BorrowedConnection
+from ciphermq.service.orm.sources import AlchemySource, DjangoSource, OrmSource
 from ciphermq.service.postgres.own_pool import OwnPool
-from ciphermq.service.postgres.sessions import BorrowedSession
 
 
 def connections_of(database: Any) -> OwnPool | ApplicationPool:
     """Raises `UsageError` for something that gives no connections."""
     if isinstance(database, str):
         return OwnPool(database)
+    if isinstance(database, DjangoSource):
+        return ApplicationPool(database.given, database.connect, False, source=database)
+    if isinstance(database, AlchemySource):
+        return _of_engine(database)
     database = failures.unwrapped(database)
     packages = {kind.__module__.partition(".")[0] for kind in type(database).__mro__}
     if "psycopg_pool" in packages:
@@ -37,29 +41,19 @@ def connections_of(database: Any) -> OwnPool | ApplicationPool:
         return ApplicationPool(address, database.connection, is_async, psycopg_pool=database)
     if "asyncpg" in packages and hasattr(database, "acquire"):
         return ApplicationPool(_address_of_asyncpg(database), database.acquire, True)
-    if "django" in packages and (alias := private_attributes.django_alias(database)):
-        return DjangoConnections(database, alias)
-    if "sqlalchemy" in packages:
-        options = getattr(database, "kw", {})  # those of a `sessionmaker`
-        if hasattr(engine := options.get("bind", database), "pool"):
-            return _of_engine(engine, database, two_phase=options.get("twophase", False))
     raise arguments.wrong(
         "database",
-        "a SQLite file, a PostgreSQL URL, a pool of psycopg or asyncpg, SQLAlchemy's engine or "
-        "bound sessionmaker, or `django.db.connection`",
+        "a SQLite file, a PostgreSQL URL, a pool of psycopg or asyncpg, SQLAlchemy's engine, "
+        "sessionmaker or scoped_session, Flask-SQLAlchemy's `db`, or `django.db.connection`",
         database,
     )
 
 
-def _of_engine(engine: Any, given: Any, *, two_phase: bool) -> ApplicationPool:
-    if engine.dialect.name != "postgresql":
-        raise UsageError("an engine must be PostgreSQL's: for SQLite, give the file's path")
-    outside_writes.watch_engine(engine_of(engine))
-    is_async = engine.dialect.is_async
-    if two_phase:  # such a session must begin its transaction itself
-        return ApplicationPool(engine, given, is_async)
-    sessions = None if engine is given else given
-    return ApplicationPool(engine, engine.connect, is_async, sessions=sessions)
+def _of_engine(source: AlchemySource) -> ApplicationPool:
+    outside_writes.watch_engine(engine_of(source.engine))
+    if source.sessions is not None and source.is_two_phase:
+        return ApplicationPool(source.engine, source.sessions, source.is_async)
+    return ApplicationPool(source.engine, source.connect, source.is_async, source=source)
 
 
 def _fixed(setting: Any) -> Any:
@@ -109,17 +103,19 @@ class ApplicationPool:
         is_async: bool,
         *,
         psycopg_pool: Any = None,
-        sessions: Callable[[], Any] | None = None,
+        source: OrmSource | None = None,
     ) -> None:
         self.login = DatabaseLogin(address)
         self.is_async = is_async
         self._connect = connect
         self._psycopg_pool = psycopg_pool
-        self._sessions = sessions
+        self._source = source
 
     def check(self, *, is_async: bool) -> None:
         """Raise `UsageError` unless it has such connections."""
-        if is_async != self.is_async:
+        if self._source is not None:
+            self._source.check(is_async=is_async)
+        elif is_async != self.is_async:
             kind, remedy = ("asynchronous", "add") if self.is_async else ("blocking", "remove")
             raise UsageError(f"the service's pool or engine is {kind}: {remedy} `async`")
 
@@ -153,9 +149,9 @@ class ApplicationPool:
                 raise
 
     def _wrap(self, connection: object) -> BorrowedConnection:
-        if self._sessions is None:
+        if self._source is None:
             return BorrowedConnection(connection, is_async=self.is_async)
-        return BorrowedSession(connection, self._sessions)
+        return self._source.wrap(connection)
 
     @asynccontextmanager
     async def pooling(self, size: int) -> AsyncIterator[None]:
@@ -177,39 +173,3 @@ def _discard(connection: Any) -> Any:
         connection.connection.close()  # Django's own `close` would return it to its pool
     names = ("invalidate", "terminate", "close")  # SQLAlchemy, asyncpg, the others
     return next(getattr(connection, name) for name in names if hasattr(connection, name))()
-
-
-class DjangoConnections(ApplicationPool):
-    """Django's connections of one alias, of which each thread has its own."""
-
-    def __init__(self, database: object, alias: str) -> None:
-        super().__init__(database, self._connected, is_async=False)
-        self._alias = alias
-
-    def check(self, *, is_async: bool) -> None:
-        if is_async:
-            raise UsageError(
-                "Django has no transactions in asynchronous code: remove `async`, and call such a "
-                "function through `sync_to_async`"
-            )
-        if (vendor := self._connection().vendor) != "postgresql":
-            raise UsageError(
-                f"Django's database {self._alias!r} is {vendor}, and a service can share Django's "
-                "transactions only in PostgreSQL: change its ENGINE in DATABASES"
-            )
-        if not self._connection().settings_dict["AUTOCOMMIT"]:
-            raise UsageError(
-                f"Django's database {self._alias!r} has AUTOCOMMIT off, so `atomic` never commits: "
-                "remove that setting"
-            )
-
-    def _connection(self) -> Any:
-        return import_module("django.db").connections[self._alias]
-
-    def _connected(self) -> nullcontext[Any]:
-        connection = self._connection()
-        connection.ensure_connection()
-        return nullcontext(connection)
-
-    def _wrap(self, connection: object) -> BorrowedConnection:
-        return BorrowedDjangoConnection(connection)

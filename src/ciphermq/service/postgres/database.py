@@ -17,7 +17,6 @@ from contextlib import (
 from typing import Any, Final, TypeVar
 
 from ciphermq._common import clock, django_connections
-from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.database import failures
 from ciphermq.client.database.connection import OwnConnection
@@ -35,7 +34,11 @@ from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import CipherMQError, InboxError, Requeue, UsageError
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import attempt_counts
-from ciphermq.service.database import ServiceDatabase, claim_outbox
+from ciphermq.service.borrowed import APPLICATION, BorrowedConnection
+from ciphermq.service.database import ServiceDatabase, claim_outbox, staying_done
+from ciphermq.service.orm.sessions import in_greenlet
+from ciphermq.service.orm.sources import AlchemySource
+from ciphermq.service.orm.uncommitted_sends import note_send
 from ciphermq.service.postgres.application_session import (
     ApplicationSession,
     borrowed_session,
@@ -43,11 +46,10 @@ from ciphermq.service.postgres.application_session import (
     session_on,
     session_on_async,
 )
-from ciphermq.service.postgres.borrowed import APPLICATION, BorrowedConnection
+from ciphermq.service.postgres.cancelling import canceller, disconnecting
 from ciphermq.service.postgres.connections import connections_of
 from ciphermq.service.postgres.inbox import ServiceInbox
 from ciphermq.service.postgres.shared_transaction import KnownSettings, PostgresSharedTransaction
-from ciphermq.service.postgres.uncommitted_sends import note_send
 
 T = TypeVar("T")
 
@@ -56,22 +58,22 @@ HISTORY_TABLES: Final = TableSet("service", attempt_counts.SCHEMA, failure=Inbox
 _ONE_AT_A_TIME: Final = "SELECT 1 FROM pg_advisory_xact_lock(hashtext('ciphermq service'))"
 """``CREATE TABLE IF NOT EXISTS`` fails when two replicas race."""
 
+_DEFAULT_CONCURRENCY: Final = 4
+
 SERVICE_STALE_POOL: Final = 30.0  # limit
 """How long the application's pool may give a service read-only connections while the database has
 a primary. Then the service exits, for its supervisor to restart it."""
-
-_log = get_logger("client")
 
 
 class PostgresDatabase(ServiceDatabase):
     """One schema, which all replicas of the service share."""
 
-    default_concurrency = 4
     is_local = False
 
     def __init__(self, where: object, identity: Callable[[], Identity], receipts: Receipts) -> None:
         super().__init__(identity, receipts)
         self._pool = connections_of(where)
+        self._alchemy = where if isinstance(where, AlchemySource) else None
         self._inbox = ServiceInbox(self._pool.login, prepare=not self._pool.is_applications)
         self._settings = KnownSettings()
         self._history = OwnConnection(self._pool.login, HISTORY_TABLES)
@@ -95,6 +97,9 @@ class PostgresDatabase(ServiceDatabase):
 
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
         self._pool.check(is_async=is_async)
+
+    def slots(self, concurrency: int | None) -> int:
+        return concurrency or _DEFAULT_CONCURRENCY
 
     def open(self) -> OutboxStore[Any]:
         if self._pool.is_applications:
@@ -139,10 +144,10 @@ class PostgresDatabase(ServiceDatabase):
     @contextmanager
     def handler_transaction(self, inbox: PostgresInbox, message: Message) -> Iterator[Any]:
         work = TransactionWork(inbox, [message])
-        with _staying_done(work, message), self._borrowed() as borrowed:
+        with staying_done(work, message), self._borrowed() as borrowed:
             with (
                 self._inbox_transaction(inbox, borrowed, work),
-                self.cancellable(borrowed.canceller(), message),
+                self.cancellable(canceller(borrowed), message),
                 self.enclosing(borrowed),
                 borrowed.working() as db,
             ):
@@ -154,7 +159,7 @@ class PostgresDatabase(ServiceDatabase):
         self, inbox: PostgresInbox, message: Message
     ) -> AsyncIterator[Any]:
         work = TransactionWork(inbox, [message])
-        with _staying_done(work, message):
+        with staying_done(work, message):
             async with self._borrowed_async() as borrowed:
                 async with self._inbox_transaction_async(inbox, borrowed, work):
                     with self.enclosing(borrowed):
@@ -167,10 +172,10 @@ class PostgresDatabase(ServiceDatabase):
         self, inbox: PostgresInbox, messages: list[Message]
     ) -> Iterator[PostgresSharedTransaction]:
         work = TransactionWork(inbox, messages)
-        with _staying_done(work, messages[0]), self._borrowed() as borrowed:
+        with staying_done(work, messages[0]), self._borrowed() as borrowed:
             group = PostgresSharedTransaction(borrowed, self._settings, self.enclosing)
             with (
-                borrowed.disconnecting() as end,
+                disconnecting(borrowed) as end,
                 self.cancellable(end, *messages),
                 self._inbox_transaction(inbox, borrowed, work),
             ):
@@ -178,7 +183,7 @@ class PostgresDatabase(ServiceDatabase):
                 yield group
                 work.keep_first(group.count)
             for part, message in zip(group.committed_parts(), messages, strict=False):
-                with _staying_done(work, message):
+                with staying_done(work, message):
                     part.committed()
 
     @asynccontextmanager
@@ -186,16 +191,16 @@ class PostgresDatabase(ServiceDatabase):
         self, inbox: PostgresInbox, messages: list[Message]
     ) -> AsyncIterator[PostgresSharedTransaction]:
         work = TransactionWork(inbox, messages)
-        with _staying_done(work, messages[0]):
+        with staying_done(work, messages[0]):
             async with self._borrowed_async() as borrowed:
                 group = PostgresSharedTransaction(borrowed, self._settings, self.enclosing)
-                with borrowed.disconnecting() as end, self.cancellable(end, *messages):
+                with disconnecting(borrowed) as end, self.cancellable(end, *messages):
                     async with self._inbox_transaction_async(inbox, borrowed, work):
                         await borrowed.perform_async(group.begin())
                         yield group
                         work.keep_first(group.count)
                 for part, message in zip(group.committed_parts(), messages, strict=False):
-                    with _staying_done(work, message):
+                    with staying_done(work, message):
                         await part.committed_async()
 
     @contextmanager
@@ -287,6 +292,10 @@ class PostgresDatabase(ServiceDatabase):
         with ExitStack() as stack:
             if alone:  # its thread ends
                 stack.callback(django_connections.close_all)
+            elif self._alchemy and (continued := self._alchemy.scope_transaction()):
+                stack.enter_context(self.waking_relay())
+                yield stack.enter_context(continued)
+                return
             borrowed = stack.enter_context(self._pool.borrow())
             stack.enter_context(self.waking_relay(borrowed))
             db = stack.enter_context(borrowed.transaction())
@@ -298,6 +307,11 @@ class PostgresDatabase(ServiceDatabase):
     @asynccontextmanager
     async def transaction_async(self, *, alone: bool = False) -> AsyncIterator[Any]:
         self._pool.check(is_async=True)
+        if not alone and self._alchemy and (continued := self._alchemy.scope_transaction()):
+            with self.waking_relay():
+                async with in_greenlet(continued) as db:
+                    yield db
+            return
         async with self._pool.borrow_async() as borrowed:
             with self.waking_relay(borrowed):
                 async with borrowed.transaction_async() as db:
@@ -376,21 +390,6 @@ class PostgresDatabase(ServiceDatabase):
                 former.close()
         session.check_same_database(self._outbox().read, str(self._pool.login))
         self._is_adopted = True
-
-
-@contextmanager
-def _staying_done(work: TransactionWork, message: Message) -> Iterator[None]:
-    """An error after the commit must not fail the message, whose effect is there."""
-    try:
-        yield
-    except Exception as error:
-        if not work.has_committed:
-            raise
-        _log.error(
-            "a message is done, but a hook that follows its commit has failed",
-            message=message.id,
-            exc_info=error,
-        )
 
 
 def _not_borrowed(error: Exception) -> Exception:

@@ -27,7 +27,7 @@ from ciphermq.client.database.login import DatabaseLogin, SessionInfo
 from ciphermq.client.database.notifications import NOTIFY_INTERVAL
 from ciphermq.client.outbox.postgres_tables import NOTIFY, TABLES
 from ciphermq.errors import CipherMQError, NotInstalled
-from ciphermq.service.postgres.borrowed import BorrowedConnection
+from ciphermq.service.borrowed import BorrowedConnection
 from ciphermq.transport import sockets
 
 SERVICE_SPARE_CONNECTIONS: Final = 10  # limit

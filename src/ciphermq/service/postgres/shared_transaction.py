@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from ciphermq.client.database import guard_hooks
 from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.service.borrowed import BorrowedConnection
 from ciphermq.service.database import CannotShare, SharedTransaction
-from ciphermq.service.postgres.borrowed import BorrowedConnection
 from ciphermq.service.postgres.setting_changes import UNKNOWN, SettingChanges
 
 _MOST_NAMES: Final = 64

@@ -1,14 +1,15 @@
-"""A service's database in SQLite. Each thread has a connection of its own."""
+"""A service's database in SQLite, whoever makes the connections that the application gets."""
 
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext, suppress
+from abc import abstractmethod
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, ClassVar, Final, NoReturn, TypeVar
 
 from ciphermq._common import clock
 from ciphermq.client.database.operations import Operation
@@ -19,14 +20,12 @@ from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.sqlite_store import SqliteOutboxStore
 from ciphermq.client.outbox.sqlite_tables import SCHEMA, perform_on
 from ciphermq.client.outbox.store import OutboxStore, adding_key
-from ciphermq.client.receiving.inbox_base import TransactionWork
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.sqlite import SqliteStore, begin_as_a_write_would
 from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import attempt_counts
-from ciphermq.service.database import ServiceDatabase, SharedTransaction, claim_outbox
-from ciphermq.service.sqlite.guard import SqliteGuard, cancelling, guarding
+from ciphermq.service.database import ServiceDatabase, claim_outbox
 from ciphermq.service.sqlite.writers import WriterQueue
 
 T = TypeVar("T")
@@ -36,57 +35,44 @@ _PAUSE: Final = 0.11
 """SQLite has no queue for its write lock: a waiting writer looks every 0.1 s. So handlers pause
 after each `_LONGEST_RUN`, or a backlog would lock out the relay and the application."""
 
-_writing: ContextVar[Path | None] = ContextVar("ciphermq_writing", default=None)
+_writing: ContextVar[object] = ContextVar("ciphermq_writing", default=None)
 
 
 class SqliteDatabase(ServiceDatabase):
     """One file, with the application's tables, the Inbox and the Outbox."""
 
-    default_concurrency = 1
     is_local = True
+    is_guest: ClassVar[bool]
+    """Whether the file keeps the permissions that the application has given it."""
 
-    def __init__(
-        self,
-        path: Path,
-        identity: Callable[[], Identity],
-        receipts: Receipts,
-        on_connect: Sequence[Callable[[sqlite3.Connection], object]],
-    ) -> None:
+    def __init__(self, identity: Callable[[], Identity], receipts: Receipts) -> None:
         super().__init__(identity, receipts)
-        self._path = path
-        self._on_connect = on_connect
         self._writers = WriterQueue()
         self._busy_since = self._busy_until = 0.0
+
+    @abstractmethod
+    def _file(self) -> Path:
+        """Raises `UsageError` if the database has none."""
 
     @cached_property
     def _outbox(self) -> SqliteOutboxStore:
         keys = adding_key(self.identity())
-        return SqliteOutboxStore(self._path.resolve(), self._connect, keys, self.receipts)
+        return SqliteOutboxStore(self._file().resolve(), self._connect, keys, self.receipts)
 
     def _connect(self) -> closing[SqliteStore]:
-        if not self._path.parent.is_dir():
-            raise UsageError(f"the directory of the database {self._path} doesn't exist")
+        if not self._file().parent.is_dir():
+            raise UsageError(f"the directory of the database {self._file()} doesn't exist")
         # A web framework may enter a transaction, use it and leave it in three threads.
         return closing(
-            SqliteStore(self._path, name="outbox", schema=SCHEMA, failure=StoreError, movable=True)
+            SqliteStore(
+                self._file(),
+                name="outbox",
+                schema=SCHEMA,
+                failure=StoreError,
+                guest=self.is_guest,
+                movable=True,
+            )
         )
-
-    def _set_up(self, db: Any) -> None:
-        """Call the application's hooks. Our own queries need tuples, so its row factory waits."""
-        for function in self._on_connect:
-            function(db)
-        if self._on_connect:
-            db.commit()
-            db.isolation_level = None
-            db.execute("PRAGMA synchronous = FULL")  # "done" must survive a power cut
-        db.applications_rows, db.row_factory = db.row_factory, None
-        db.outbox_store = None
-
-    def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
-        if is_async:
-            _refuse_async("define it without `async`")
-        if concurrency not in (None, 1):
-            raise UsageError("SQLite has one writer: leave out `concurrency`, or use PostgreSQL")
 
     def open(self) -> OutboxStore[Any]:
         name = self.identity().name
@@ -104,84 +90,42 @@ class SqliteDatabase(ServiceDatabase):
 
     def update_history(self, operation: Operation[T]) -> T:
         store = SqliteStore(
-            self._path, name="service", schema=attempt_counts.SCHEMA, failure=InboxError
+            self._file(),
+            name="service",
+            schema=attempt_counts.SCHEMA,
+            failure=InboxError,
+            guest=self.is_guest,
         )
         with closing(store), store.transaction():
             return perform_on(store, operation)
 
     @contextmanager
-    def inbox(self) -> Iterator[Inbox]:
-        with Inbox(self._path) as inbox:
-            self._set_up(inbox._store.connection)  # noqa: SLF001
-            inbox._trusts_entries = True  # noqa: SLF001
-            yield inbox
-
-    @contextmanager
-    def handler_transaction(self, inbox: Inbox, message: Message) -> Iterator[sqlite3.Connection]:
+    def handler_transaction(self, inbox: Inbox, message: Message) -> Iterator[Any]:
         with self.shared_transaction(inbox, [message]) as shared, shared.call() as db:
             yield db
 
     @contextmanager
-    def shared_transaction(
-        self, inbox: Inbox, messages: list[Message]
-    ) -> Iterator[SharedTransaction]:
-        work, now = TransactionWork(inbox, messages), clock.source.monotonic()
+    def _in_turn(self) -> Iterator[None]:
+        """The block of a handler's transaction, which first lets other writers have the lock."""
+        now = clock.source.monotonic()
         if now - self._busy_until > _PAUSE:
             self._busy_since = now
         elif now - self._busy_since > _LONGEST_RUN:
             clock.source.sleep(_PAUSE)
             self._busy_since = now
         try:
-            with (
-                self.waking_relay(),
-                self._only_writer(),
-                inbox._transaction(work, messages) as db,  # noqa: SLF001
-                guarding(db) as guard,
-                cancelling(db) as cancel,
-                self.cancellable(cancel, *messages),
-            ):
-                yield (shared := SqliteSharedTransaction(self, db, guard))
-                work.keep_first(shared.count)
+            yield
         finally:
             self._busy_until = clock.source.monotonic()
-
-    @contextmanager
-    def transaction(self, *, alone: bool = False) -> Iterator[sqlite3.Connection]:
-        with (
-            self.waking_relay(),
-            self._only_writer(),
-            self._writers.first(),
-            self._connect() as store,
-        ):
-            self._set_up(db := store.connection)
-            if not alone:
-                with store.transaction(), guarding(db):
-                    yield db
-                return
-            store.run("BEGIN IMMEDIATE")  # `on_start` may use `executescript`, which commits
-            with db, guarding(db, may_commit=True), self.enclosing(db):
-                yield db
-
-    @contextmanager
-    def savepoint(self, borrowed: sqlite3.Connection) -> Iterator[sqlite3.Connection]:
-        borrowed.execute("SAVEPOINT ciphermq_joined")
-        try:
-            yield borrowed
-        except BaseException:
-            with suppress(sqlite3.Error):  # the error may have ended the whole transaction
-                borrowed.execute("ROLLBACK TO ciphermq_joined")
-                borrowed.execute("RELEASE ciphermq_joined")
-            raise
-        borrowed.execute("RELEASE ciphermq_joined")
 
     def savepoint_async(self, borrowed: sqlite3.Connection) -> NoReturn:
         self.transaction_async()
 
     @contextmanager
-    def _only_writer(self) -> Iterator[None]:
-        if (former := _writing.get()) == self._path:
+    def _only_writer(self, database: object) -> Iterator[None]:
+        if (former := _writing.get()) == database:
             raise UsageError("this transaction would wait for the one around it: use that `db`")
-        _writing.set(self._path)
+        _writing.set(database)
         try:
             yield
         finally:
@@ -190,10 +134,11 @@ class SqliteDatabase(ServiceDatabase):
     def add(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
         if not isinstance(db, sqlite3.Connection):
             raise UsageError(
-                f"`db` must be a sqlite3 connection to {self._path}, not this {type(db).__name__}: "
-                "give the handler's `db`, or that of `with service.transaction() as db:`"
+                f"`db` must be a sqlite3 connection to {self._file()}, not this "
+                f"{type(db).__name__}: give the handler's `db`, or that of "
+                "`with service.transaction() as db:`"
             )
-        with _rows_as_tuples(db):
+        with rows_as_tuples(db):
             added = self._outbox.add(self._store_on(db), message, options)
         self._sends += 1
         return added
@@ -227,46 +172,27 @@ class SqliteDatabase(ServiceDatabase):
         self._outbox.wake_relay()
 
     def handler_transaction_async(self, inbox: Inbox, message: Message) -> NoReturn:
-        _refuse_async("define the handler without `async`")
+        refuse_async("define the handler without `async`")
 
     def shared_transaction_async(self, inbox: Inbox, messages: list[Message]) -> NoReturn:
         self.handler_transaction_async(inbox, messages[0])
 
     def transaction_async(self, *, alone: bool = False) -> NoReturn:
-        _refuse_async("write `with`, in a plain function")
+        refuse_async("write `with`, in a plain function")
 
     async def add_async(
         self, db: object, message: OutgoingMessage, options: SendOptions
     ) -> NoReturn:
-        _refuse_async("call `send`")
+        refuse_async("call `send`")
 
 
-class SqliteSharedTransaction(SharedTransaction):
-    def __init__(self, database: SqliteDatabase, db: Any, guard: SqliteGuard) -> None:
-        super().__init__()
-        self._database = database
-        self._db = db
-        self._guard = guard
-
-    @contextmanager
-    def call(self) -> Iterator[sqlite3.Connection]:
-        db, guard = self._db, self._guard
-        db.row_factory = db.applications_rows
-        with self._database.enclosing(db):
-            yield db
-        self.count += 1
-        self.may_go_on = not (guard.refusal or guard.savepoints or guard.defers_keys)
-
-    def call_async(self) -> NoReturn:
-        _refuse_async("define the handler without `async`")
-
-
-def _refuse_async(remedy: str) -> NoReturn:
+def refuse_async(remedy: str) -> NoReturn:
+    """Raise the `UsageError` for asynchronous code."""
     raise UsageError(f"SQLite has no asynchronous connections: {remedy}, or use PostgreSQL")
 
 
 @contextmanager
-def _rows_as_tuples(db: sqlite3.Connection) -> Iterator[None]:
+def rows_as_tuples(db: sqlite3.Connection) -> Iterator[None]:
     """Begin the block without a row factory, and restore the former one afterwards."""
     former, db.row_factory = db.row_factory, None
     try:

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from ciphermq._common import threads
+from ciphermq.client.database import failures
 from ciphermq.errors import UsageError
 
 _ENDS: Final = (
@@ -48,6 +49,11 @@ class SqliteGuard:
         self._may_commit = may_commit
         self._has_foreign_keys = bool(db.execute("PRAGMA foreign_keys").fetchone()[0])
 
+    @property
+    def has_state(self) -> bool:
+        """Whether a call has left something behind that would reach the next call."""
+        return bool(self.refusal or self.savepoints or self.defers_keys)
+
     def authorise(self, action: int, first: str | None, second: str | None, *_: object) -> int:
         """Is asked when SQLite compiles a statement."""
         if action == sqlite3.SQLITE_PRAGMA and second:
@@ -81,23 +87,28 @@ class SqliteGuard:
 
 
 @contextmanager
-def guarding(db: Any, *, may_commit: bool = False) -> Iterator[SqliteGuard]:
-    """The application's block on one of the service's connections, with its row factory.
+def guarding(
+    db: sqlite3.Connection, rows: Any, *, owner: Any, may_commit: bool = False
+) -> Iterator[SqliteGuard]:
+    """The application's block on a connection, with the row factory `rows`.
 
+    `owner` is what the application could close: the connection, or an ORM's object around it.
     Raises `UsageError` if anything was refused, even if the block has caught that error.
     """
     guard = SqliteGuard(db, may_commit)
     db.set_authorizer(guard.authorise)
     db.set_trace_callback(guard.trace)
-    db.close, db.row_factory = guard.close, db.applications_rows
+    db.row_factory = rows
+    owner.close = guard.close
     try:
         yield guard
-    except sqlite3.DatabaseError as error:
-        if guard.refusal and getattr(error, "sqlite_errorcode", None) in _REFUSALS:
+    except Exception as error:
+        code = getattr(failures.original(error), "sqlite_errorcode", None)
+        if guard.refusal and code in _REFUSALS:
             raise UsageError(guard.refusal) from error
         raise
     finally:
-        del db.close
+        del owner.close
         db.row_factory = None
         db.set_trace_callback(None)
         db.set_authorizer(None)

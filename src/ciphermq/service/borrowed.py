@@ -1,9 +1,7 @@
-"""A borrowed connection to PostgreSQL, and the transactions in which the application gets it."""
+"""A borrowed connection, and the transactions in which the application gets it."""
 
 from __future__ import annotations
 
-import asyncio
-import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -11,24 +9,27 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
     nullcontext,
-    suppress,
 )
 from functools import cached_property
-from typing import Any, Final, cast
+from importlib import import_module
+from typing import Any, cast
 
-from ciphermq._common.threads import in_background
 from ciphermq.client.database import failures, guard, guard_hooks, private_attributes
 from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.database.drivers import AsyncDriver, BlockingDriver, driver_of
 from ciphermq.client.database.operations import Operation, perform, perform_async
 from ciphermq.client.outbox.postgres_tables import TABLES
-from ciphermq.transport import sockets
-
-_CANCELLATION: Final = 0.25
-"""Seconds for a cancelled task to cancel its statement and to roll back."""
 
 APPLICATION = ApplicationSide(TABLES)
 """Only begins and ends transactions, so all services can share it."""
+
+Begin = Callable[[Any], AbstractContextManager[object]]
+"""Makes a guarded transaction on a connection, without an Inbox's entry."""
+
+
+def begin_in_postgres(connection: object) -> AbstractContextManager[object]:
+    """PostgreSQL's `Begin`."""
+    return APPLICATION.transaction(connection, has_entry=False)
 
 
 class BorrowedConnection:
@@ -76,47 +77,6 @@ class BorrowedConnection:
         names = private_attributes.CONNECTION_OPTIONS
         return [(owner, name, getattr(owner, name)) for name in names if hasattr(owner, name)]
 
-    @contextmanager
-    def disconnecting(self) -> Iterator[Callable[[], None]]:
-        """Yields a function with which the event loop ends the transaction of a hung call.
-
-        Otherwise the transaction's other messages would wait for its locks, and time out too.
-        """
-        raw = self.raw()
-        if failures.library(raw) == "asyncpg":
-            raw = private_attributes.asyncpg_socket(raw)
-        # A descriptor of our own: the driver's may be closed and reused at any time.
-        own = sockets.duplicate(raw.fileno()) if hasattr(raw, "fileno") else None
-
-        def disconnect() -> None:
-            if own is not None:
-                with suppress(OSError):  # the block has ended
-                    own.shutdown(socket.SHUT_RDWR)
-
-        def after_cancellation() -> None:
-            asyncio.get_running_loop().call_later(_CANCELLATION, disconnect)
-
-        with own or nullcontext():
-            yield after_cancellation if self.is_async else self.canceller(disconnect)
-
-    def canceller(self, then: Callable[[], None] = lambda: None) -> Callable[[], None]:
-        """A function with which any thread cancels a blocking connection's running statement."""
-        raw = self.raw()
-        request = getattr(raw, "cancel_safe", None) or getattr(raw, "cancel", None)
-
-        def send() -> None:
-            try:
-                if request is not None:
-                    request()
-            finally:
-                then()
-
-        def cancel() -> None:
-            self.must_discard = True  # a late request must not hit the next message's statement
-            in_background(send)
-
-        return cancel
-
     def working(self) -> AbstractContextManager[Any]:
         """A block inside a transaction that was begun on `connection`."""
         return nullcontext(self.connection)
@@ -136,9 +96,9 @@ class BorrowedConnection:
         """Do what `committed` does, on an asynchronous connection."""
 
     @contextmanager
-    def transaction(self) -> Iterator[Any]:
+    def transaction(self, begin: Begin = begin_in_postgres) -> Iterator[Any]:
         """A transaction without an Inbox's entry."""
-        with APPLICATION.transaction(self.connection, has_entry=False):
+        with begin(self.connection):
             yield self.connection
 
     @asynccontextmanager
@@ -184,14 +144,15 @@ class BorrowedDjangoConnection(BorrowedConnection):
             self.connection.run_on_commit = list(self._hooks)
             self.connection.run_and_clear_commit_hooks()
 
-    def transaction(self) -> AbstractContextManager[Any]:  # type: ignore[override]
+    def transaction(self, begin: Begin = begin_in_postgres) -> AbstractContextManager[Any]:  # type: ignore[override]
         """Inside a view's atomic block this is a savepoint, as `atomic` is."""
-        is_inside = APPLICATION.in_transaction(self.connection)
-        return self.savepoint() if is_inside else super().transaction()
+        is_inside = not self.connection.get_autocommit()
+        return self.savepoint() if is_inside else super().transaction(begin)
 
     @contextmanager
     def savepoint(self) -> Iterator[Any]:
-        with super().savepoint() as db:
+        db = self.connection
+        with import_module("django.db.transaction").atomic(db.alias):
             yield db
             if db.needs_rollback:  # Django would roll back without an error
                 raise guard.broken()

@@ -1,0 +1,82 @@
+"""Chooses the `ServiceDatabase` for a service's argument `database`."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from ciphermq._common import arguments, textfile
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.errors import UsageError
+from ciphermq.service.database import ServiceDatabase
+from ciphermq.service.sqlite.file_database import SqliteFileDatabase
+
+if TYPE_CHECKING:
+    from ciphermq.service.orm.sources import OrmSource
+
+_KEPT: Final = 4
+"""Databases that are kept for one service. A test suite may make an engine for each test."""
+
+_NAMES: Final = {"mysql": "MySQL", "mariadb": "MariaDB (MySQL)", "oracle": "Oracle"}
+
+
+def chooser(
+    where: object,
+    identity: Callable[[], Identity],
+    receipts: Receipts,
+    on_connect: Sequence[Callable[[Any], object]],
+) -> Callable[[], ServiceDatabase]:
+    """A function that returns the database for which `where` stands at the time of its call."""
+    if (path := _sqlite_file(where)) is not None:
+        file = SqliteFileDatabase(path, identity, receipts, on_connect)
+        return lambda: file
+    from ciphermq.service.orm import sources
+    from ciphermq.service.postgres.database import PostgresDatabase
+    from ciphermq.service.sqlite import django_locking
+    from ciphermq.service.sqlite.orm_database import SqliteOrmDatabase
+
+    if not sources.is_orm(where):
+        server = PostgresDatabase(where, identity, receipts)
+        return lambda: server
+
+    @lru_cache(_KEPT)
+    def database_of(source: OrmSource) -> ServiceDatabase:
+        if source.vendor == "sqlite":
+            return SqliteOrmDatabase(source, identity, receipts)
+        if source.vendor == "postgresql":
+            return PostgresDatabase(source, identity, receipts)
+        raise _unsupported(source.vendor)
+
+    if (alias := sources.django_alias(where)) is not None:
+        django_locking.install(alias)
+    return lambda: database_of(sources.source_of(where))
+
+
+def _unsupported(vendor: str) -> UsageError:
+    return UsageError(
+        f"the service's `database` is {_NAMES.get(vendor, vendor)}, in which CipherMQ has no Inbox "
+        "and no Outbox: use PostgreSQL or SQLite"
+    )
+
+
+def _sqlite_file(where: object) -> Path | None:
+    """The file that `where` names; None if it is no file's name."""
+    if isinstance(where, str):
+        where = where.strip().removeprefix("sqlite:///")
+        if (url := re.match(r"(\w+)[\w+]*://", where)) and url[1] in _NAMES:
+            raise _unsupported(url[1])
+        if re.match(r"[\w+]+://|\w+\s*=", where):
+            return None
+    elif not isinstance(where, os.PathLike):
+        return None
+    path = arguments.path("database", where)
+    if not path.name or path.name == ":memory:":
+        raise UsageError("`database` must name a file: a database in memory would lose messages")
+    if re.search(r"postgres(ql)?(\+\w+)?:/", str(path)):  # errors about a file would quote it
+        raise UsageError("give PostgreSQL's URL as text that begins with postgresql://")
+    return textfile.with_home(path).absolute()

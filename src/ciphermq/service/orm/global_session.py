@@ -1,0 +1,76 @@
+"""Makes a `scoped_session`, such as Flask's `db.session`, stand for a handler's session.
+
+Storing that session in the present scope would not be enough. A helper that pushes an application
+context of its own, or calls `remove`, would get a new session, which commits at each attempt.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from typing import Any
+
+from ciphermq._common.threads import thread_and_task
+
+_installing = threading.Lock()
+
+
+class GlobalSession:
+    """The scope of one call."""
+
+    def __init__(self, scoped: Any, app: Any) -> None:
+        with _installing:
+            if not isinstance(scoped.registry, _Registry):
+                scoped.registry = _Registry(scoped.registry)
+        self._scoped = scoped
+        self._app = app
+        self._context = nullcontext() if app is None else app.app_context()
+
+    def for_next_call(self) -> GlobalSession:
+        """A scope that shares nothing with this one."""
+        return GlobalSession(self._scoped, self._app)
+
+    @contextmanager
+    def serving(self, session: object) -> Iterator[None]:
+        """A block in the application's context, in which the global session is `session`."""
+        variable = self._scoped.registry.served
+        former = variable.get()
+        served = {thread_and_task(): session}
+        variable.set(served)
+        try:
+            with self._context:
+                yield
+        finally:
+            served.clear()  # for copies of the context
+            variable.set(former)
+
+
+class _Registry:
+    """Stands in for a `scoped_session`'s registry, and passes on all calls outside of handlers."""
+
+    def __init__(self, original: Any) -> None:
+        self.served: ContextVar[dict[object, object] | None] = ContextVar(
+            "ciphermq_session", default=None
+        )
+        """The session, by its owner: other threads and tasks can't share its connection."""
+        self._original = original
+
+    def _session(self) -> object:
+        served = self.served.get()
+        return served.get(thread_and_task()) if served else None
+
+    def __call__(self) -> object:
+        session = self._session()
+        return self._original() if session is None else session
+
+    def has(self) -> bool:
+        return self._session() is not None or bool(self._original.has())
+
+    def clear(self) -> None:
+        if self._session() is None:
+            self._original.clear()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._original, name)

@@ -1,0 +1,259 @@
+"""SQLAlchemy's `Session` in a service, where its `commit` and `rollback` work as savepoints.
+
+The service begins and commits on a `Connection`, and the session joins that. An `AsyncSession` runs
+the same code on its blocking session, in a greenlet, as SQLAlchemy runs its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
+from functools import partial
+from importlib import import_module
+from types import TracebackType
+from typing import Any, Final, Self
+
+from ciphermq.client.sqlite import begin_as_a_write_would
+from ciphermq.service.borrowed import Begin, BorrowedConnection, begin_in_postgres
+from ciphermq.service.orm.commit_listeners import CommitListeners, listeners_of
+from ciphermq.service.orm.global_session import GlobalSession
+
+_OF_TRANSACTION: Final = ("isolation_level", "postgresql_deferrable", "postgresql_readonly")
+"""Execution options that can't be set again inside a transaction."""
+
+
+class BorrowedSession(BorrowedConnection):
+    """A connection of the `sessionmaker`'s engine, with the session that the application gets."""
+
+    def __init__(
+        self, connection: Any, sessions: Callable[[], Any], scope: GlobalSession | None = None
+    ) -> None:
+        super().__init__(connection, is_async=hasattr(connection, "sync_connection"))
+        self._sessions = sessions
+        self._scope = scope
+        self._db = db = sessions()
+        self._core = getattr(connection, "sync_connection", connection)
+        self._session = getattr(db, "sync_session", db)
+        _join(self._session, self._core)
+        self._listeners = CommitListeners(self._session)
+
+    @contextmanager
+    def part(self) -> Iterator[BorrowedConnection]:
+        with super().part():
+            scope = None if self._scope is None else self._scope.for_next_call()
+            yield BorrowedSession(self.connection, self._sessions, scope)
+
+    def _as_global(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._scope is None else self._scope.serving(self._db)
+
+    @contextmanager
+    def working(self) -> Iterator[Any]:
+        session = self._session
+        with self._as_global():
+            try:
+                yield self._db
+                # SQLAlchemy too calls the listeners before it expires the objects.
+                session.expire_on_commit = False
+                session.commit()
+            except BaseException:
+                with suppress(Exception):  # the connection may be lost
+                    session.rollback()
+                raise
+
+    def has_hooks(self) -> bool:
+        return self._listeners.has_after_commit()
+
+    def committed(self) -> None:
+        try:
+            with self._as_global() if self.has_hooks() else nullcontext():
+                self._listeners.after_commit()
+        finally:
+            type(self._session).close(self._session)
+
+    @contextmanager
+    def transaction(self, begin: Begin = begin_in_postgres) -> Iterator[Any]:
+        with _LateTransaction(self._core, begin), self.working() as db:
+            yield db
+        self.committed()
+
+    @contextmanager
+    def savepoint(self) -> Iterator[Any]:
+        with _savepoint(self._session, self._listeners):
+            yield self._db
+
+    def working_async(self) -> AbstractAsyncContextManager[Any]:
+        return in_greenlet(self.working())
+
+    async def committed_async(self) -> None:
+        await _spawn(self.committed)
+
+    def transaction_async(self) -> AbstractAsyncContextManager[Any]:  # type: ignore[override]
+        return in_greenlet(self.transaction())
+
+    def savepoint_async(self) -> AbstractAsyncContextManager[Any]:  # type: ignore[override]
+        return in_greenlet(self.savepoint())
+
+
+@contextmanager
+def _savepoint(session: Any, listeners: CommitListeners) -> Iterator[None]:
+    # The session's own `commit` and `rollback` would end the block's savepoint too.
+    former = session.commit, session.rollback
+    listeners.before_savepoint()
+    with session.begin_nested():
+        note = listeners.last_note
+        marks = [session.begin_nested()]
+
+        def end(method: str) -> None:
+            getattr(marks[-1], method)()
+            if session.expire_on_commit:
+                session.expire_all()
+            marks[-1] = session.begin_nested()
+
+        session.commit, session.rollback = partial(end, "commit"), partial(end, "rollback")
+        try:
+            yield
+            marks[-1].commit()
+        except BaseException:
+            with suppress(Exception):  # the connection may be lost
+                marks[-1].rollback()
+            session.expire_all()
+            if listeners.last_note is not note:
+                listeners.undone()
+            raise
+        finally:
+            session.commit, session.rollback = former
+
+
+def continuing(db: Any) -> AbstractContextManager[Any] | None:
+    """A block on the application's own session, whose commits wait for the block's end.
+
+    None if the session can commit nothing more, as in its `after_commit` listener.
+    """
+    session = getattr(db, "sync_session", db)
+    listeners = listeners_of(session)
+    is_usable = session.is_active if listeners is None else not listeners.is_over
+    return _continuing(db, session, listeners) if is_usable else None
+
+
+@contextmanager
+def _continuing(db: Any, session: Any, enclosing: CommitListeners | None) -> Iterator[Any]:
+    outer = session.get_transaction()
+    is_outermost = not (enclosing or session.in_nested_transaction()) and (
+        outer is None or outer.origin.name == "AUTOBEGIN"  # not in `with session.begin():`
+    )
+    holds_only_lock = False
+    if (connection := session.connection()).dialect.name == "sqlite":
+        raw = connection.connection.driver_connection
+        holds_only_lock = not (
+            raw.in_transaction or session.new or session.dirty or session.deleted
+        )
+        begin_as_a_write_would(raw)  # or the end of the savepoint would commit
+    listeners = enclosing or CommitListeners(session)
+    try:
+        with _savepoint(session, listeners):
+            yield db
+    except BaseException:
+        if is_outermost and holds_only_lock:
+            session.rollback()
+        raise
+    else:
+        if is_outermost:
+            listeners.release_after_commit()
+            session.commit()
+    finally:
+        if enclosing is None:
+            listeners.restore()
+
+
+def _join(session: Any, connection: Any) -> None:
+    """Make the session use `connection`, and savepoints in place of its own transactions."""
+    if options := getattr(session, "execution_options", None):
+        if not connection.in_transaction():  # otherwise its first session has set them
+            connection.execution_options(**options)
+        rest = {name: value for name, value in options.items() if name not in _OF_TRANSACTION}
+        session.execution_options = type(options)(rest)
+    session.join_transaction_mode, session.autobegin = "create_savepoint", True
+    engine, get_bind = connection.engine, session.get_bind
+
+    # Not `bind`: a session's `binds`, or its own `get_bind`, may name the same engine.
+    def joined_bind(*args: Any, **kwargs: Any) -> Any:
+        bind = get_bind(*args, **kwargs)
+        return connection if bind is engine else bind
+
+    session.get_bind = joined_bind
+    # A rollback here would drop sends and writes of a handler that then counts as done.
+    session.close = session.reset = lambda: None
+
+
+class _LateTransaction:
+    """The real transaction outside a handler, which the session begins and takes for its own.
+
+    So its first statement can still choose the isolation level. Until the session's first `commit`,
+    its `rollback` undoes everything, and needs no savepoint.
+    """
+
+    def __init__(self, connection: Any, begin: Begin) -> None:
+        self.is_active = False
+        self._begin_real = begin
+        self._connection = connection
+        self._real = ExitStack()
+
+    def __enter__(self) -> None:
+        self._connection.begin = self._begin
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        frames: TracebackType | None,
+    ) -> None:
+        vars(self._connection).pop("begin", None)
+        self._real.__exit__(kind, error, frames)
+
+    def _begin(self) -> Self:
+        del self._connection.begin
+        try:
+            self._real.enter_context(self._begin_real(self._connection))
+        except BaseException:
+            self._connection.begin = self._begin  # the application may catch that, and try again
+            raise
+        self.is_active = True
+        return self
+
+    def commit(self) -> None:
+        self.is_active = False
+
+    def rollback(self) -> None:
+        self.is_active = False
+        self._real.__exit__(_Undo, _Undo(), None)
+        self._connection.begin = self._begin
+
+    close = rollback
+
+
+class _Undo(Exception):
+    """Makes a transaction's block roll back."""
+
+
+async def _spawn(function: Callable[..., Any], *args: object) -> Any:
+    return await import_module("sqlalchemy.util").greenlet_spawn(function, *args)
+
+
+@asynccontextmanager
+async def in_greenlet(block: AbstractContextManager[Any]) -> AsyncIterator[Any]:
+    """Enter and leave a block that uses an `AsyncSession`'s blocking session."""
+    entered = await _spawn(block.__enter__)
+    try:
+        yield entered
+    except BaseException as error:
+        await _spawn(block.__exit__, type(error), error, error.__traceback__)
+        raise
+    await _spawn(block.__exit__, None, None, None)

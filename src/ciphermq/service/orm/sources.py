@@ -1,0 +1,209 @@
+"""What an ORM's object stands for at present.
+
+A service is made at import, when Django may have no settings and an application factory has made no
+engine. Tests then replace both. As in `client.database.drivers`, an object is recognised by the
+package of its class.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+from importlib import import_module
+from typing import Any
+
+from ciphermq.client.database import failures, private_attributes
+from ciphermq.errors import UsageError
+from ciphermq.service.borrowed import BorrowedConnection, BorrowedDjangoConnection
+from ciphermq.service.orm import flask_apps
+from ciphermq.service.orm.global_session import GlobalSession
+from ciphermq.service.orm.sessions import BorrowedSession, continuing
+
+
+@dataclass(frozen=True)
+class DjangoSource:
+    """Django's connections of one alias, of which each thread has its own."""
+
+    alias: str
+    vendor: str
+    file: object
+    """SQLite's ``NAME``, which the test runner changes."""
+    given: object = field(compare=False)
+    is_async = False
+
+    def connection(self) -> Any:
+        """This thread's connection, which may not be open."""
+        return import_module("django.db").connections[self.alias]
+
+    def connect(self) -> AbstractContextManager[Any]:
+        """This thread's connection, which stays open after the block."""
+        connection = self.connection()
+        connection.ensure_connection()
+        return nullcontext(connection)
+
+    def wrap(self, connection: object) -> BorrowedConnection:
+        """Prepare a connection for the application."""
+        return BorrowedDjangoConnection(connection)
+
+    def check(self, *, is_async: bool) -> None:
+        """Raise `UsageError` if such a function can't have a transaction."""
+        if is_async:
+            raise UsageError(
+                "Django has no transactions in asynchronous code: remove `async`, and call such a "
+                "function through `sync_to_async`"
+            )
+        if not self.connection().settings_dict["AUTOCOMMIT"]:
+            raise UsageError(
+                f"Django's database {self.alias!r} has AUTOCOMMIT off, so `atomic` never commits: "
+                "remove that setting"
+            )
+
+    def scope_transaction(self) -> None:
+        """Django has no session to continue."""
+
+
+@dataclass(frozen=True)
+class AlchemySource:
+    """SQLAlchemy's engine, and the sessions that the application wants on its connections."""
+
+    bind: Any
+    """The engine, or the connection to which a test has bound the sessions."""
+    sessions: Callable[[], Any] | None = None
+    scoped: Any = None
+    app: Any = None
+    """Flask's application."""
+
+    @property
+    def vendor(self) -> str:
+        """The kind of database."""
+        return str(self.bind.dialect.name)
+
+    @property
+    def is_async(self) -> bool:
+        """Whether its connections are asynchronous."""
+        return bool(self.bind.dialect.is_async)
+
+    @property
+    def engine(self) -> Any:
+        """The engine, also if the sessions are bound to one of its connections."""
+        return self.bind if hasattr(self.bind, "pool") else self.bind.engine
+
+    @property
+    def is_two_phase(self) -> bool:
+        """Whether a session must begin its transaction itself."""
+        return bool(getattr(self.sessions, "kw", {}).get("twophase"))
+
+    def connect(self) -> Any:
+        """A block with a connection from the engine's pool."""
+        if self.bind is not self.engine:
+            raise UsageError(
+                "the sessions are bound to one connection, which a service's threads can't share: "
+                "bind them to an engine, or test with `ciphermq.testing.InlineBroker`"
+            )
+        return self.bind.connect()
+
+    def wrap(self, connection: object) -> BorrowedConnection:
+        """Prepare a connection for the application."""
+        if self.sessions is None:
+            return BorrowedConnection(connection, is_async=self.is_async)
+        scope = None if self.scoped is None else GlobalSession(self.scoped, self.app)
+        return BorrowedSession(connection, self.sessions, scope)
+
+    def check(self, *, is_async: bool) -> None:
+        """Raise `UsageError` if such a function can't have a transaction."""
+        if is_async != self.is_async:
+            kind, remedy = ("asynchronous", "add") if self.is_async else ("blocking", "remove")
+            raise UsageError(f"the service's engine is {kind}: {remedy} `async`")
+
+    def scope_transaction(self) -> AbstractContextManager[Any] | None:
+        """`Service.transaction` on the global session, if the caller has one, as a view does.
+
+        Another session would lack the caller's objects, and would wait for the caller's locks.
+        """
+        if self.scoped is None:
+            return None
+        if self.app is None:
+            has_session = self.scoped.registry.has()
+        else:
+            has_session = flask_apps.current() is self.app
+        return continuing(self.scoped()) if has_session else None
+
+
+OrmSource = DjangoSource | AlchemySource
+
+
+def is_orm(where: object) -> bool:
+    """Whether `source_of` knows this kind of object. This reads none of the ORM's settings."""
+    if failures.library(where) == "sqlalchemy":
+        return any(hasattr(where, name) for name in ("pool", "kw", "session_factory"))
+    return django_alias(where) is not None or flask_apps.is_extension(where)
+
+
+def source_of(where: Any) -> OrmSource:
+    """Resolve an object that `is_orm`, without connecting. Raises `UsageError`."""
+    where = failures.unwrapped(where)
+    if (alias := django_alias(where)) is not None:
+        connection = import_module("django.db").connections[alias]
+        file = connection.settings_dict["NAME"] if connection.vendor == "sqlite" else None
+        return DjangoSource(alias, connection.vendor, file, where)
+    if flask_apps.is_extension(where):
+        return _of_scoped(where.session, where)
+    if hasattr(where, "session_factory"):
+        return _of_scoped(where, getattr(where.session_factory, "kw", {}).get("db"))
+    return AlchemySource(_bind_of(where), where) if hasattr(where, "kw") else AlchemySource(where)
+
+
+def _of_scoped(scoped: Any, extension: Any) -> AlchemySource:
+    sessions = scoped.session_factory
+    options = getattr(sessions, "kw", {})
+    if options.get("twophase"):
+        raise UsageError("a `scoped_session` with twophase=True can't join a handler's transaction")
+    if not flask_apps.is_extension(extension):
+        return AlchemySource(_bind_of(sessions), sessions, scoped, flask_apps.current())
+    app, engine = flask_apps.app_and_engine(extension)
+    # A test may have replaced `db.session` by plain sessions, which ask no extension.
+    return AlchemySource(engine if "db" in options else _bind_of(sessions), sessions, scoped, app)
+
+
+def _bind_of(sessions: Any) -> Any:
+    if (bind := getattr(sessions, "kw", {}).get("bind")) is not None:
+        return bind
+    session = sessions()
+    try:
+        return getattr(session, "bind", None) or session.get_bind()
+    except import_module("sqlalchemy.exc").UnboundExecutionError:
+        raise UsageError(
+            "the sessions of the service's `database` have no engine yet: call their "
+            "`configure(bind=engine)`, or your application factory, before using the service"
+        ) from None
+
+
+def django_alias(where: object) -> str | None:
+    """The alias of Django's connection; None for any other object."""
+    if failures.library(where) != "django":
+        return None
+    return private_attributes.django_alias(failures.unwrapped(where))
+
+
+def orm_connection(db: Any) -> Any:
+    """The connection of SQLAlchemy's blocking session; otherwise `db` itself."""
+    is_session = failures.library(db) == "sqlalchemy" and hasattr(db, "query")
+    return db.connection() if is_session else db
+
+
+def sqlite_connection(db: Any) -> sqlite3.Connection:
+    """The driver's connection under an ORM's session or connection. Raises `UsageError`."""
+    found = orm_connection(db)
+    if django_alias(found) is not None:
+        found.ensure_connection()
+        found = found.connection
+    elif hasattr(found, "exec_driver_sql") and not found.dialect.is_async:
+        found = found.connection.driver_connection
+    if not isinstance(found := failures.unwrapped(found), sqlite3.Connection):
+        raise UsageError(
+            f"this {type(db).__name__} has no sqlite3 connection to the service's database: give "
+            "`django.db.connection`, or SQLAlchemy's session or connection, such as `db.session`"
+        )
+    return found

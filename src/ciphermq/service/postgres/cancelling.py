@@ -1,0 +1,66 @@
+"""Ends the statement or the transaction of a call that has timed out."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import (
+    contextmanager,
+    nullcontext,
+    suppress,
+)
+from typing import Final
+
+from ciphermq._common.threads import in_background
+from ciphermq.client.database import failures, private_attributes
+from ciphermq.service.borrowed import BorrowedConnection
+from ciphermq.transport import sockets
+
+_CANCELLATION: Final = 0.25
+"""Seconds for a cancelled task to cancel its statement and to roll back."""
+
+
+@contextmanager
+def disconnecting(borrowed: BorrowedConnection) -> Iterator[Callable[[], None]]:
+    """Yields a function with which the event loop ends the transaction of a hung call.
+
+    Otherwise the transaction's other messages would wait for its locks, and time out too.
+    """
+    raw = borrowed.raw()
+    if failures.library(raw) == "asyncpg":
+        raw = private_attributes.asyncpg_socket(raw)
+    # A descriptor of our own: the driver's may be closed and reused at any time.
+    own = sockets.duplicate(raw.fileno()) if hasattr(raw, "fileno") else None
+
+    def disconnect() -> None:
+        if own is not None:
+            with suppress(OSError):  # the block has ended
+                own.shutdown(socket.SHUT_RDWR)
+
+    def after_cancellation() -> None:
+        asyncio.get_running_loop().call_later(_CANCELLATION, disconnect)
+
+    with own or nullcontext():
+        yield after_cancellation if borrowed.is_async else canceller(borrowed, disconnect)
+
+
+def canceller(
+    borrowed: BorrowedConnection, then: Callable[[], None] = lambda: None
+) -> Callable[[], None]:
+    """A function with which any thread cancels a blocking connection's running statement."""
+    raw = borrowed.raw()
+    request = getattr(raw, "cancel_safe", None) or getattr(raw, "cancel", None)
+
+    def send() -> None:
+        try:
+            if request is not None:
+                request()
+        finally:
+            then()
+
+    def cancel() -> None:
+        borrowed.must_discard = True  # a late request must not hit the next message's statement
+        in_background(send)
+
+    return cancel

@@ -1,0 +1,137 @@
+"""A service that is given a SQLite file. Each thread has a connection of its own."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import (
+    AbstractContextManager,
+    contextmanager,
+    suppress,
+)
+from pathlib import Path
+from typing import Any, NoReturn
+
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.inbox.sqlite_inbox import Inbox
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.receiving.inbox_base import TransactionWork
+from ciphermq.client.receiving.messages import Message
+from ciphermq.errors import UsageError
+from ciphermq.service.database import SharedTransaction
+from ciphermq.service.sqlite.database import SqliteDatabase, refuse_async
+from ciphermq.service.sqlite.guard import SqliteGuard, cancelling, guarding
+
+
+class SqliteFileDatabase(SqliteDatabase):
+    """The application gets connections of `sqlite3`."""
+
+    is_guest = False
+
+    def __init__(
+        self,
+        path: Path,
+        identity: Callable[[], Identity],
+        receipts: Receipts,
+        on_connect: Sequence[Callable[[sqlite3.Connection], object]],
+    ) -> None:
+        super().__init__(identity, receipts)
+        self._path = path
+        self._on_connect = on_connect
+
+    def _file(self) -> Path:
+        return self._path
+
+    def _set_up(self, db: Any) -> None:
+        """Call the application's hooks. Our own queries need tuples, so its row factory waits."""
+        for function in self._on_connect:
+            function(db)
+        if self._on_connect:
+            db.commit()
+            db.isolation_level = None
+            db.execute("PRAGMA synchronous = FULL")  # "done" must survive a power cut
+        db.applications_rows, db.row_factory = db.row_factory, None
+        db.outbox_store = None
+
+    def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
+        if is_async:
+            refuse_async("define it without `async`")
+        if concurrency not in (None, 1):
+            raise UsageError("SQLite has one writer: leave out `concurrency`, or use PostgreSQL")
+
+    @contextmanager
+    def inbox(self) -> Iterator[Inbox]:
+        with Inbox(self._path) as inbox:
+            self._set_up(inbox._store.connection)  # noqa: SLF001
+            inbox._trusts_entries = True  # noqa: SLF001
+            yield inbox
+
+    @contextmanager
+    def shared_transaction(
+        self, inbox: Inbox, messages: list[Message]
+    ) -> Iterator[SharedTransaction]:
+        work = TransactionWork(inbox, messages)
+        with (
+            self._in_turn(),
+            self.waking_relay(),
+            self._only_writer(self._path),
+            inbox._transaction(work, messages) as db,  # noqa: SLF001
+            _guarding(db) as guard,
+            cancelling(db) as cancel,
+            self.cancellable(cancel, *messages),
+        ):
+            yield (shared := SqliteSharedTransaction(self, db, guard))
+            work.keep_first(shared.count)
+
+    @contextmanager
+    def transaction(self, *, alone: bool = False) -> Iterator[sqlite3.Connection]:
+        with (
+            self.waking_relay(),
+            self._only_writer(self._path),
+            self._writers.first(),
+            self._connect() as store,
+        ):
+            self._set_up(db := store.connection)
+            if not alone:
+                with store.transaction(), _guarding(db):
+                    yield db
+                return
+            store.run("BEGIN IMMEDIATE")  # `on_start` may use `executescript`, which commits
+            with db, _guarding(db, may_commit=True), self.enclosing(db):
+                yield db
+
+    @contextmanager
+    def savepoint(self, borrowed: sqlite3.Connection) -> Iterator[sqlite3.Connection]:
+        borrowed.execute("SAVEPOINT ciphermq_joined")
+        try:
+            yield borrowed
+        except BaseException:
+            with suppress(sqlite3.Error):  # the error may have ended the whole transaction
+                borrowed.execute("ROLLBACK TO ciphermq_joined")
+                borrowed.execute("RELEASE ciphermq_joined")
+            raise
+        borrowed.execute("RELEASE ciphermq_joined")
+
+
+class SqliteSharedTransaction(SharedTransaction):
+    def __init__(self, database: SqliteDatabase, db: Any, guard: SqliteGuard) -> None:
+        super().__init__()
+        self._database = database
+        self._db = db
+        self._guard = guard
+
+    @contextmanager
+    def call(self) -> Iterator[sqlite3.Connection]:
+        db, guard = self._db, self._guard
+        db.row_factory = db.applications_rows
+        with self._database.enclosing(db):
+            yield db
+        self.count += 1
+        self.may_go_on = not guard.has_state
+
+    def call_async(self) -> NoReturn:
+        refuse_async("define the handler without `async`")
+
+
+def _guarding(db: Any, *, may_commit: bool = False) -> AbstractContextManager[SqliteGuard]:
+    return guarding(db, db.applications_rows, owner=db, may_commit=may_commit)

@@ -1,0 +1,305 @@
+"""A service's database in SQLite, on the connections of Django or SQLAlchemy.
+
+The Inbox begins and commits on the driver's connection, as it does for a file. The ORM's own
+transaction is around that. It finds nothing left to commit, but allows savepoints and runs hooks.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    contextmanager,
+    nullcontext,
+)
+from contextvars import Context, copy_context
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+from ciphermq._common import django_connections
+from ciphermq.client.database import failures
+from ciphermq.client.database.guard import broken
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.inbox.sqlite_inbox import Inbox
+from ciphermq.client.inbox.sqlite_store import DurableStore
+from ciphermq.client.outbox.options import SendOptions
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.outbox.store import OutboxStore
+from ciphermq.client.receiving.inbox_base import TransactionWork
+from ciphermq.client.receiving.messages import Message
+from ciphermq.client.sqlite import path_of
+from ciphermq.errors import InboxError, StoreError, UsageError
+from ciphermq.protocol.message import OutgoingMessage
+from ciphermq.service import outside_writes
+from ciphermq.service.borrowed import BorrowedConnection
+from ciphermq.service.database import SharedTransaction, staying_done
+from ciphermq.service.orm.sources import (
+    AlchemySource,
+    DjangoSource,
+    OrmSource,
+    django_alias,
+    orm_connection,
+    sqlite_connection,
+)
+from ciphermq.service.orm.uncommitted_sends import note_send
+from ciphermq.service.sqlite.database import SqliteDatabase, refuse_async, rows_as_tuples
+from ciphermq.service.sqlite.guard import SqliteGuard, cancelling, guarding
+
+_DISK_FAILED: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR)
+
+
+class SqliteOrmDatabase(SqliteDatabase):
+    """The application's file, which keeps its owner and its permissions."""
+
+    is_guest = True
+
+    def __init__(
+        self, source: OrmSource, identity: Callable[[], Identity], receipts: Receipts
+    ) -> None:
+        super().__init__(identity, receipts)
+        if source.is_async:
+            refuse_async("give the service a blocking engine")
+        if isinstance(source, AlchemySource):
+            outside_writes.watch_engine(source.engine)
+        self._source = source
+        self._found: Path | None = None
+
+    def _file(self) -> Path:
+        # Only a connection knows what a URI, a relative name or a `creator` has led to.
+        if self._found is None:
+            with _as_store_error(temporary=False), self._source.connect() as connection:
+                self._found = _file_of(sqlite_connection(connection))
+        return self._found
+
+    def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
+        """Any `concurrency` passes, since the same code may run on PostgreSQL in production."""
+        self._source.check(is_async=is_async)
+
+    def open(self) -> OutboxStore[Any]:
+        try:
+            self._file()
+        finally:
+            django_connections.close_all()  # this thread ends
+        if isinstance(source := self._source, AlchemySource) and isinstance(
+            source.engine.pool, import_module("sqlalchemy.pool").StaticPool
+        ):
+            raise UsageError(
+                "a service's threads can't share the one connection of a StaticPool: leave out the "
+                "engine's `poolclass`"
+            )
+        with self._connect() as store:
+            store.run("PRAGMA journal_mode = WAL")  # or each commit would wait for all readers
+        return super().open()
+
+    @contextmanager
+    def inbox(self) -> Iterator[Inbox]:
+        with self._connect() as store, Inbox(store.connection) as inbox:
+            inbox._trusts_entries = True  # noqa: SLF001
+            yield inbox
+
+    @contextmanager
+    def shared_transaction(
+        self, inbox: Inbox, messages: list[Message]
+    ) -> Iterator[SharedTransaction]:
+        work = TransactionWork(inbox, messages)
+
+        def with_entry(raw: sqlite3.Connection) -> AbstractContextManager[object]:
+            return Inbox(raw)._transaction(work, messages)  # noqa: SLF001
+
+        with (
+            self._in_turn(),
+            self.waking_relay(),
+            staying_done(work, messages[0]),
+            _requeuing_in_outages(),
+            self._connection() as connection,
+        ):
+            borrowed = self._source.wrap(connection)
+            with (
+                self._begun(connection, with_entry) as guard,
+                cancelling(sqlite_connection(connection)) as cancel,
+                self.cancellable(cancel, *messages),
+            ):
+                yield (shared := _OrmSharedTransaction(self, borrowed, guard))
+                work.keep_first(shared.count)
+            shared.committed()
+
+    @contextmanager
+    def transaction(self, *, alone: bool = False) -> Iterator[Any]:
+        self._source.check(is_async=False)
+        with ExitStack() as stack:
+            stack.enter_context(self.waking_relay())
+            if alone:  # its thread ends
+                stack.callback(django_connections.close_all)
+            elif (continued := self._source.scope_transaction()) is not None:
+                yield stack.enter_context(continued)
+                return
+            borrowed = self._source.wrap(stack.enter_context(self._connection()))
+            db = stack.enter_context(borrowed.transaction(self._without_entry))
+            with self.enclosing(borrowed) if alone else nullcontext():
+                yield db
+
+    def savepoint(self, borrowed: BorrowedConnection) -> AbstractContextManager[Any]:
+        return borrowed.savepoint()
+
+    def _connection(self) -> AbstractContextManager[Any]:
+        with _as_store_error():
+            return self._source.connect()
+
+    def _without_entry(self, connection: object) -> AbstractContextManager[object]:
+        @contextmanager
+        def begin(raw: sqlite3.Connection) -> Iterator[None]:
+            store = DurableStore(raw, name="outbox", schema=(), failure=StoreError)
+            with self._writers.first(), store.transaction():
+                yield
+
+        return self._begun(connection, begin)
+
+    @contextmanager
+    def _begun(
+        self, connection: Any, begin: Callable[[sqlite3.Connection], AbstractContextManager[object]]
+    ) -> Iterator[SqliteGuard]:
+        """A guarded transaction. It has been committed if the block ends without an error."""
+        raw = sqlite_connection(connection)
+        rows = raw.row_factory
+        with (
+            _orm_transaction(connection, raw),
+            self._only_writer(self._source),
+            rows_as_tuples(raw),
+            begin(raw),
+            guarding(raw, rows, owner=connection) as guard,
+        ):
+            yield guard
+            if getattr(connection, "needs_rollback", False):  # Django has noted an error
+                raise broken()
+
+    def add(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
+        connection = orm_connection(db)
+        raw = sqlite_connection(connection)
+        source = self._source
+        if (alias := django_alias(connection)) is not None:
+            is_sources = isinstance(source, DjangoSource) and alias == source.alias
+            connection.validate_no_broken_transaction()
+            if connection.get_autocommit():
+                raise UsageError(
+                    "the connection is in autocommit mode, so the message and your own changes "
+                    "would not be committed together: send inside `with transaction.atomic():`, "
+                    "or set ATOMIC_REQUESTS"
+                )
+        elif hasattr(connection, "engine"):
+            is_sources = isinstance(source, AlchemySource) and connection.engine is source.engine
+            if not connection.in_transaction():  # or its `commit` would do nothing
+                connection.begin()
+        else:
+            is_sources = False
+        if is_sources and self._found is None:  # the pool may have no second connection
+            self._found = _file_of(raw)
+        added = super().add(raw, message, options)
+        note_send(db)
+        return added
+
+
+class _OrmSharedTransaction(SharedTransaction):
+    def __init__(
+        self, database: SqliteOrmDatabase, borrowed: BorrowedConnection, guard: SqliteGuard
+    ) -> None:
+        super().__init__()
+        self._database = database
+        self._borrowed = borrowed
+        self._guard = guard
+        self._parts: list[BorrowedConnection] = []
+        self._context_of_hooks = Context()
+
+    @contextmanager
+    def call(self) -> Iterator[Any]:
+        with self._borrowed.part() as part, self._database.enclosing(part), part.working() as db:
+            yield db
+        self._parts.append(part)
+        self.count += 1
+        self._context_of_hooks = copy_context()
+        # Hooks may read a thread's state, which the next call would change.
+        self.may_go_on = not (self._guard.has_state or part.has_hooks())
+
+    def call_async(self) -> NoReturn:
+        refuse_async("define the handler without `async`")
+
+    def committed(self) -> None:
+        """Close the calls' sessions, and run the hooks, which only the last call can have."""
+        for part in self._parts:
+            self._context_of_hooks.run(part.committed)
+
+
+@contextmanager
+def _orm_transaction(connection: Any, raw: Any) -> Iterator[None]:
+    """The ORM's transaction, in which the driver's connection has none and begins none."""
+    is_always_open = getattr(raw, "autocommit", None) is False  # from Python 3.12 on
+    if raw.in_transaction and not is_always_open:
+        raise UsageError("the connection is in the middle of another transaction: commit it first")
+    is_django = django_alias(connection) is not None
+    try:
+        with ExitStack() as stack:
+            with _as_store_error():
+                if is_django:
+                    atomic = import_module("django.db.transaction").atomic
+                    stack.enter_context(atomic(connection.alias))
+                else:
+                    stack.enter_context(connection.begin())
+                # Only outside of a transaction can the store make its commit durable.
+                if is_always_open:
+                    raw.autocommit = True
+                    stack.callback(setattr, raw, "autocommit", False)
+                elif raw.in_transaction:
+                    raw.execute("COMMIT")
+            yield
+    except (InboxError, StoreError) as error:
+        if not isinstance(cause := error.__cause__, sqlite3.IntegrityError):
+            raise
+        # A deferred constraint, such as each foreign key of Django's, is the application's error.
+        if is_django:
+            raise import_module("django.db").IntegrityError(*cause.args) from cause
+        raise import_module("sqlalchemy.exc").IntegrityError("COMMIT", None, cause) from cause
+
+
+@contextmanager
+def _as_store_error(*, temporary: bool = True) -> Iterator[None]:
+    """It is never a message's fault that no transaction can begin."""
+    try:
+        yield
+    except Exception as error:
+        if not (failures.library(error) or isinstance(error, sqlite3.Error)):
+            raise
+        explained = StoreError(f"{failures.APPLICATION} can't be used: {failures.reason(error)}")
+        explained.temporary = temporary
+        raise explained from error
+
+
+@contextmanager
+def _requeuing_in_outages() -> Iterator[None]:
+    """Tell a failing disk from a handler's mistake, since an ORM has one class for both."""
+    try:
+        yield
+    except Exception as error:
+        if failures.library(error):
+            code = getattr(failures.original(error), "sqlite_errorcode", 0) & 0xFF
+            if code in _DISK_FAILED:
+                raise failures.original(error) from None
+            if code == sqlite3.SQLITE_BUSY:
+                error.add_note(
+                    "A handler holds SQLite's write lock, so it can't write on another connection: "
+                    "use the handler's `db`."
+                )
+        raise
+
+
+def _file_of(raw: sqlite3.Connection) -> Path:
+    with rows_as_tuples(raw):
+        path = path_of(raw)
+    if path is None:
+        raise UsageError(
+            "the service's database is in memory, where no relay can read it: test with "
+            "`ciphermq.testing.InlineBroker`, or use a file (for Django's tests, set the "
+            'database\'s "TEST": {"NAME": …})'
+        )
+    return path
