@@ -206,10 +206,11 @@ def _make_server(
 
 
 def _interface(hosts: Sequence[str]) -> str:
-    return "127.0.0.1" if all(_is_this_machine(host) for host in hosts) else "0.0.0.0"  # noqa: S104
+    return "127.0.0.1" if all(is_this_machine(host) for host in hosts) else "0.0.0.0"  # noqa: S104
 
 
-def _is_this_machine(host: str) -> bool:
+def is_this_machine(host: str) -> bool:
+    """Whether `host` is a loopback address or a name for one."""
     try:
         return ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:

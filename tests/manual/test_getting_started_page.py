@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import re
 import shutil
-import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -28,44 +28,38 @@ def on_a_free_port(init: str) -> str:
 
 
 def test_the_readme(terminals: Terminals) -> None:
-    *_, init, add, server, run, send = commands(ROOT / "README.md")
+    *_, start, send = commands(ROOT / "README.md")
     terminals.save("billing.py", *programs(ROOT / "README.md"))
-    terminals.run(on_a_free_port(init))
-    terminals.run(add)
-    terminals.start(server).shows(BROKER_READY)
-    billing = terminals.start(run).shows(SERVICE_READY)
+    dev = terminals.start(f"{start} --port {free_port()}").shows(SERVICE_READY)
     terminals.run(send)
-    billing.shows("billed order 1").stop()
+    dev.shows("billed order 1").stop()
     assert terminals.rows("billing.db", "invoices") == [(1,)]
 
 
 @pytest.mark.slow
 def test_the_tutorial(terminals: Terminals) -> None:
-    init, add, server, run_billing, run_shop, chairs, *later = commands("getting-started")
-    desk, peek, grep, delete, start_empty, server_again, billing_again = later
+    both, chairs, only_shop, *later = commands("getting-started")
+    desk, peek, grep, delete, start_empty, both_again = later
     for name, program in zip(("billing.py", "shop.py"), programs("getting-started"), strict=True):
         terminals.save(name, program)
-    terminals.run(on_a_free_port(init))
-    terminals.run(add)
-    broker = terminals.start(server).shows(BROKER_READY)
-    billing = terminals.start(run_billing).shows(SERVICE_READY)
-    shop = terminals.start(run_shop).shows(SERVICE_READY)
+    first = terminals.start(f"{both} --port {free_port()}")
+    first.until(lambda: first.output.count(SERVICE_READY) == 2)
     terminals.run(chairs)
-    shop.shows("invoice 1 for two chairs")
+    log = first.shows("invoice 1 for two chairs").stop()
 
-    billing.process.send_signal(signal.SIGINT)
-    billing.wait()
+    second = terminals.start(only_shop).shows(SERVICE_READY)
     terminals.run(desk)
-    shop.until(lambda: "shop" in terminals.run(peek))
-    broker.stop()  # before grep, which fails if a file vanishes meanwhile
+    second.until(lambda: "shop" in terminals.run(peek))
+    log += second.stop()  # before grep, which fails if a file vanishes meanwhile
     assert terminals.start(grep).wait(status=1) == ""
 
     terminals.run(delete)
     terminals.run(start_empty)
-    terminals.start(server_again).shows(BROKER_READY)
-    terminals.start(billing_again)
-    shop.shows("invoice 2 for one desk")
-    assert shop.stop() == "invoice 1 for two chairs\ninvoice 2 for one desk\n"
+    log += terminals.start(both_again).shows("invoice 2 for one desk").stop()
+    assert re.findall(r"invoice \d.*", log) == [
+        "invoice 1 for two chairs",
+        "invoice 2 for one desk",
+    ]
     assert terminals.rows("billing.db", "invoices") == [(1, 1), (2, 2)]
 
 

@@ -14,6 +14,7 @@ from ciphermq.cli.extensions import Command, command_of
 
 PANELS: Final[Mapping[str, Mapping[str, str]]] = {
     "Set up": {
+        "dev": "dev.dev:dev",
         "init": "identities.init:init",
         "server": "broker.server:server",
         "service": "broker.service:service",

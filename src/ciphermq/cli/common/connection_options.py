@@ -20,7 +20,7 @@ from ciphermq.cli.common.options import (
 from ciphermq.cli.common.tokens import PinFileOption
 from ciphermq.cli.common.values import DurationParser
 
-_DEFAULT_TIMEOUT: Final = 30.0
+DEFAULT_TIMEOUT: Final = 30.0
 
 TimeoutOption = Annotated[
     float,
@@ -61,7 +61,7 @@ def _access(
     home: HomeOption = None,
     passphrase_file: PassphraseFileOption = None,
     pin_file: PinFileOption = None,
-    timeout: TimeoutOption = _DEFAULT_TIMEOUT,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> ConnectionOptions:
     return ConnectionOptions(identity, url, home, passphrase_file, timeout, pin_file)
 

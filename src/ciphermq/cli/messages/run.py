@@ -71,7 +71,9 @@ def running_application() -> Iterator[None]:
     except Exception as error:
         frames = _application_frames(error)
         if not isinstance(error, CipherMQError):
-            traceback.print_exception(type(error), error, frames or error.__traceback__)
+            if frames is None and not isinstance(error, SyntaxError):  # which names its own line
+                frames = error.__traceback__
+            traceback.print_exception(type(error), error, frames)
             raise typer.Exit(OTHER) from None
         if frames is not None:  # the error's own line follows, and our frames would only hide it
             theirs = (each for each in traceback.walk_tb(frames) if _is_applications(each[0]))

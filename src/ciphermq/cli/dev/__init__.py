@@ -1,0 +1,1 @@
+"""``ciphermq dev``: a broker and the services under development, in one terminal."""

@@ -1,0 +1,84 @@
+"""Starts the broker and then the services, and stops them in the opposite order."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from ciphermq._common.signals import SAME_REQUEST
+from ciphermq.cli.common.errors import OTHER
+from ciphermq.cli.dev.changes import changed_sources
+from ciphermq.cli.dev.local_deployment import LocalDeployment
+from ciphermq.cli.dev.log import BROKER, MergedLog
+from ciphermq.cli.dev.process import started
+from ciphermq.cli.dev.reloader import ServiceReloader
+
+
+class DevSupervisor:
+    """Runs the processes of ``ciphermq dev`` until a signal comes or the broker ends."""
+
+    def __init__(self, deployment: LocalDeployment, targets: Sequence[str], log: MergedLog) -> None:
+        self._deployment = deployment
+        self._log = log
+        self._services = [ServiceReloader(target, deployment, log) for target in targets]
+        self._broker_ready = asyncio.Event()
+        self._tasks: list[asyncio.Task[object]] = []
+        self._stopping = asyncio.Event()
+        self._first_signal = 0.0
+
+    async def run(self, directories: Sequence[Path]) -> int:
+        """Run with the code in `directories`, and return the exit status."""
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # nohup
+                asyncio.get_running_loop().add_signal_handler(number, self._on_signal)
+        work = [self._stopping.wait(), *map(self._run_service, self._services)]
+        if self._services:
+            work.append(self._watch(directories))
+        self._tasks = [asyncio.create_task(each) for each in work]
+        async with started([], self._deployment.broker_environment(), self._show_broker) as broker:
+            done, _ = await asyncio.wait(
+                [broker.ended, *self._tasks], return_when=asyncio.FIRST_COMPLETED
+            )
+            self._cancel_tasks()
+            await asyncio.wait(self._tasks)
+        if self._stopping.is_set():
+            return 0
+        for task in done:
+            task.result()
+        self._log.note(f"the broker has ended with status {broker.ended.result()}")
+        return max(broker.ended.result(), OTHER)
+
+    def _on_signal(self) -> None:
+        if not self._stopping.is_set():
+            self._first_signal = time.monotonic()
+            self._stopping.set()
+            self._log.note("stopping; a second Ctrl-C kills the services")
+        elif time.monotonic() - self._first_signal > SAME_REQUEST:
+            self._cancel_tasks()
+
+    def _cancel_tasks(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    async def _run_service(self, service: ServiceReloader) -> None:
+        await self._broker_ready.wait()
+        await service.run()
+
+    async def _watch(self, directories: Sequence[Path]) -> None:
+        async for paths in changed_sources(directories):
+            for service in self._services:
+                service.note_changes(paths)
+
+    def _show_broker(self, line: str) -> None:
+        if not line.startswith('{"ready":'):
+            self._log.write(BROKER, line)
+            return
+        ready = json.loads(line)
+        self._log.write(BROKER, f"ready on {ready['address']}")
+        if ready["http"]:
+            self._log.write(BROKER, f"web page: {ready['http']}")
+        self._broker_ready.set()
