@@ -106,15 +106,9 @@ REFUSED = [
         defaulting(Annotated[list, pydantic.AfterValidator(lambda it: it[::-1])], [ID, date.min]),
         "Model.it: UUID arrives as str",
     ),
-    (holding(str, None), "wrong type"),
     (holding(str, b"abcd"), "bytes arrives as str"),
-    (holding(bytes, "abcd"), "str arrives as bytes"),
-    (holding(set[int], [1, 1]), "another value"),
-    (holding(frozenset[Base], frozenset({Sub(1)})), "Sub arrives as Base"),
-    (holding(Sequence[Base], (Sub(1),)), "Sub arrives as Base"),
     (holding(UUID | str, str(ID)), "str arrives as UUID"),
     (holding(dict | Paid, Paid(id=1)), "Paid arrives as dict"),
-    (Box[Base](Sub(1)), "Sub arrives as Base"),
     (Tagging([]), "Tagging.it"),
 ]
 
@@ -125,6 +119,11 @@ def test_a_change_is_refused_and_leaves_the_value_alone(value, cause):
     with pytest.raises(UsageError, match=cause):
         encode(value)
     assert content(value) == before
+
+
+def test_a_value_that_names_its_type_argument_is_checked_by_it(caplog):
+    encode(Box[Base](Sub(1)))
+    assert "Sub arrives as Base" in caplog.text
 
 
 def test_a_field_that_each_instance_makes_for_itself_is_not_compared():
@@ -173,8 +172,8 @@ class Group(Item):
 
 
 def test_send_compares_each_part_of_a_tree_once(monkeypatch):
-    calls, compare = [], comparing._Comparison.of
-    monkeypatch.setattr(comparing._Comparison, "of", lambda *it: calls.append(1) or compare(*it))
+    calls, compare = [], comparing.Comparison.of
+    monkeypatch.setattr(comparing.Comparison, "of", lambda *it: calls.append(1) or compare(*it))
     tree = Item()
     for _ in range(12):
         tree = Group(children=[tree])

@@ -98,6 +98,10 @@ class Disputed(Paid):
     reason: str
 
 
+class Noted(Paid):
+    note: str = ""
+
+
 class Card(BaseModel):
     number: str
 
@@ -212,6 +216,10 @@ ARRIVING = {
     "date or time": held(holder(date | datetime), datetime(2030, 1, 31, tzinfo=UTC)),
     "untagged, other fields": held(model(Card | Paid), PAID),
     "untagged, more fields": held(model(Paid | Disputed), Disputed(id=1, reason="late")),
+    "untagged, without an optional field": held(model(Paid | Noted), PAID),
+    "untagged, with an optional field": held(model(Paid | Noted), Noted(id=1)),
+    "lists, without an optional field": (list[Paid] | list[Noted], [PAID]),
+    "lists, with an optional field": (list[Paid] | list[Noted], [Noted(id=1)]),
     "untagged lists": (list[Card] | list[Paid], [PAID]),
     "empty list": (list[Card] | list[Paid], []),
     "root model": (pydantic.RootModel[Card | Paid], pydantic.RootModel[Card | Paid](PAID)),
@@ -274,10 +282,9 @@ CHANGING = {
     "hook, in a list": ([{"a": Price(5)}], "Price.cents"),
     "hook, in a generic class": (Box(Price(5)), "Price.cents"),
     "hook, on a field that `==` leaves out": (Uncompared(5), "Uncompared.cents"),
-    "wrong type": (Reminder("s3cret"), "Reminder.id: wrong type"),
     "subclass": (model(Paid)(it=Disputed(id=1, reason="s3cret")), "Disputed arrives as Paid"),
     "untagged": (model(Paid | Refunded)(it=PAID), "Model.it: fits Paid and Refunded"),
-    "undeclared key": (holder(Entry)({"paid": PAID, "extra": 1, "s3cret": 2}), "Holder.it"),
+    "optional field first": (model(Noted | Paid)(it=PAID), "fits Noted and Paid"),
     "NaN for None": (holder(float | None)(float("nan")), "NaN"),
 }
 
@@ -307,19 +314,27 @@ class Table(BaseModel):
     model_config = {"table": True}
 
 
+def test_a_class_that_skips_validation_is_taken_with_a_warning(caplog):
+    assert read(list[Table], *encode([Table()])) == [Table()]
+    assert "table=True" in caplog.text
+
+
+@pytest.mark.parametrize("value", [Opened(1), Reminder(1)])
+def test_the_first_class_of_a_union_may_have_a_tag_that_is_not_sent(value):
+    assert read(Opened | Reminder, *encode(value)) == value
+
+
 UNUSABLE = {
     "untagged": (Paid | Refunded, "Paid from Refunded"),
     "untagged, in a field": (holder(list[Paid | Refunded]), "Paid from Refunded"),
     "untagged lists": (list[Paid] | list[Refunded], r"list\[Paid\] from list\[Refunded\]"),
-    "tag that is not sent": (Opened | Reminder, "init=False"),
+    "tag that is not sent": (Reminder | Opened, "init=False"),
     "text or bytes": (str | bytes, "text from bytes"),
     "unknown class": (holder(SimpleNamespace), "SimpleNamespace"),
     "unknown class, in a model": (model(SimpleNamespace, arbitrary_types_allowed=True), "Model"),
     "function": (holder(Callable[[], int]), "Callable"),
     "undefined name": (holder("Missing"), "Holder"),
     "value for `__init__`": (Salted, "salt"),
-    "table": (list[Table], "table=True"),
-    "table, in a model": (model(Table | None), "table=True"),
     "limit without effect": (Annotated[Paid, msgspec.Meta(gt=1)], "Meta"),
     "bytes under a validator": (Annotated[Invoice, pydantic.BeforeValidator(dict)], "bytes"),
 }

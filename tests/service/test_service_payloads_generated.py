@@ -18,6 +18,7 @@ SEEDS = range(sized(200, soak=3000))
 
 # A union that can't tell its classes apart gave the first of them, which was sometimes right.
 RIGHT_BY_LUCK = {"untagged union", "tag with init=False"}
+LOOSE = {"value of another type", "subclass"}
 
 
 @pytest.fixture(scope="module")
@@ -26,11 +27,16 @@ def cases():
     return [(it := case(seed), sent(it.value)) for seed in SEEDS]
 
 
-def test_a_value_arrives_equal_or_is_refused_beforehand(cases):
+def test_a_value_arrives_equal_or_its_sender_is_told_beforehand(cases, caplog):
     counts = Counter()
-    for it, payload in cases:
+    for seed, (it, payload) in enumerate(cases):
         counts[found := outcome(it, payload)] += 1
         allowed = {"arrived", "refused", "undefined"} if it.hazards else {"arrived"}
+        if it.hazards & LOOSE and found not in allowed:
+            caplog.clear()
+            sent(case(seed).value)  # with new classes, since each is warned of once
+            if "doesn't fit its annotation" in caplog.text:
+                allowed |= {"changed", "rejected"} if "subclass" in it.hazards else {"rejected"}
         if "untagged union" in it.hazards and isinstance(it.value, list | tuple | dict):
             allowed.add("rejected")  # `send` doesn't know the handler's `list[A] | list[B]`
         assert found in allowed, it.source
@@ -55,11 +61,12 @@ def test_old_and_new_services_read_each_other(cases, tmp_path_factory):
     for (it, ours), (theirs, old_to_old, new_to_old) in zip(
         cases, json.loads(answers), strict=True
     ):
+        if theirs is not None and it.hazards <= LOOSE:
+            assert ours is not None, it.source
         if ours is not None and theirs is not None:
             assert ours.replace(',"total":120', "") == theirs, it.source
         if old_to_old == "arrived" and not it.hazards & RIGHT_BY_LUCK:
             worked += 1
             assert outcome(it, theirs) == "arrived", it.source
-            if ours is not None or "value of another type" not in it.hazards:
-                assert (outcome(it, ours), new_to_old) == ("arrived", "arrived"), it.source
+            assert (outcome(it, ours), new_to_old) == ("arrived", "arrived"), it.source
     assert worked > len(cases) // 5

@@ -17,6 +17,7 @@ from fastapi import Depends, FastAPI
 
 from ciphermq import Inbox, Message, Outbox, Service
 from ciphermq.errors import UsageError
+from ciphermq.service.sqlite import guard
 from support.pages import DOCS, blocks
 from support.services import Order, bill, billing_service, invoices, place
 
@@ -106,10 +107,17 @@ def test_the_hook_sets_up_each_connection_of_the_application(file, broker):
     assert rows == [(1, 2)] * 3
 
 
-def test_foreign_keys_that_would_stay_off_are_refused(file, broker):
+def test_foreign_keys_that_stay_off_are_warned_of_once(file, caplog):
+    guard._warn_of_foreign_keys.cache_clear()
     service = Service("billing", database=file)
-    with pytest.raises(UsageError, match="on_connect"), service.transaction() as db:
-        db.execute("PRAGMA foreign_keys = ON")
+    for _ in range(2):
+        with service.transaction() as db:
+            db.execute("PRAGMA foreign_keys = ON")
+    assert caplog.text.count("on_connect") == 1
+
+
+def test_on_connect_is_refused_on_postgresql(file, broker):
+    service = Service("billing", database=file)
     service.on_connect(print)
     with pytest.raises(UsageError, match="on_connect"):
         broker.run(service, database="postgresql://127.0.0.1:1/unused")

@@ -18,8 +18,13 @@ import msgspec
 import pydantic
 
 from ciphermq.errors import UsageError
-from ciphermq.service.typed.decoding import decoder_for
-from ciphermq.service.typed.encoding import encode
+
+try:
+    from ciphermq.service.typed.decoding import decoder_for
+    from ciphermq.service.typed.encoding import encode
+except ImportError:  # up to 2.0.0b4
+    from ciphermq.service.decoding import decoder_for
+    from ciphermq.service.encoding import encode
 
 PREAMBLE = """
 import dataclasses, enum, itertools

@@ -11,9 +11,11 @@ import re
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any, Final
 
 from ciphermq._common import threads
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database import failures
 from ciphermq.errors import UsageError
 
@@ -25,15 +27,21 @@ _ENDED: Final = (
     "an earlier error has made SQLite roll the whole transaction back, so nothing more can be "
     "written: don't catch that error, or use ABORT in place of ROLLBACK in the SQL that raises it"
 )
-_FOREIGN_KEYS: Final = (
-    "`PRAGMA foreign_keys` has no effect inside a transaction: execute it in a function with the "
-    "decorator `@service.on_connect`"
-)
 _STEPS: Final = 100_000
 """Instructions of SQLite between two checks for a cancellation: about a millisecond."""
 _SAVEPOINT: Final = re.compile(r"(?:\s|--[^\n]*|/\*.*?\*/)*+(?:(savepoint)|release)\b", re.I | re.S)
 _OFF: Final = ("0", "false", "no", "off")
 _REFUSALS: Final = (sqlite3.SQLITE_AUTH, sqlite3.SQLITE_INTERRUPT)
+
+_log = get_logger("client")
+
+
+@cache  # once, and not for each message
+def _warn_of_foreign_keys() -> None:
+    _log.warning(
+        "`PRAGMA foreign_keys` has no effect inside a transaction",
+        remedy="execute it in a function with the decorator `@service.on_connect`",
+    )
 
 
 class SqliteGuard:
@@ -60,7 +68,9 @@ class SqliteGuard:
             self.defers_keys |= str(first).lower() == "defer_foreign_keys"
         if action == sqlite3.SQLITE_PRAGMA and second and str(first).lower() == "foreign_keys":
             changes = (second.lower() not in _OFF) != self._has_foreign_keys
-            return self._refuse(_FOREIGN_KEYS) if changes and self._db.in_transaction else 0
+            if changes and self._db.in_transaction:
+                _warn_of_foreign_keys()
+            return sqlite3.SQLITE_OK
         if self._may_commit:
             return sqlite3.SQLITE_OK
         is_ours = action == sqlite3.SQLITE_SAVEPOINT and str(second).lower() == "ciphermq"

@@ -8,6 +8,7 @@
 - `pydantic_parts`: what pydantic reads is validated as strictly as the rest.
 - `unions`: a tag decides between classes. Without one, a single class must fit.
 - `comparing`: what counts as the same value.
+- `loose_fields`: a value that only doesn't fit its annotation is sent, with a warning.
 - `misfits`: an error names only what is in the application's code.
 - `documents`: splits JSON into parts without changing their text.
 """

@@ -23,7 +23,7 @@ from ciphermq.service.typed.misfits import Misfit
 from ciphermq.service.typed.shapes import BINARY, SCALARS, Kind, TypeShape, class_shape
 
 _UNKNOWN: Final = TypeShape(None)
-_ABSENT: Final = object()
+ABSENT: Final = object()
 _ZERO: Final = timedelta(0)
 _COLLECTIONS: Final = (list, tuple, deque, AbstractSet)
 
@@ -35,10 +35,10 @@ def difference(
 
     `write` makes a part's JSON. Without it, no class may change, and `Any` is not compared.
     """
-    return _Comparison(write).of(sent, got, shape)
+    return Comparison(write).of(sent, got, shape)
 
 
-class _Comparison:
+class Comparison:
     """One walk over both values, which visits each part once."""
 
     __slots__ = ("_doubt", "_has_set", "_in_pydantic", "_write")
@@ -50,6 +50,7 @@ class _Comparison:
         """A difference that the serialisers or settings of a pydantic class may explain."""
 
     def of(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
+        """The first difference between the two values."""
         if type(sent) in SCALARS and type(got) in SCALARS and sent == got:
             return None
         if (shape := shape.bare).kind is Kind.UNION:
@@ -63,7 +64,7 @@ class _Comparison:
             if type(got) is type(sent) or _origin(type(got)) is _origin(type(sent)):
                 return self._of_record(sent, got, own)
             if records.is_record(type(got)):
-                return _other_class(sent, got)
+                return self._of_other_record(sent, got, shape)
         if isinstance(sent, Mapping) and isinstance(got, Mapping):
             return self._of_mappings(sent, got, shape)
         if isinstance(sent, _COLLECTIONS) and isinstance(got, _COLLECTIONS):
@@ -80,7 +81,7 @@ class _Comparison:
         doubt, self._doubt, self._in_pydantic = self._doubt, None, False
         if found is not None or doubt is None:
             return found
-        to_json = sent.__pydantic_serializer__.to_json
+        to_json = got.__pydantic_serializer__.to_json
         with suppress(ValueError):
             one, other = (
                 json.loads(to_json(it, round_trip=True, warnings=False)) for it in (sent, got)
@@ -89,9 +90,20 @@ class _Comparison:
                 return None
         return doubt
 
+    def _of_other_record(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
+        return _other_class(sent, got)
+
+    def _of_extra(self, sent: Any, got: Any) -> Misfit | None:
+        arrived = getattr(got, "__pydantic_extra__", None) or {}
+        return self.of(sent.__pydantic_extra__, arrived, class_shape(dict))
+
+    def _of_field(
+        self, sent: Any, got: Any, shape: TypeShape, record: TypeShape, name: str
+    ) -> Misfit | None:
+        return self.of(sent, got, shape)
+
     def _of_fields(self, sent: Any, got: Any, record: TypeShape) -> Misfit | None:
-        extra = getattr(sent, "__pydantic_extra__", None)
-        if extra and (found := self.of(extra, got.__pydantic_extra__ or {}, class_shape(dict))):
+        if getattr(sent, "__pydantic_extra__", None) and (found := self._of_extra(sent, got)):
             return found
         try:
             if (get := record.scalar_fields) is not None and get(sent) == get(got):
@@ -99,10 +111,11 @@ class _Comparison:
         except AttributeError:
             pass  # a field with `init=False` may have no value
         for field, part in zip(record.fields, record.parts, strict=True):
-            before, after = getattr(sent, field.name, _ABSENT), getattr(got, field.name, _ABSENT)
+            before, after = getattr(sent, field.name, ABSENT), getattr(got, field.name, ABSENT)
             if before is after:
                 continue
-            earlier, found = self._doubt, self.of(before, after, part)
+            earlier = self._doubt
+            found = self._of_field(before, after, part, record, field.name)
             if found is None and self._doubt is earlier:
                 continue
             # A field that its class excludes is meant to stay with the sender.
@@ -201,8 +214,8 @@ def _member(union: TypeShape, sent: Any, got: Any) -> TypeShape | None:
         return anything[0]
     if len(members) == 1:
         return members[0]
-    own = [each for each in members if _may_hold(each, sent)]
-    if not (both := [each for each in own or members if _may_hold(each, got)]):
+    own = [each for each in members if may_hold(each, sent)]
+    if not (both := [each for each in own or members if may_hold(each, got)]):
         return None if own and not _is_equal(sent, got) else _UNKNOWN
     if len(both) == 1 or not isinstance(got, (Mapping, *_COLLECTIONS)):
         return both[0]
@@ -252,7 +265,7 @@ def _is_equal(sent: Any, got: Any) -> bool:
     return has_no_answer and repr(sent) == repr(got)
 
 
-def _may_hold(member: TypeShape, value: object) -> bool:
+def may_hold(member: TypeShape, value: object) -> bool:
     """Whether this member of a union could be the value's type."""
     if member.cls is None:
         return False

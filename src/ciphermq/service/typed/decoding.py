@@ -19,6 +19,7 @@ from uuid import UUID
 
 import msgspec
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import UsageError
 from ciphermq.service.typed import pydantic_parts
@@ -30,17 +31,25 @@ Decoder = Callable[[Message], Any]
 
 _WRITTEN_AS_TEXT: Final = (UUID, Decimal, date, time, timedelta, *BINARY)
 
+_log = get_logger("client")
+
 
 def decoder_for(annotation: Any) -> Decoder:
     """The function that makes a handler's argument. Give its errors to `describe_invalid`.
 
-    Raises `UsageError` for a type that no payload could fit, or that can't be validated.
+    Raises `UsageError` for a type that no payload could fit.
     """
     shape = shape_of(annotation)
     try:
         decode = _decoder(shape)
     except TypeError as error:
         raise UsageError(f"a payload can't be decoded as {shape.name}: {error}") from None
+    for table in pydantic_parts.unvalidated_classes(shape):
+        _log.warning(
+            "SQLModel doesn't validate a payload's class with `table=True`",
+            expected=table.name,
+            remedy="take a class without a table, and make the row from it in the handler",
+        )
 
     def decode_or_explain(message: Message) -> Any:
         try:

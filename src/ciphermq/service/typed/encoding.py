@@ -1,7 +1,8 @@
 """Makes the payload for a value that a service sends, and refuses one that would arrive changed.
 
 The check is to read the JSON as a handler would, and to compare. A list or a dict has no annotation
-to go by, so each object in it is checked as its own class.
+to go by, so each object in it is checked as its own class. A value that only doesn't fit its
+annotation is sent with a warning: see `loose_fields`.
 """
 
 from __future__ import annotations
@@ -11,17 +12,18 @@ import math
 import typing
 from collections.abc import Callable
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final
 
 import msgspec
 
 from ciphermq.errors import UsageError
 from ciphermq.protocol.message import Payload
-from ciphermq.service.typed import records
+from ciphermq.service.typed import pydantic_parts, records
 from ciphermq.service.typed.comparing import difference
+from ciphermq.service.typed.loose_fields import LooseComparison, LooseField
 from ciphermq.service.typed.misfits import Ambiguous, Misfit, misfit_of
-from ciphermq.service.typed.reading import reader_for
+from ciphermq.service.typed.reading import part_reader, reader_for, reads_laxly
 from ciphermq.service.typed.shapes import SCALARS, Kind, TypeShape, class_shape
 from ciphermq.service.typed.unions import TAG_REMEDY
 from ciphermq.service.typed.writing import Unwritable, parts_of, write, write_part
@@ -45,10 +47,11 @@ def encode(value: object) -> tuple[Payload, str | None]:
     if isinstance(value, str | bytes | bytearray | memoryview):
         return value, None
     name = type(value).__name__
+    loose: list[LooseField] = []
     try:
         data = write(value)
         _check_replacements(value, data)
-        _check_read_back(value, data)
+        _check_read_back(value, loose, data)
     except _NotPreserved as error:
         raise UsageError(f"this {name} would not arrive as it is: {error}") from None
     except (TypeError, ValueError, RecursionError, msgspec.EncodeError) as error:
@@ -58,6 +61,8 @@ def encode(value: object) -> tuple[Payload, str | None]:
             f"this {name} can't be sent as JSON{part}: send bytes, text, or a dataclass, "
             "msgspec or pydantic object whose fields JSON can hold"
         ) from error
+    for field in loose:
+        field.warn_once()
     return data, _JSON
 
 
@@ -88,8 +93,8 @@ def _find_replaced(value: Any, *, has_null: bool, has_mask: bool) -> None:
                 _find_replaced(part, has_null=has_null, has_mask=has_mask)
 
 
-def _check_read_back(value: Any, data: bytes | None = None) -> None:
-    """`data`: the value's JSON, if it is the whole payload."""
+def _check_read_back(value: Any, loose: list[LooseField], data: bytes | None = None) -> None:
+    """Adds the value's loose fields to `loose`. `data`: its JSON, if it is the whole payload."""
     shape = class_shape(value.__class__)
     if shape.kind is Kind.RECORD and hasattr(value, "__orig_class__"):  # made as `Box[Order](...)`
         with suppress(TypeError):  # an argument has no hash
@@ -99,10 +104,13 @@ def _check_read_back(value: Any, data: bytes | None = None) -> None:
     if not is_named or (read := _reader(shape)) is None:
         for part in parts_of(value):
             if type(part) not in SCALARS:
-                _check_read_back(part)
+                _check_read_back(part, loose)
         return
     try:
-        found = difference(value, read(value, data or write_part(value)), shape, write_part)
+        got = read(value, data, loose)
+        if (found := difference(value, got, shape, write_part)) is not None:
+            comparison = LooseComparison(loose, partial(_check_read_back, loose=loose))
+            found = comparison.of(value, got, shape)
     except Misfit as misfit:
         found = misfit
     if found is not None:
@@ -111,44 +119,77 @@ def _check_read_back(value: Any, data: bytes | None = None) -> None:
 
 
 @lru_cache(maxsize=1024)
-def _reader(shape: TypeShape) -> Callable[[Any, bytes], Any] | None:
-    """Makes a value again from its JSON. None if no handler can name the class."""
+def _reader(shape: TypeShape) -> Callable[[Any, bytes | None, list[LooseField]], Any] | None:
+    """Makes a value again from its JSON. None if no handler can validate the class."""
+    if pydantic_parts.unvalidated_classes(shape):
+        return None
     try:
         if getattr(shape.annotation, "__parameters__", ()) and not shape.is_pydantic_class:
-            return _generic_reader(shape)
-        read = reader_for(shape)
+            _field_readers(shape)
+            return lambda value, _, loose: _read_by_fields(value, shape, loose)
+        read_whole = reader_for(shape)
     except TypeError:
         return None
-    return lambda _, data: read(data)
 
-
-def _generic_reader(shape: TypeShape) -> Callable[[Any, bytes], Any]:
-    """A `Box` doesn't say which `Box[T]` its handler names, so what `T` holds is checked alone."""
-    readers = {
-        field.name: None if _has_type_variable(part) else reader_for(part)
-        for field, part in zip(shape.fields, shape.parts, strict=True)
-    }
-
-    has_hooks = hasattr(shape.cls, "__post_init__") or hasattr(shape.cls, "__attrs_attrs__")
-
-    def read(value: Any, _: bytes) -> Any:
-        values = {name: getattr(value, name, msgspec.UNSET) for name in readers}
-        for name, read_field in readers.items():
-            try:
-                if read_field is None:
-                    _check_read_back(values[name])
-                    if has_hooks:  # they must not change the sender's own objects
-                        values[name] = _copy(values[name])
-                elif values[name] is not msgspec.UNSET:
-                    values[name] = read_field(write_part(values[name]))
-            except Misfit as misfit:
-                raise misfit.inside(shape, name) from None
+    def read(value: Any, data: bytes | None, loose: list[LooseField]) -> Any:
         try:
-            return records.build(shape.cls, values)
-        except Exception as error:  # noqa: BLE001 - `__post_init__` may raise anything
-            raise misfit_of(error, shape) from None
+            return read_whole(data or write_part(value))
+        except Misfit as misfit:
+            # pydantic writes by the annotations, so JSON that it can't read may lack something.
+            is_whole = shape.kind is Kind.RECORD and not shape.is_pydantic_class
+            if isinstance(misfit, Ambiguous) or not is_whole:
+                raise
+            problem = misfit.problem
+        known = len(loose)
+        got = value
+        with suppress(TypeError):  # pydantic reads the class, and only as a whole
+            got = _read_by_fields(value, shape, loose)
+        if len(loose) == known:
+            loose.append(LooseField(shape, "", problem))
+        return got
 
     return read
+
+
+@lru_cache(maxsize=1024)
+def _field_readers(record: TypeShape) -> dict[str, Callable[[bytes], Any] | None]:
+    """None for a field with a type variable: a `Box` doesn't say which `Box[T]` a handler names."""
+    return {
+        field.name: (
+            None
+            if _has_type_variable(part)
+            else part_reader(record, part, is_lax=reads_laxly(part))
+        )
+        for field, part in zip(record.fields, record.parts, strict=True)
+    }
+
+
+def _read_by_fields(value: Any, record: TypeShape, loose: list[LooseField]) -> Any:
+    """Make the value again, so that its hooks run. A field that can't be read is checked alone."""
+    has_hooks = hasattr(record.cls, "__post_init__") or hasattr(record.cls, "__attrs_attrs__")
+    values = {}
+    for name, read in _field_readers(record).items():
+        values[name] = part = getattr(value, name, msgspec.UNSET)
+        problem = None
+        if read is not None and part is not msgspec.UNSET:
+            try:
+                values[name] = read(write_part(part))
+                continue
+            except Ambiguous as misfit:
+                raise misfit.inside(record, name) from None
+            except Misfit as misfit:
+                problem = misfit.problem
+        known = len(loose)
+        _check_read_back(part, loose)
+        if problem is not None and len(loose) == known:  # no inner class's field is the cause
+            loose.append(LooseField(record, name, problem))
+        if has_hooks:  # they must not change the sender's own objects
+            values[name] = _copy(part)
+    try:
+        return records.build(record.cls, values)
+    except Exception as error:  # noqa: BLE001 - `__post_init__` may raise anything
+        loose.append(LooseField(record, "", misfit_of(error, record).problem))
+        return value
 
 
 def _copy(value: Any) -> Any:

@@ -30,12 +30,6 @@ _TRANSPARENT: Final = (
 
 def reader(shape: TypeShape) -> Callable[[bytes], Any]:
     """The function that reads JSON as this shape. Raises `TypeError` if there can be none."""
-    for each in shape.walk():
-        if each.is_pydantic_class and records.pydantic_config(each.cls).get("table"):
-            raise TypeError(
-                f"SQLModel doesn't validate {each.name}, since it has `table=True`: take a class "
-                "without a table, and make the row from it in the handler"
-            )
     adapter = adapter_for(_without_field_options(shape))
     if _needs_object(adapter.core_schema):
         raise TypeError(f"{shape.name} needs an object that JSON doesn't have. {_REMEDY}")
@@ -48,6 +42,12 @@ def reader(shape: TypeShape) -> Callable[[bytes], Any]:
         return value
 
     return read
+
+
+def unvalidated_classes(shape: TypeShape) -> list[TypeShape]:
+    """The SQLModel classes with `table=True` in this shape. They keep whatever JSON has."""
+    classes = (each for each in shape.walk() if each.is_pydantic_class)
+    return [each for each in classes if records.pydantic_config(each.cls).get("table")]
 
 
 def adapter_for(annotation: Any) -> TypeAdapter[Any]:

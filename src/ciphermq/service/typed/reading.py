@@ -15,7 +15,7 @@ import typing
 from collections import defaultdict
 from collections.abc import Callable, Sized
 from contextlib import suppress
-from functools import cache
+from functools import cache, lru_cache
 from types import GenericAlias
 from typing import Annotated, Any, TypeAlias
 
@@ -35,6 +35,13 @@ def reader_for(shape: TypeShape) -> Callable[[bytes], Any]:
     Raises `TypeError`, with the reason, for a shape that can't be read or can't be validated.
     """
     read = _Readers(shape).of(shape, is_lax=reads_laxly(shape))
+    return lambda data: read(data, Choices(data))
+
+
+@lru_cache(maxsize=4096)
+def part_reader(record: TypeShape, part: TypeShape, *, is_lax: bool) -> Callable[[bytes], Any]:
+    """Like `reader_for`, for a part of one of this class's fields, without the class's hooks."""
+    read = _Readers(record).of(part, is_lax=is_lax)
     return lambda data: read(data, Choices(data))
 
 

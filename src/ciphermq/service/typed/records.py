@@ -94,6 +94,14 @@ def is_written(cls: Any, name: str) -> bool:
     return cls.__dataclass_fields__[name].default is dataclasses.MISSING
 
 
+def is_always_written(cls: Any, name: str) -> bool:
+    """Whether each value from the constructor has the field in its JSON. A struct's may not."""
+    if is_pydantic(cls):
+        info = cls.__pydantic_fields__[name]
+        return not (info.exclude or getattr(info, "exclude_if", None))
+    return hasattr(cls, "__dataclass_fields__") and is_written(cls, name)
+
+
 def struct_tag(cls: type) -> RecordField | None:
     """The tag of a msgspec struct, as if it were a field."""
     if not issubclass(cls, msgspec.Struct) or (config := cls.__struct_config__).tag_field is None:

@@ -2,7 +2,8 @@
 
 A class doesn't fit if it would drop fields that another one takes. A member without any class, such
 as `dict`, takes what no class fits. If it stands first, it also takes what a class would lose
-fields of.
+fields of. Of classes that fit equally, the first is chosen if `send` would have written more fields
+for each of the others.
 """
 
 from __future__ import annotations
@@ -84,6 +85,9 @@ class UnionMembers:
         for one, other in itertools.permutations(with_classes, 2):
             if not _always_fits(one, other, set()) or records.is_typed_dict(one.bare.cls or object):
                 continue
+            is_earlier = with_classes.index(one) < with_classes.index(other)
+            if is_earlier and not _may_omit_fields(other) and not _always_fits(other, one, set()):
+                continue  # the further fields of `other` tell them apart
             if one not in self._tags:
                 raise _indistinct([one, other], TAG_REMEDY)
             raise _indistinct(
@@ -149,6 +153,8 @@ class UnionMembers:
             named = (each for each in failures if each.field or each.problem != misfits.WRONG_TYPE)
             raise next(named, failures[0])
         first, *others = best = _best(values, data, self._is_field)
+        if others and not _lacks_field(first, data):
+            others = [each for each in others if not _lacks_field(each, data)]
         # An empty list fits a list of any class, and is the same value for each.
         if any(difference(values[first], values[each], first) is not None for each in others):
             problem = f"fits {' and '.join(each.name for each in best)}"
@@ -201,6 +207,28 @@ def _dropped(shape: TypeShape, data: bytes, place: Path = ()) -> Iterator[Path]:
             yield from ((*place, key) for key in parts if key not in known)
     for index, (field, part, text) in enumerate(shape.pair(data)):
         yield from _dropped(part, text, (*place, index if field is None else field.name))
+
+
+def _lacks_field(shape: TypeShape, data: bytes) -> bool:
+    """Whether this JSON lacks a field that `send` writes for every value of the shape."""
+    members = [each.bare for each in shape.members if each.has_record]
+    if len(members) != 1:
+        return False
+    shape = members[0]
+    parts = documents.split(data)
+    if isinstance(parts, dict) and not records.is_root_model(shape.cls):
+        absent = (each for each in shape.fields if documents.find(parts, each.paths) is None)
+        if any(records.is_always_written(shape.cls, each.name) for each in absent):
+            return True
+    return any(_lacks_field(part, text) for _, part, text in shape.pair(data))
+
+
+def _may_omit_fields(shape: TypeShape) -> bool:
+    return any(
+        records.is_written(each.cls, field.name) != records.is_always_written(each.cls, field.name)
+        for each in shape.walk()
+        for field in each.fields
+    )
 
 
 def _needs_tag(shape: TypeShape) -> bool:

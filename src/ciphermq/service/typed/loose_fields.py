@@ -1,0 +1,147 @@
+"""Tells a loose field, whose value is not of its annotated type, from a value that is changed.
+
+Python doesn't enforce annotations, so programs have `note: str = None`, or a subclass in a field.
+The JSON of such a value is whole, and a handler that takes a `dict` or a wider class gets all of
+it. So `send` only warns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from enum import Enum
+from types import NoneType
+from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.service.typed import records
+from ciphermq.service.typed.comparing import ABSENT, Comparison, difference, may_hold
+from ciphermq.service.typed.misfits import UNKNOWN_FIELD, Misfit
+from ciphermq.service.typed.reading import part_reader
+from ciphermq.service.typed.shapes import BINARY, Kind, TypeShape, class_shape
+from ciphermq.service.typed.writing import write_part
+
+_log = get_logger("client")
+
+_warned: Final = WeakKeyDictionary[type, set[str]]()
+
+
+class LooseField(NamedTuple):
+    """A field whose value doesn't fit its annotation. It has nothing of that value."""
+
+    record: TypeShape
+    name: str
+    """Empty if the class as a whole can't read its JSON."""
+    problem: str
+
+    def warn_once(self) -> None:
+        """Use the log, since many test suites make Python's warnings errors."""
+        names = _warned.setdefault(self.record.cls, set())
+        if self.name in names:
+            return
+        names.add(self.name)
+        _log.warning(
+            "a sent value doesn't fit its annotation",
+            field=f"{self.record.name}.{self.name}".rstrip("."),
+            problem=self.problem,
+            remedy="correct the annotation or the value: a handler that names this class converts "
+            "the value or rejects the message",
+        )
+
+
+class LooseComparison(Comparison):
+    """Collects the differences that loose fields explain, and returns only the others."""
+
+    def __init__(self, loose: list[LooseField], check_alone: Callable[[Any], None]) -> None:
+        """`check_alone`: checks the objects in a value that has no counterpart to compare with."""
+        super().__init__(write_part)
+        self._loose = loose
+        self._check_alone = check_alone
+        self._path: list[tuple[TypeShape, str, TypeShape]] = []
+        """The class, the name and the type of each field around the present part."""
+
+    def of(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
+        if _union_changes_class(shape, sent, got):
+            return difference(sent, got, shape, write_part)
+        return super().of(sent, got, shape)
+
+    def _of_field(
+        self, sent: Any, got: Any, shape: TypeShape, record: TypeShape, name: str
+    ) -> Misfit | None:
+        self._path.append((record, name, shape))
+        found = None if sent is ABSENT else self.of(sent, got, shape)
+        self._path.pop()
+        return found
+
+    def _of_other_record(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
+        found = super()._of_other_record(sent, got, shape)
+        if found is None or not self._path or not may_hold(shape, got):
+            return found
+        known = records.field_names(got.__class__)
+        further = [name for name in records.field_names(sent.__class__) if name not in known]
+        if further and self._in_pydantic and not _writes_subclasses(self._path[-1][2]):
+            return found  # pydantic has written only the fields of the annotated class
+        self._check_alone([getattr(sent, name, None) for name in further])
+        self._note(found.problem)
+        record = shape if shape.cls is type(got) else class_shape(got.__class__)
+        if class_shape(sent.__class__).is_pydantic_class:
+            return self._of_record(sent, got, record)
+        return self._of_fields(sent, got, record)
+
+    def _of_extra(self, sent: Any, got: Any) -> Misfit | None:
+        is_outermost = not any(record.is_pydantic_class for record, _, _ in self._path)
+        if is_outermost and type(sent) is not type(got):
+            return None  # like a subclass's further fields, they are in the JSON
+        return super()._of_extra(sent, got)
+
+    def _of_mappings(
+        self, sent: Mapping[Any, Any], got: Mapping[Any, Any], shape: TypeShape
+    ) -> Misfit | None:
+        if shape.kind is Kind.RECORD and not self._in_pydantic:  # a `TypedDict`
+            known = {field.name for field in shape.fields}
+            if further := sent.keys() - known - got.keys():
+                self._check_alone([sent[key] for key in further])
+                self._note(UNKNOWN_FIELD)
+                sent = {key: value for key, value in sent.items() if key not in further}
+        return super()._of_mappings(sent, got, shape)
+
+    def _of_items(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
+        if len(sent) != len(got) and type(sent) is not type(got) and not self._in_pydantic:
+            return self._of_converted(sent, got, shape)  # a list with duplicates for a set
+        return super()._of_items(sent, got, shape)
+
+    def _of_converted(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
+        found = super()._of_converted(sent, got, shape)
+        if found is None or self._in_pydantic or not self._path or not may_hold(shape, got):
+            return found
+        if isinstance(sent, BINARY) or (isinstance(sent, Enum) and isinstance(got, Enum)):
+            return found  # JSON has lost that these are bytes, or what the member means
+        try:
+            without_hooks = part_reader(self._path[-1][0], shape, is_lax=True)(write_part(sent))
+        except (Misfit, TypeError):
+            return found
+        if difference(without_hooks, got, shape, write_part) is not None:
+            return found
+        self._check_alone(sent)
+        self._note(found.problem)
+        return None
+
+    def _note(self, problem: str) -> None:
+        record, name, _ = self._path[-1]
+        self._loose.append(LooseField(record, name, problem))
+
+
+def _union_changes_class(shape: TypeShape, sent: Any, got: Any) -> bool:
+    """Whether a union has chosen another class than the nearest base class of `sent`."""
+    if type(sent) is type(got) or not records.is_record(type(sent)):
+        return False
+    members = [each.bare for each in shape.members if each.bare.cls is not NoneType]
+    own = [each for each in members if may_hold(each, sent)]
+    return len(members) > 1 and not (own and all(may_hold(each, got) for each in own))
+
+
+def _writes_subclasses(field: TypeShape) -> bool:
+    """Whether this field of a pydantic class has `SerializeAsAny`."""
+    marks = [mark for each in field.walk(into_pydantic=False) for mark in each.metadata]
+    marks += [inner for mark in marks if records.is_field_info(mark) for inner in mark.metadata]
+    return any(type(mark).__name__ == "SerializeAsAny" for mark in marks)

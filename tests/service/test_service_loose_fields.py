@@ -1,0 +1,208 @@
+"""A value that only doesn't fit its annotation is sent whole, with one warning for its field."""
+
+import json
+from dataclasses import dataclass, make_dataclass
+from datetime import date, datetime
+from decimal import Decimal
+from types import SimpleNamespace
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from uuid import UUID
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+from typing_extensions import TypedDict
+
+from ciphermq import Service
+from ciphermq.errors import UsageError
+from ciphermq.service.typed.decoding import decoder_for
+from ciphermq.service.typed.encoding import encode
+
+T = TypeVar("T")
+REJECTED = object()
+
+
+@dataclass(frozen=True)
+class Person:
+    name: str
+    title: str = ""
+
+
+@dataclass(frozen=True)
+class Member(Person):
+    level: int = 3
+
+
+class Named(TypedDict):
+    name: str
+
+
+class Paid(pydantic.BaseModel):
+    id: int
+
+
+class Disputed(Paid):
+    reason: str
+
+
+class Printable(Paid):
+    pass
+
+
+@dataclass
+class Price:
+    cents: int
+
+    def __post_init__(self):
+        self.cents *= 100
+
+
+@dataclass
+class Discounted(Price):
+    pass
+
+
+@dataclass
+class Box(Generic[T]):
+    inside: T
+
+
+MEMBER = Member("s3cret")
+PERSON = Person("s3cret")
+DISPUTED = Disputed(id=1, reason="s3cret")
+
+# The annotation, the value, and what a handler that names the class gets.
+LOOSE = {
+    "None": (str, None, REJECTED),
+    "an id as text": (int, "2", REJECTED),
+    "a Decimal": (float, Decimal("1.10"), REJECTED),
+    "a date": (datetime, date(2030, 1, 31), REJECTED),
+    "another literal": (Literal["a"], "s3cret", REJECTED),
+    "a broken constraint": (Annotated[int, msgspec.Meta(gt=0)], 0, REJECTED),
+    "None in a list": (list[Person], [MEMBER, None], REJECTED),
+    "a subclass": (Person, MEMBER, PERSON),
+    "an optional subclass": (Person | None, MEMBER, PERSON),
+    "a subclass in a union": (Person | int, MEMBER, PERSON),
+    "a subclass in a dict": (dict[str, list[Person]], {"a": [MEMBER]}, {"a": [PERSON]}),
+    "a subclass in a set": (frozenset[Person], frozenset({MEMBER}), {PERSON}),
+    "a subclass of a model": (Paid, DISPUTED, Paid(id=1)),
+    "a dict for a class": (Person, {"name": "s3cret", "level": 3}, PERSON),
+    "an undeclared key": (Named, {"name": "a", "s3cret": 1}, {"name": "a"}),
+    "another spelling": (UUID, UUID(int=255).hex, UUID(int=255)),
+    "duplicates for a set": (set[int], [1, 1], {1}),
+    "base64 for bytes": (bytes, "YQ==", b"a"),
+}
+each_loose = pytest.mark.parametrize(("annotation", "value", "typed"), LOOSE.values(), ids=LOOSE)
+
+# The annotation and the value.
+CHANGED = [
+    (Price, Price(5)),
+    (Price, Discounted(5)),
+    (UUID | str, str(UUID(int=1))),
+    (float, float("nan")),
+    (str, b"abcd"),
+    (Losing := pydantic.create_model("Losing", it=(Paid, ...)), Losing(it=DISPUTED)),
+]
+
+
+def holders(**fields):
+    """A new class with these fields from each library that doesn't validate its arguments."""
+    return [
+        make_dataclass("Holder", fields.items()),
+        msgspec.defstruct("Holder", fields.items()),
+        attrs.define(type("Holder", (), {"__annotations__": fields})),
+        NamedTuple("Holder", list(fields.items())),
+    ]
+
+
+def read(annotation, data):
+    try:
+        return decoder_for(annotation)(SimpleNamespace(payload=data, content_type=None))
+    except ValueError:
+        return REJECTED
+
+
+def warned_fields(caplog):
+    words = caplog.text.split()
+    return [word.removeprefix("field=") for word in words if word.startswith("field=")]
+
+
+@each_loose
+def test_a_loose_value_is_sent_whole_and_warned_of_once(annotation, value, typed, caplog):
+    for cls in holders(a=annotation, b=annotation):
+        caplog.clear()
+        inner = cls(value, value)
+        outer = make_dataclass("Outer", [("all", list[cls])])([inner])
+        for sent in (outer, inner, {"a": [inner]}, Box(inner)):
+            whole = msgspec.json.encode(sent, enc_hook=pydantic.BaseModel.model_dump)
+            assert encode(sent)[0] == whole
+            assert warned_fields(caplog) == ["Holder.a", "Holder.b"]
+        assert "s3cret" not in caplog.text
+        assert getattr(read(cls, encode(inner)[0]), "a", REJECTED) == typed
+
+
+@each_loose
+def test_a_loose_value_hides_no_change_beside_it(annotation, value, typed, caplog):
+    for other_annotation, other in CHANGED:
+        cls = make_dataclass("Holder", [("loose", annotation), ("other", other_annotation)])
+        with pytest.raises(UsageError):
+            encode(cls(value, other))
+    hook = {"__post_init__": Price.__post_init__}
+    cls = make_dataclass("Holder", [("loose", annotation), ("cents", Any)], namespace=hook)
+    with pytest.raises(UsageError, match="cents"):
+        encode(cls(value, 5))
+    assert warned_fields(caplog) == []
+
+
+def test_a_loose_value_that_a_hook_changes_is_refused():
+    @dataclass
+    class Tagged:
+        tags: list[str]
+
+        def __post_init__(self):
+            self.tags.append("x")
+
+    value = Tagged([None])
+    with pytest.raises(UsageError, match="tags"):
+        encode(value)
+    assert value.tags == [None, "x"]
+
+
+def test_a_value_whose_hook_cant_run_twice_is_sent(caplog):
+    @dataclass
+    class Visit:
+        day: date
+
+        def __post_init__(self):
+            self.day = date.fromisoformat(self.day)
+
+    assert encode(Visit("2030-01-31"))[0] == b'{"day":"2030-01-31"}'
+    assert warned_fields(caplog) == ["Visit"]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"), [(Paid, Printable(id=1)), (pydantic.SerializeAsAny[Paid], DISPUTED)]
+)
+def test_a_subclass_in_a_model_is_sent_if_its_json_is_whole(annotation, value):
+    cls = pydantic.create_model("Model", it=(annotation, ...))
+    assert json.loads(encode(cls(it=value))[0]) == {"it": value.model_dump()}
+
+
+def test_a_handler_with_a_wider_class_gets_every_value(file, broker, shop):
+    names = ("note", "id", "price", "who")
+    narrow = make_dataclass("Order", zip(names, (str, int, float, Person), strict=True))
+    wide = make_dataclass("Order", zip(names, (str | None, str, Decimal, Member), strict=True))
+    values = (None, "2", Decimal("1.10"), MEMBER)
+    billing = Service("billing", database=file)
+    got = []
+
+    @billing.handler(senders="shop")
+    def handle(order: wide, db):
+        got.append(order)
+
+    broker.run(billing, database=file)
+    with shop.transaction() as db:
+        shop.send(db, narrow(*values), to="billing")
+    broker.wait_until_idle()
+    assert got == [wide(*values)]
