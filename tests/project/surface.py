@@ -1,7 +1,9 @@
-"""What programs and scripts can use of this package, as JSON on standard output.
+"""What programs and scripts can use of this package, as JSON.
+
+This command writes a release's surface into `surface.json`:
 
     cd tests/project
-    PYTHONPATH=RELEASED/src ../../.venv/bin/python -m surface > surface.json
+    PYTHONPATH=RELEASED/src ../../.venv/bin/python -m surface
 
 Seen are the public modules with their classes, functions and arguments, the commands with their
 options, the proxy's control words, and the keys of the broker's configuration.
@@ -13,9 +15,21 @@ import importlib
 import inspect
 import json
 from enum import Enum
+from pathlib import Path
 from typing import Any, get_args
 
-MODULES = ("ciphermq", "ciphermq.sync", "ciphermq.errors", "ciphermq.zmq", "ciphermq.zmq.asyncio")
+FILE = Path(__file__).with_name("surface.json")
+MODULES = (
+    "ciphermq",
+    "ciphermq.amqp",
+    "ciphermq.errors",
+    "ciphermq.hsm",
+    "ciphermq.sync",
+    "ciphermq.tables",
+    "ciphermq.testing",
+    "ciphermq.zmq",
+    "ciphermq.zmq.asyncio",
+)
 GIVEN = {"Batch", "Client", "Message", "Peer", "Receiver", "Relay", "Sender"}
 """Classes that the library makes: programs only use them."""
 Surface = dict[str, Any]
@@ -100,5 +114,21 @@ def _settings() -> Surface:
     return found
 
 
+def _promised(before: Surface) -> Surface:
+    """The surface without new members that are marked "Internal:", or that Python supplies."""
+    found = surface()
+    for module, name, value in _public():
+        if not inspect.isclass(value):
+            continue
+        members = found["python"][f"{module}.{name}"]
+        own = [vars(each) for each in value.__mro__ if each.__module__.startswith("ciphermq")]
+        for member in members.keys() - {"()", *before["python"].get(f"{module}.{name}", ())}:
+            text = inspect.getdoc(getattr(value, member)) or ""
+            if text.startswith("Internal:") or not any(member in each for each in own):
+                del members[member]
+    return found
+
+
 if __name__ == "__main__":
-    print(json.dumps(surface(), indent=1, sort_keys=True))
+    promised = _promised(json.loads(FILE.read_text()))
+    FILE.write_text(json.dumps(promised, indent=1, sort_keys=True) + "\n")

@@ -1,7 +1,7 @@
 """Programs and scripts that were written for a released version go on working.
 
-`surface.json` is what 4deef4c offered, as `surface.py` sees it. What comes newly may be added there
-when it is released; nothing is taken away.
+`surface.json` is what the last release offered, as `surface.py` sees it. Each release adds to it;
+nothing is taken away.
 """
 
 from __future__ import annotations
