@@ -343,15 +343,9 @@ class Client(Administration):
     ) -> Subscription:
         """Internal: make the subscription that a receiver is built on.
 
-        `queue`: the queue. The default is this client's inbox queue. `prefetch`: how many unacked
-        messages it may hold. `exclusive`: whether to be the queue's only consumer. `on_ending`:
-        called when a connection is about to end, while acks can still be sent. `senders`: the
-        senders to accept: clients, groups whose members count, and patterns of clients such as
-        `"web-*"`. None accepts every client of the CA. `routes`: the routes to accept, as the
-        sender has signed them: `"QUEUE"`, `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic
-        pattern. None accepts every route. `max_size`: the largest payload to accept, in bytes. None
-        accepts any size. Returns A subscription that has not started. The caller settles its
-        batches. Raises `UsageError`.
+        The subscription has not started, and the caller settles its batches. `on_ending` is called
+        when a connection is about to end, while acks can still be sent. The other arguments are
+        those of `receiver`, and an invalid one raises `UsageError`.
         """
         source = Subscription(
             self._context,

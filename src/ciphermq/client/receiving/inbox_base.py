@@ -110,11 +110,7 @@ class InboxBase(ABC):
         return None
 
     def waiting(self, queue: str, wake: Callable[[], None]) -> AbstractContextManager[None]:
-        """Internal: watch for changes of `next_due`.
-
-        `wake`: called when the result may have changed. Returns A context manager. The watch lasts
-        for its block.
-        """
+        """Internal: during the block, call `wake` whenever `next_due` may have changed."""
         return nullcontext()
 
     def take(self, queue: str, teller: AckFlusher) -> Batch | None:
