@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
+import time
+from pathlib import Path
 
 import pytest
 
 from ciphermq.testing.processes import LAUNCH
+from support.postgres import required_binaries
 
 WITHOUT_PRCTL = "import ctypes; ctypes.CDLL = lambda _: object()\n"
 PARENT = """\
@@ -15,9 +19,20 @@ import os, subprocess, sys
 command = ["sh", "-c", "echo running; exec sleep 100"]
 subprocess.run([sys.executable, "-c", sys.argv[1], str(os.getpid()), *command])
 """
+PARENT_OF_POSTGRES = """\
+import pathlib, sys
+from ciphermq.testing import launcher, postgres
+postgres.launcher = lambda *arguments: sys.argv[1] + launcher.launcher(*arguments)
+with postgres.PostgresServer(pathlib.Path(sys.argv[2])) as server:
+    print(server.data, flush=True)
+    sys.stdin.read()
+"""
+
+pytestmark = pytest.mark.parametrize(
+    "system", ["", WITHOUT_PRCTL], ids=["this system", "without prctl"]
+)
 
 
-@pytest.mark.parametrize("system", ["", WITHOUT_PRCTL], ids=["this system", "without prctl"])
 def test_the_command_ends_with_a_killed_parent(system: str) -> None:
     command = [sys.executable, "-c", PARENT, system + LAUNCH]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as parent:
@@ -26,3 +41,18 @@ def test_the_command_ends_with_a_killed_parent(system: str) -> None:
         parent.wait()
         # The pipe ends when the command, its last writer, has ended.
         assert parent.communicate(timeout=50) == (b"", None)
+
+
+def test_postgres_starts_and_ends_with_a_killed_parent(system: str) -> None:
+    command = [sys.executable, "-c", PARENT_OF_POSTGRES, system, required_binaries()]
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as parent:
+        data = Path(parent.stdout.readline().strip())
+        assert (data / "postmaster.pid").exists()
+        parent.kill()
+    deadline = time.monotonic() + 100
+    while (data / "postmaster.pid").exists():  # the server removes it as it shuts down
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+    shutil.rmtree(data.parent)

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import IO, Any, Final, Self
 
 from ciphermq.errors import Unfinished, UsageError
+from ciphermq.testing.launcher import launcher
 from ciphermq.testing.processes import descendants, free_port
 
 USER: Final = "mq"
@@ -27,18 +28,6 @@ _START_TIMEOUT: Final = 60.0
 _END_TIMEOUT: Final = 1.0
 _DEBIAN: Final = Path("/usr/lib/postgresql")
 _SYSTEM_USER: Final = "postgres"
-
-# Become the server's user, then prctl(PR_SET_PDEATHSIG, SIGQUIT), then the server: that is an
-# immediate shutdown, which takes its children along.
-_LAUNCH: Final = """\
-import ctypes, os, sys
-parent, uid, gid = map(int, sys.argv[1:4])
-if os.getuid() != uid:
-    os.setgroups([]), os.setgid(gid), os.setuid(uid)
-ctypes.CDLL(None).prctl(1, 3)
-os.getppid() == parent or sys.exit("its parent is gone")
-os.execv(sys.argv[4], sys.argv[4:])
-"""
 
 
 def binaries() -> Path | None:
@@ -134,9 +123,10 @@ class PostgresServer:
 
     def _command(self, program: str, *words: str) -> list[str]:
         """Return a command that runs `program` as the server's user, and ends with this process."""
-        launch = [sys.executable, "-I", "-S", "-c", _LAUNCH]
-        who = [str(os.getpid()), str(self._uid), str(self._gid)]
-        return [*launch, *who, str(self._binaries / program), *words]
+        # SIGQUIT is an immediate shutdown, which also ends the server's children.
+        source = launcher(signal.SIGQUIT, (self._uid, self._gid))
+        launch = [sys.executable, "-I", "-S", "-c", source, str(os.getpid())]
+        return [*launch, str(self._binaries / program), *words]
 
     def _options(self, output: IO[bytes] | int = subprocess.PIPE) -> dict[str, Any]:
         return {

@@ -12,6 +12,7 @@ import asyncio
 import atexit
 import os
 import re
+import signal
 import subprocess
 import sys
 import time
@@ -28,6 +29,7 @@ from ciphermq.client.environment import HOME_VARIABLE
 from ciphermq.client.identity import enrol
 from ciphermq.deployment import ADMINISTRATOR
 from ciphermq.errors import Unfinished, WaitTimeout
+from ciphermq.testing.launcher import launcher
 from ciphermq.testing.ports import PortPool
 
 if TYPE_CHECKING:
@@ -38,27 +40,7 @@ Rows = list[dict[str, Any]]
 START_TIMEOUT: Final = 30.0
 STOP_TIMEOUT: Final = 20.0
 
-# Calls prctl(PR_SET_PDEATHSIG, SIGKILL) and then executes the command. This is not done between
-# fork and exec of this process, which may have threads. The parent may end before prctl is called,
-# so its process id is checked afterwards. Only Linux has prctl; elsewhere a watchdog process polls
-# the parent for as long as the command runs.
-LAUNCH: Final = """\
-import ctypes, os, sys, time
-parent, command, libc = int(sys.argv[1]), os.getpid(), ctypes.CDLL(None)
-if hasattr(libc, "prctl"):
-    libc.prctl(1, 9)
-elif not os.fork():
-    os.closerange(0, 1024)
-    while os.getppid() == command:
-        try:
-            os.kill(parent, 0)
-        except OSError:
-            os.kill(command, 9)
-        time.sleep(0.1)
-    os._exit(0)
-os.getppid() == parent or sys.exit("its parent is gone")
-os.execvp(sys.argv[2], sys.argv[2:])
-"""
+LAUNCH: Final = launcher(signal.SIGKILL)
 
 
 class Place(NamedTuple):
