@@ -29,6 +29,10 @@ def outcome(parameter, context, value):
     return type(converted), repr(converted)
 
 
+@pytest.mark.skipif(
+    not hasattr(typer.core.TyperOption, "get_runtime_param"),
+    reason="this Typer converts values without pydantic",
+)
 def test_plain_values_are_converted_as_typer_does_it(tmp_path):
     file = tmp_path / "file"
     file.touch()

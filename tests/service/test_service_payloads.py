@@ -452,7 +452,7 @@ FOREIGN = {
 def test_json_as_other_languages_write_it(library, annotation, text, value):
     fields = {"it": annotation, "kind": Literal["é"]}
     if library == "model":
-        cls = pydantic.create_model("It", **fields)
+        cls = pydantic.create_model("It", **{name: (it, ...) for name, it in fields.items()})
     elif library == "struct":
         cls = msgspec.defstruct("It", fields.items())
     else:

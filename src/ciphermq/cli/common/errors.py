@@ -18,12 +18,18 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import typer
 
 from ciphermq import errors
 from ciphermq.cli.common.output import json_text, printable
+
+if TYPE_CHECKING or hasattr(typer, "TyperException"):
+    from typer import TyperException
+else:
+    # An older Typer raises the exceptions of Click, or of its own copy, and exports no base class.
+    TyperException = sys.modules[typer.BadParameter.__module__].ClickException
 
 OTHER: Final = 1
 USAGE: Final = 2
@@ -82,7 +88,7 @@ def show_error(message: str, code: str, *, as_json: bool) -> None:
     print(line, file=sys.stderr)
 
 
-def _show_usage_error(error: typer.TyperException, *, as_json: bool) -> None:
+def _show_usage_error(error: TyperException, *, as_json: bool) -> None:
     # typer leaves the name that pydantic gives each ValueError in some messages.
     message = error.format_message().rstrip(".").replace(": Value error, ", ": ")
     if not message:
@@ -104,7 +110,7 @@ def ending(as_json: bool) -> Iterator[Ending]:
         end.status = request.exit_code
     except (typer.Abort, KeyboardInterrupt):
         end.status = INTERRUPTED
-    except typer.TyperException as error:
+    except TyperException as error:
         _show_usage_error(error, as_json=as_json)
         end.status = error.exit_code
     except errors.CipherMQError as error:

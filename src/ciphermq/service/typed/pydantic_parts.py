@@ -56,7 +56,8 @@ def adapter_for(annotation: Any) -> TypeAdapter[Any]:
 
     try:
         adapter = pydantic.TypeAdapter(annotation)
-        adapter.rebuild()  # raises for a name that is not defined
+        # Both raise for a name that is not defined. pydantic 2.9 has no `rebuild`.
+        _ = adapter.rebuild() if hasattr(adapter, "rebuild") else adapter.core_schema
     except pydantic.PydanticSchemaGenerationError:
         raise TypeError(f"JSON has no {shape_of(annotation).name}. {_REMEDY}") from None
     except (pydantic.PydanticUserError, NameError, RuntimeError) as error:

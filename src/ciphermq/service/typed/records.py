@@ -97,7 +97,7 @@ def is_written(cls: Any, name: str) -> bool:
 def is_always_written(cls: Any, name: str) -> bool:
     """Whether each value from the constructor has the field in its JSON. A struct's may not."""
     if is_pydantic(cls):
-        info = cls.__pydantic_fields__[name]
+        info = pydantic_field_infos(cls)[name]
         return not (info.exclude or getattr(info, "exclude_if", None))
     return hasattr(cls, "__dataclass_fields__") and is_written(cls, name)
 
@@ -108,6 +108,13 @@ def struct_tag(cls: type) -> RecordField | None:
         return None
     path = (0,) if config.array_like else (config.tag_field,)
     return RecordField(config.tag_field, typing.Literal[config.tag], (path,), config.array_like)
+
+
+def pydantic_field_infos(cls: type) -> dict[str, Any]:
+    """pydantic's `FieldInfo` for each field of a class; empty for other kinds of class."""
+    # Before pydantic 2.10, only its dataclasses have `__pydantic_fields__`.
+    is_old_model = not hasattr(cls, "__pydantic_fields__") and is_pydantic(cls)
+    return getattr(cls, "model_fields" if is_old_model else "__pydantic_fields__", {})
 
 
 def pydantic_config(cls: type) -> dict[str, Any]:
@@ -122,7 +129,7 @@ def field_names(cls: Any) -> tuple[str, ...]:
         return tuple(each.name for each in dataclasses.fields(cls))
     if hasattr(cls, "__attrs_attrs__"):
         return tuple(each.name for each in cls.__attrs_attrs__)
-    return tuple(getattr(cls, "__struct_fields__", getattr(cls, "__pydantic_fields__", ())))
+    return tuple(getattr(cls, "__struct_fields__", pydantic_field_infos(cls)))
 
 
 def fields_of(annotation: Any) -> list[RecordField]:
@@ -242,7 +249,7 @@ def _pydantic_fields(cls: Any, arguments: dict[Any, Any]) -> Iterator[RecordFiel
     if not cls.__pydantic_complete__ and hasattr(cls, "model_rebuild"):
         cls.model_rebuild(raise_errors=False)
     by_name = config.get("validate_by_name") or config.get("populate_by_name")
-    for name, info in cls.__pydantic_fields__.items():
+    for name, info in pydantic_field_infos(cls).items():
         paths = _aliases(info) if config.get("validate_by_alias", True) else ()
         if by_name or not paths:
             paths += ((name,),)

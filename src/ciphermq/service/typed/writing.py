@@ -145,6 +145,6 @@ def _by_key(value: Any, keys: Iterable[str]) -> dict[str, Any]:
     if isinstance(value, Mapping):
         return dict(zip(keys, value.values(), strict=False))
     found = dict(zip(records.field_names(value.__class__), parts_of(value), strict=False))
-    infos = getattr(type(value), "__pydantic_fields__", {})
+    infos = records.pydantic_field_infos(type(value))
     aliases = {it.serialization_alias: name for name, it in infos.items() if it.serialization_alias}
     return found | {alias: found.get(name) for alias, name in aliases.items()}
