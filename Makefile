@@ -2,6 +2,7 @@
 #
 # Stamps in the virtual environment say what is installed there, so that nothing is done twice:
 #   .run  the project and what it needs to run      .dev  what tests and linters need besides
+#   .site what builds the website
 #   .fuzz atheris, which only `make fuzz` needs and which has wheels for few platforms
 # All come from the locked files under requirements/, every package checked against its hash. That
 # includes what builds the project: pip would take its newest version, and check no hash.
@@ -16,13 +17,15 @@ PYTEST := $(BIN)/python -m pytest --numprocesses auto --dist worksteal --ignore 
 BUDGET ?= 300
 # An editable installation doesn't follow changes of these: they are compiled or copied.
 COMPILED := $(shell find src -name '*.c') src/ciphermq/proxy/ctl.py
-LOCK   := $(VENV)/lock/bin/pip-compile --quiet --strip-extras --generate-hashes --no-emit-index-url \
-          --no-emit-trusted-host --no-emit-find-links --no-emit-options --no-header
+# A lock is complete, so pip needn't resolve it. Python compiles a module when it first imports it.
+INSTALL := $(PIP) install --require-hashes --no-deps --no-compile
+# uv can choose versions for the oldest Python that we support, whichever Python runs it.
+LOCK   := $(VENV)/lock/bin/uv pip compile --quiet --python-version 3.11.0 --generate-hashes --no-header $(ARGS)
 
 SHELL       := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo check test costs soak test-without test-versions test-pythons test-lowest test-fips test-deploy faults simulate simulate-years simulate-history simulate-branches fuzz services lint format bench docs site drill lock clean
+.PHONY: help demo check test costs soak test-without test-versions test-pythons test-lowest test-postgres test-fips test-deploy faults simulate simulate-years simulate-history simulate-branches fuzz services lint format bench docs site drill lock clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -33,19 +36,19 @@ demo: $(VENV)/.run ## 100,000 messages through a broker that is killed on the wa
 check: lint services ## before a commit: lint, and the cheap tests of every part, within five minutes
 	@$(PYTEST) -p support.costs --budget $(BUDGET) $(ARGS)
 
-test: $(VENV)/.dev services ## the whole suite, kills and all (PART=core,django or ARGS='-k journal', for less)
+test: $(VENV)/.dev $(VENV)/.site services ## the whole suite, kills and all (PART=core,django or ARGS='-k journal', for less)
 	@$(PYTEST) $(if $(PART),--part '$(PART)') $(ARGS)
 
-costs: $(VENV)/.dev services ## the whole suite, and note each test's cost for `make check` (ARGS=FILE for one)
+costs: $(VENV)/.dev $(VENV)/.site services ## the whole suite, and note each test's cost for `make check` (ARGS=FILE for one)
 	@$(PYTEST) -p support.costs --record-costs $(ARGS)
 
-soak: $(VENV)/.dev services ## the suite at full sizes, with more seeds and every benchmark (PART and ARGS as above)
+soak: $(VENV)/.dev $(VENV)/.site services ## the suite at full sizes, with more seeds and every benchmark (PART and ARGS as above)
 	@LONG_TESTS=1 $(PYTEST) --timeout 580 $(if $(PART),--part '$(PART)') $(ARGS)
 
 test-without: $(VENV)/.dev services ## what remains of the suite when extensions are deleted (WITHOUT=v1,zmq; else all)
 	@$(BIN)/python tests/without.py $(or $(WITHOUT),all) --numprocesses auto --dist worksteal $(ARGS)
 
-test-versions: $(VENV)/.dev ## a short selection: another Python, and the lowest versions allowed
+test-versions: $(VENV)/.dev services ## a short selection: another Python, and the lowest versions allowed
 	@$(BIN)/python tests/versions.py short
 
 test-pythons: $(VENV)/.dev services ## the whole suite with every other Python that is here
@@ -53,6 +56,9 @@ test-pythons: $(VENV)/.dev services ## the whole suite with every other Python t
 
 test-lowest: $(VENV)/.dev services ## the whole suite with the lowest versions allowed
 	@$(BIN)/python tests/versions.py lowest $(ARGS)
+
+test-postgres: $(VENV)/.dev services ## database and service tests on the oldest and the newest supported PostgreSQL, from conda-forge
+	@$(BIN)/python tests/versions.py postgres $(ARGS)
 
 test-fips: ## FIPS 140 mode, on an OpenSSL from conda-forge that is in it
 	@tests/system/fips/environment .venv/fips
@@ -86,7 +92,7 @@ fuzz: $(VENV)/.fuzz ## our parsers under a coverage-guided fuzzer, ten CPU-minut
 	@tests/services fuzz
 	@PYTHONPATH=tests $(BIN)/python -m fuzz $(ARGS)
 
-services: ## what tests start for themselves: PostgreSQL, PgBouncer, RabbitMQ, NATS, HAProxy, SoftHSM, Chromium, Prometheus, Vault, Helm
+services: ## what tests start for themselves: PostgreSQL, PgBouncer, RabbitMQ, NATS, HAProxy, SoftHSM, Chromium, Prometheus, logrotate, Vault, Helm
 	@tests/services
 
 lint: $(VENV)/.dev ## style, types, imports between packages
@@ -107,16 +113,17 @@ docs: $(VENV)/.dev ## write the generated pages anew, then check every page
 	@$(BIN)/python docs/generate.py
 	@$(BIN)/python -m pytest --quiet tests/manual/test_docs.py
 
-site: $(VENV)/.dev ## the documentation as a website, in build/site; a broken link fails
+site: $(VENV)/.site ## the documentation as a website, in build/site; a broken link fails
 	@$(BIN)/python docs/build_site.py
 
-lock: pyproject.toml | $(BIN)/python ## choose versions anew and lock them
-	@test -x $(VENV)/lock/bin/pip-compile || { $(PYTHON) -m venv $(VENV)/lock; $(VENV)/lock/bin/pip install --quiet pip-tools; }
-	@$(LOCK) --upgrade --only-build-deps --build-deps-for editable --output-file requirements/build.txt pyproject.toml
-	@$(LOCK) --upgrade --extra fast --extra rabbitmq --constraint requirements/build.txt --output-file requirements/run.txt pyproject.toml
-	@$(LOCK) --upgrade --extra dev --constraint requirements/build.txt --constraint requirements/run.txt --output-file requirements/dev.txt pyproject.toml
-	@echo atheris | $(LOCK) --upgrade --no-annotate --output-file requirements/fuzz.txt -
-	@$(BIN)/python tests/versions.py requirements | $(LOCK) --upgrade --constraint requirements/build.txt --output-file requirements/lowest.txt -
+lock: | $(BIN)/python ## lock what pyproject.toml asks for, and keep the other versions (ARGS=--upgrade chooses all anew)
+	@test -x $(VENV)/lock/bin/uv || { $(PYTHON) -m venv $(VENV)/lock; $(VENV)/lock/bin/pip install --quiet uv; }
+	@$(BIN)/python tests/versions.py requirements build | $(LOCK) -o requirements/build.txt -
+	@$(LOCK) --extra fast --extra rabbitmq -c requirements/build.txt -o requirements/run.txt pyproject.toml
+	@$(LOCK) --extra dev -c requirements/build.txt -c requirements/run.txt -o requirements/dev.txt pyproject.toml
+	@$(BIN)/python tests/versions.py requirements site | $(LOCK) -c requirements/dev.txt -o requirements/site.txt -
+	@echo atheris | $(LOCK) -o requirements/fuzz.txt -
+	@$(BIN)/python tests/versions.py requirements lowest | $(LOCK) -c requirements/build.txt -o requirements/lowest.txt -
 
 clean: ## remove all that make made
 	@rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis .fuzz dist build
@@ -140,16 +147,22 @@ $(BIN)/python:
 $(VENV)/.run: requirements/build.txt requirements/run.txt pyproject.toml hatch_build.py $(COMPILED) | $(BIN)/python
 	@echo "Installing what CipherMQ needs to run"
 	@$(BIN)/python -c 'import pip' 2>/dev/null || $(BIN)/python -m ensurepip >/dev/null # after a kill
-	@$(PIP) install --require-hashes -r requirements/build.txt -r requirements/run.txt
+	@$(INSTALL) -r requirements/build.txt -r requirements/run.txt
 	@$(PIP) install --no-deps --no-build-isolation --editable .
 	@touch $@
 
 $(VENV)/.dev: requirements/dev.txt $(VENV)/.run
 	@echo "Installing what its tests need"
-	@$(PIP) install --require-hashes -r requirements/dev.txt
+	@$(INSTALL) -r requirements/dev.txt
+	@touch $@
+
+$(VENV)/.site: requirements/site.txt | $(BIN)/python
+	@echo "Installing what builds the website"
+	@$(INSTALL) -r requirements/site.txt
 	@touch $@
 
 $(VENV)/.fuzz: requirements/fuzz.txt $(VENV)/.dev
 	@echo "Installing the fuzzer"
-	@$(PIP) install --require-hashes -r requirements/fuzz.txt
+	@$(INSTALL) -r requirements/fuzz.txt
+	@$(BIN)/python -m pytest --quiet tests/project/test_versions.py -k fuzz
 	@touch $@

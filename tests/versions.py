@@ -1,9 +1,10 @@
 """Runs tests with other versions than those in ``.venv``: each in an environment of its own there.
 
-    python tests/versions.py short           a selection: the newest other Python, lowest versions
-    python tests/versions.py pythons WORDS…  pytest with these words, on every other Python
-    python tests/versions.py lowest WORDS…   … with the lowest versions pyproject.toml allows
-    python tests/versions.py requirements    what requirements/lowest.txt is locked from
+    python tests/versions.py short              a selection: the newest Python, lowest versions
+    python tests/versions.py pythons WORDS…     pytest with these words, on every other Python
+    python tests/versions.py lowest WORDS…      … with the lowest versions pyproject.toml allows
+    python tests/versions.py postgres WORDS…    … on the oldest and the newest PostgreSQL
+    python tests/versions.py requirements LOCK  what requirements/LOCK.txt is locked from
 
 An interpreter counts when it is on the PATH as ``python3.13`` and the like, or pyenv has it.
 """
@@ -13,8 +14,10 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+import shutil
 import subprocess
 import sys
+import tempfile
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -24,8 +27,20 @@ LOCKS = ROOT / "requirements"
 PROJECT = ROOT / "pyproject.toml"
 INTERRUPTED = 2  # pytest's status after Ctrl-C
 NEWEST = 14
+PARALLEL = ("--numprocesses", "auto", "--dist", "worksteal")
 LINTERS = ("import-linter", "mypy", "ruff")
 PEERS = ("pgqueuer",)  # it needs a newer uvloop than the lowest
+# Applications bring these themselves, so only the extra `dev` names their lowest versions.
+FRAMEWORKS = ("click", "django", "flask", "kombu", "psycopg-pool", "sqlalchemy")
+
+POSTGRES = (12, 18)  # docs/reference/postgresql.md names them
+DATABASE_TESTS = (
+    "tests/client/database",
+    "tests/client/test_postgres_inbox.py",
+    "tests/django",
+    "tests/server/catalog",
+    "tests/service",
+)
 
 # What meets the interpreter and the dependencies most, and takes a few seconds.
 SHORT = (
@@ -36,18 +51,39 @@ SHORT = (
     "tests/server/catalog/test_sqlite_catalog.py",
     "tests/server/catalog/test_at_rest_key.py",
     "tests/cli/test_errors.py",
+    "tests/server/settings/test_server_settings.py",
+    "tests/service/test_service_payloads.py",
+    "tests/client/database/test_database_drivers.py",
+    "tests/project/test_versions.py",
     # Forked commands and virtual time use private parts of `subprocess` and `asyncio`.
     "tests/project/test_suite.py::test_a_forked_command_behaves_like_a_started_one",
     "tests/client/test_ack_timeouts.py::test_timed_out_deliveries_are_forgotten",
 )
 
 
-def lowest() -> list[str]:
-    """The lower bound of each dependency, exactly, and what the tests need besides."""
+def name_of(requirement: str) -> str:
+    return re.split(r"[^\w.-]", requirement)[0]
+
+
+def users_requirements() -> list[str]:
+    """The dependencies, with those of the extras that users install."""
     project = tomllib.loads(PROJECT.read_text())["project"]
-    exact = [re.sub(r">=([\d.]+).*", r"==\1", each) for each in project["dependencies"]]
-    tools = project["optional-dependencies"]["dev"]
-    return exact + [each for each in tools if not each.startswith(LINTERS + PEERS)]
+    extras = project["optional-dependencies"]
+    optional = [each for name in extras if name not in ("dev", "site") for each in extras[name]]
+    return project["dependencies"] + optional
+
+
+def requirements(lock: str) -> list[str]:
+    """What the lock `build`, `site` or `lowest` is made from."""
+    settings = tomllib.loads(PROJECT.read_text())
+    extras = settings["project"]["optional-dependencies"]
+    if lock == "build":
+        return [*settings["build-system"]["requires"], "editables"]  # for `pip install --editable`
+    if lock == "site":
+        return extras["site"]
+    tools = [each for each in extras["dev"] if name_of(each) not in LINTERS + PEERS]
+    lowered = users_requirements() + [each for each in tools if name_of(each) in FRAMEWORKS]
+    return [re.sub(r">=([\d.]+).*", r"==\1", each) for each in lowered] + tools
 
 
 def interpreters() -> dict[str, str]:
@@ -97,7 +133,7 @@ def environment(name: str, interpreter: str, locks: tuple[str, ...]) -> Path:
     subprocess.run([interpreter, "-m", "venv", "--clear", directory], check=True)
     pip = [python, "-m", "pip", "--disable-pip-version-check", "--quiet", "install", "--no-compile"]
     wanted = [word for path in files for word in ("-r", path)]
-    subprocess.run([*pip, "--require-hashes", *wanted], check=True)
+    subprocess.run([*pip, "--require-hashes", "--no-deps", *wanted], check=True)
     subprocess.run([*pip, "--no-deps", "--no-build-isolation", "--editable", ROOT], check=True)
     stamp.write_text(digest)
     return python
@@ -120,6 +156,30 @@ def run(name: str, interpreter: str, words: list[str], *, quietly: bool = False)
     return process.returncode
 
 
+def run_on_postgres(*words: str) -> int:
+    """Run pytest with each of `POSTGRES`: the database tests, unless `words` name other files."""
+    if not shutil.which("micromamba"):
+        sys.exit("PostgreSQL comes from conda-forge: install micromamba")
+    command = [sys.executable, "-m", "pytest", "-o", f"testpaths={' '.join(DATABASE_TESTS)}"]
+    command += [*PARALLEL, *words]
+    status = 0
+    for version in POSTGRES:
+        # Root runs the server as the user `postgres`, who may not be able to enter the repository.
+        with tempfile.TemporaryDirectory(prefix="ciphermq-versions-") as directory:
+            Path(directory).chmod(0o755)
+            prefix = Path(directory, "postgres")
+            create = ["micromamba", "create", "--yes", "--quiet", "--channel", "conda-forge"]
+            subprocess.run([*create, "--prefix", prefix, f"postgresql={version}"], check=True)
+            subprocess.run([prefix / "bin" / "postgres", "--version"], check=True)
+            variables = {**os.environ, "TESTED_POSTGRES": str(prefix)}
+            with subprocess.Popen(command, cwd=ROOT, text=True, env=variables) as process:
+                _wait(process)
+        status = status or process.returncode
+        if process.returncode == INTERRUPTED:
+            break
+    return status
+
+
 def _wait(process: subprocess.Popen[str]) -> str:
     """What it says until its end. Ctrl-C reaches it too, and it must end what its tests started."""
     while True:
@@ -132,8 +192,10 @@ def _wait(process: subprocess.Popen[str]) -> str:
 def main(what: str, *words: str) -> int:
     """Do what the module's text says."""
     if what == "requirements":
-        print("\n".join(lowest()))
+        print("\n".join(requirements(*words)))
         return 0
+    if what == "postgres":
+        return run_on_postgres(*words)
     others = interpreters()
     if what != "lowest" and not others:
         print("No other Python from 3.11 on is on this machine: its tests are skipped", flush=True)
@@ -146,7 +208,7 @@ def main(what: str, *words: str) -> int:
             ]
         return max(each.result() for each in ended)
     runs = {"lowest": sys.executable} if what == "lowest" else others
-    everything = ["--numprocesses", "auto", "--dist", "worksteal", *words]
+    everything = [*PARALLEL, *words]
     status = 0
     for name, path in runs.items():
         print(f"--- {name}", flush=True)

@@ -11,6 +11,8 @@ import pytest
 from docs.build_site import build
 from support.pages import DOCS, ROOT
 
+pytest.importorskip("zensical", reason="`make test` and `make site` install it")
+
 
 @pytest.mark.slow
 def test_the_site_is_complete_and_loads_nothing_from_other_hosts(tmp_path: Path) -> None:

@@ -1,22 +1,74 @@
-"""The lowest versions are tested as pyproject.toml allows them, and other Pythons are found."""
+"""The locks fit pyproject.toml and every supported Python, and other Pythons are found."""
 
 from __future__ import annotations
 
 import re
+import tomllib
+from importlib import metadata
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
+from packaging.utils import canonicalize_name
+from packaging.version import Version
 
 import versions
 
+SETTINGS = versions.PROJECT.read_text()
+PROJECT = tomllib.loads(SETTINGS)["project"]
+LOWEST_PYTHON = PROJECT["requires-python"].removeprefix(">=") + ".0"
 
-def test_the_lowest_versions_are_locked() -> None:
-    """After a change of a bound: `make lock`, or the line in requirements/lowest.txt."""
-    text = (versions.LOCKS / "lowest.txt").read_text()
-    locked = dict(re.findall(r"^([\w-]+)==([\d.]+?)(?:\.0)* \\$", text, re.MULTILINE))
-    exact = [each.split("==") for each in versions.lowest() if "==" in each]
-    assert exact
-    assert {name: locked.get(name) for name, _ in exact} == dict(exact)
+
+def locked(lock: str) -> dict[str, Version]:
+    text = (versions.LOCKS / f"{lock}.txt").read_text()
+    pins = re.findall(r"^([\w-]+)==(\S+)", text, re.MULTILINE)
+    return {name: Version(version) for name, version in pins}
+
+
+@pytest.mark.parametrize("lock", ["build", "run", "dev", "site", "lowest"])
+def test_a_lock_has_what_pyproject_asks_for(lock: str) -> None:
+    """After a change of a dependency: `make lock`."""
+    run = PROJECT["dependencies"]
+    direct = {"run": run, "dev": run + PROJECT["optional-dependencies"]["dev"]}
+    pins = locked(lock)
+    for wanted in map(Requirement, direct.get(lock) or versions.requirements(lock)):
+        assert pins[wanted.name] in wanted.specifier, wanted
+
+
+@pytest.mark.parametrize("lock", sorted(path.stem for path in versions.LOCKS.glob("*.txt")))
+def test_a_lock_is_complete_and_accepted_on_every_python(lock: str) -> None:
+    """A lock is checked where it is installed: by `make test`, `test-versions` or `fuzz`."""
+    pins = locked(lock)
+    installed = {canonicalize_name(each.name): each for each in metadata.distributions()}
+    if any(
+        name not in installed or Version(installed[name].version) != pins[name] for name in pins
+    ):
+        pytest.skip(f"requirements/{lock}.txt is not installed here")
+    for name in pins:
+        accepted = SpecifierSet(installed[name].metadata.get("Requires-Python", ""))
+        needed = [Requirement(each) for each in installed[name].requires or []]
+        for minor in range(Version(LOWEST_PYTHON).minor, versions.NEWEST + 1):
+            assert f"3.{minor}.0" in accepted, name
+            python = {"python_version": f"3.{minor}", "python_full_version": f"3.{minor}.0"}
+            for each in needed:
+                if not each.marker or each.marker.evaluate(python):
+                    assert canonicalize_name(each.name) in pins, (name, python)
+
+
+def test_versions_are_chosen_for_the_lowest_python() -> None:
+    assert f"--python-version {LOWEST_PYTHON} " in (versions.ROOT / "Makefile").read_text()
+
+
+def test_each_upper_bound_has_a_reason() -> None:
+    bounded = [each for each in versions.users_requirements() if re.search("<|~=", each)]
+    assert re.findall(r'# Upper bound: .+\n +"(.+?)"', SETTINGS) == bounded
+
+
+def test_the_manual_names_the_tested_versions_of_postgresql() -> None:
+    oldest, newest = versions.POSTGRES
+    page = versions.ROOT / "docs/reference/postgresql.md"
+    assert f"PostgreSQL {oldest} to {newest}" in page.read_text()
 
 
 def test_another_python_is_found_on_the_path(

@@ -127,6 +127,8 @@ class Standby(Postgres):
 
 def required_binaries() -> Path:
     """Return the folder of PostgreSQL's programs. Without them, skip the test; in CI, fail it."""
+    if prefix := os.environ.get("TESTED_POSTGRES"):  # as `make test-postgres` sets it
+        return Path(prefix, "bin")
     return binaries() or _missing("PostgreSQL", "postgresql")
 
 
