@@ -26,6 +26,7 @@ from ciphermq.errors import (
 from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.transport.tls import ALPN, TLS_1_3
 from ciphermq.transport.tls_connection import TlsConnection
+from ciphermq.transport.tls_errors import is_old_tls
 
 _log = get_logger("net")
 
@@ -118,9 +119,15 @@ class ConnectionAcceptor:
             return
         self.counters.add("tls_failed")
         self.counters.add("refused")
-        self.refusals.remember(_host(peer), TlsFailed.code, str(error))
-        _log.error("TLS handshake failed", peer=peer, reason=str(error))
-        self._audit.note_unauthenticated("TLS handshake failed", _host(peer), reason=str(error))
+        reason = str(error)
+        if is_old_tls(error):
+            reason += (
+                ". To accept text clients of CipherMQ 1.x with TLS 1.2, set [one_x] enabled = true "
+                "and tls_1_2 = true"
+            )
+        self.refusals.remember(_host(peer), TlsFailed.code, reason)
+        _log.error("TLS handshake failed", peer=peer, reason=reason)
+        self._audit.note_unauthenticated("TLS handshake failed", _host(peer), reason=reason)
 
     def displaced(self, peer: str) -> None:
         """Record that a handshake was ended for a newer one. This may happen thousands of times a
@@ -149,9 +156,9 @@ class ConnectionAcceptor:
         self._clients[connection] = ""
         connection.on_end(partial(self._forget, connection))
         try:
-            # A client that names no protocol speaks 1.x, if that is enabled; certificates of 1.x
-            # have no usages.
-            required = connection.protocol is not None or None not in self._sessions
+            # A client that names no protocol speaks 1.x, whose certificates have no usages.
+            # `_start_of` refuses that client unless 1.x is enabled.
+            required = connection.protocol is not None
             client = client_id_of(connection.peer_certificate, usage_required=required)
             self._check(connection.peer_certificate, context)
             start = self._start_of(connection, client)
@@ -176,7 +183,8 @@ class ConnectionAcceptor:
         if start is None:
             offered = ", ".join(sorted(name for name in self._sessions if name))
             raise ProtocolNotOffered(
-                f"{client} at {connection.peer} offered none of: {offered} (ALPN)"
+                f"{client} at {connection.peer} offered none of: {offered} (ALPN). To accept text "
+                "clients of CipherMQ 1.x, set [one_x] enabled = true"
             )
         if self._per_client[client] >= self._max_per_client:
             raise ResourceLimit(f"{client} has {self._max_per_client} connections already")

@@ -91,6 +91,7 @@ _RECORD_START: Final = re.compile(rb"[\x14-\x17]\x03")
 """Type and version of a TLS record (RFC 8446 section 5.1)."""
 
 _OLD_TLS: Final = frozenset({"UNSUPPORTED_PROTOCOL", "VERSION_TOO_LOW"})
+_NEEDS_TLS_1_3: Final = "doesn't speak TLS 1.3, which is required"
 _TLS_EOF: Final = ssl.SSLEOFError | ssl.SSLZeroReturnError
 """The peer has ended the connection. Which of the two a handshake raises depends on the Python."""
 
@@ -100,6 +101,11 @@ def explain(error: BaseException, peer: Role, where: str) -> TlsFailed:
     failure = TlsFailed(f"TLS with the {peer.value} at {where} failed: {_sentence(error, peer)}")
     failure.unfinished = isinstance(error, ConnectionError | EOFError | _TLS_EOF)
     return failure
+
+
+def is_old_tls(error: Exception) -> bool:
+    """Whether `explain` has made `error` for a peer whose version of TLS is too old."""
+    return str(error).endswith(_NEEDS_TLS_1_3)
 
 
 def _sentence(error: BaseException, peer: Role) -> str:
@@ -141,7 +147,7 @@ def _explain_ssl_error(error: ssl.SSLError, peer: Role) -> str:
     if reason in _NOT_TLS:
         return f"{who} doesn't speak TLS there: plain TCP, or another protocol"
     if reason in _OLD_TLS:
-        return f"{who} doesn't speak TLS 1.3, which is required"
+        return f"{who} {_NEEDS_TLS_1_3}"
     if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
         return f"{who} sent no certificate, which is required"
     if reason == "UNEXPECTED_EOF_WHILE_READING" or isinstance(error, _TLS_EOF):
