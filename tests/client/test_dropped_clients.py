@@ -15,6 +15,7 @@ from ciphermq import sync
 from support.background import background_broker
 from support.broker import Broker
 from support.deployment import Deployment, make_deployment
+from support.garbage import collect_garbage
 
 
 @pytest.fixture(scope="module")
@@ -54,7 +55,7 @@ class Program:
 
     async def settle(self) -> None:
         """Give a wrong clean-up its chance: a collection, and a round trip of another client."""
-        gc.collect()
+        collect_garbage()
         await done((await self.connect()).close())
 
     threads: set[threading.Thread]
@@ -113,7 +114,7 @@ async def test_an_unconfirmed_message_keeps_its_client_open(
         confirmed = client.sender("alice", queue="full").post("second")
         refused = running.counter("publishes_returned")
         del client
-        gc.collect()
+        collect_garbage()
         await running.until(lambda _: running.counter("publishes_returned") > refused + 1)
         other.purge("full")
         assert confirmed.result(30)
@@ -162,6 +163,6 @@ async def test_a_finaliser_in_the_same_cycle_can_still_send(
                 self.client.sender("alice", queue="last").send("goodbye")
 
     Owner()
-    gc.collect()
+    collect_garbage()
     assert running.queue("last") == (3, 0)
     await running.until(lambda broker: not broker.server.context.sessions, 60)

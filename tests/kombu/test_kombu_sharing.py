@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +16,7 @@ from ciphermq._common import limits
 from ciphermq.testing import TemporaryBroker
 from kombu import Connection, Consumer, Producer, Queue
 from support.broker import Broker
+from support.garbage import collect_garbage
 from support.kombu_connections import SOON, Connect, drained, wait_until
 
 
@@ -61,7 +61,7 @@ def test_a_connection_ends_without_the_others(connect: Connect, broker: Broker, 
 
     use()
     if end == "drop":
-        gc.collect()
+        collect_garbage()
     assert {*drained(staying, consumed, fetched, count=2)} == {"consumed", "fetched"}
     wait_until(lambda: broker.consumers == consumers)
 
@@ -72,7 +72,7 @@ def test_the_last_dropped_connection_closes_the_client(connect: Connect, broker:
     Consumer(connection, [Queue("q")], on_message=print, prefetch_count=1).consume()
     (thread,) = client_threads() - before
     del connection
-    gc.collect()
+    collect_garbage()
     wait_until(lambda: not thread.is_alive() and not broker.server.context.sessions)
 
 
