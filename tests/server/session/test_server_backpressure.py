@@ -13,6 +13,7 @@ from ciphermq.protocol.cmq2.frames import (
     List,
 )
 from ciphermq.server.backpressure import Backpressure, ReadPause
+from ciphermq.server.session import Session
 from ciphermq.transport.options import LinkOptions
 from support.server_rig import Rig, batch
 
@@ -102,29 +103,35 @@ async def test_a_slow_reader_is_given_no_more_than_the_connection_holds(rig: Rig
     await bob.until(lambda: len(bob.deliveries) == 40)
 
 
-async def test_backpressure_on_a_client_that_reads_no_answers(start) -> None:
+def is_held_back(session: Session) -> bool:
+    """Whether the broker has stopped reading, and has requests that wait for its write buffer.
+
+    The buffer need not stay above `max_unsent`, since the kernel may take a part of it later.
+    """
+    connection = session.connection
+    reads = not (connection._paused or connection._stopped)
+    return not (reads or connection.writable or session.idle)
+
+
+@pytest.mark.parametrize("at_once", [20, 300])
+async def test_backpressure_on_a_client_that_reads_no_answers(start, at_once: int) -> None:
     options = LinkOptions(linger=0.3, write_high_water=100_000, max_unsent=500_000)
     rig = await start(options)
     alice = await rig.client("alice")
     for number in range(200):
         await alice.ask(Declare, queue={"name": f"{number:03}" + "x" * 200})
     (channel,) = rig.broker.server.listener.established
+    (session,) = rig.broker.server.context.sessions
     alice.link.pause_reading()
-    asked = 0
-    unsent = 0
     answers = []
-    while asked < 600:  # 30 MB of answers
-        asked += 20
-        answers += [alice.asking(List, what="queues") for _ in range(20)]
+    while not is_held_back(session):
+        answers += [alice.asking(List, what="queues") for _ in range(at_once)]  # 80 kB each
         await asyncio.sleep(0.002)
-        unsent = max(unsent, channel.unsent)
-    async with asyncio.timeout(30):
-        while channel.unsent <= 500_000:
-            await asyncio.sleep(0.01)
-    assert max(unsent, channel.unsent) < 1_500_000
+        assert channel.unsent < 1_500_000
     alice.link.resume_reading()
-    async with asyncio.timeout(30):
-        assert [len(rows) for rows in await asyncio.gather(*answers)] == [200] * asked
+    for answer in answers:
+        async with asyncio.timeout(30):
+            assert len(await answer) == 200
 
 
 async def test_a_client_that_leaves_under_backpressure_is_forgotten(start) -> None:
@@ -135,7 +142,7 @@ async def test_a_client_that_leaves_under_backpressure_is_forgotten(start) -> No
         await alice.ask(Declare, queue={"name": f"{number:03}" + "x" * 200})
     alice.link.pause_reading()
     (session,) = rig.broker.server.context.sessions
-    while session.idle or not session.connection.behind:
+    while not is_held_back(session):
         for _ in range(20):
             alice.asking(List, what="queues")
         await asyncio.sleep(0.002)
