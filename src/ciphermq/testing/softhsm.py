@@ -30,8 +30,8 @@ class SoftToken:
 
     def __init__(self, directory: Path, label: str = "CipherMQ") -> None:
         """Make the token. Raises `UsageError` if SoftHSM is not installed."""
-        module = next((path for path in library.KNOWN_MODULES if _is_softhsm(path)), None)
-        if module is None or shutil.which(_TOOL) is None:
+        module = _find_module()
+        if module is None:
             raise UsageError(
                 "SoftHSM is not installed here: install it (Debian: apt install softhsm2), or run "
                 "this without a token"
@@ -69,6 +69,15 @@ def _make(address: TokenAddress, pin_file: Path) -> Token:
     Token(address, first).change_pin(final)
     disk.write_file(pin_file, final.reveal().encode() + b"\n")
     return Token(address, final)
+
+
+def _find_module() -> str | None:
+    tool = shutil.which(_TOOL)
+    if tool is None:
+        return None
+    # Package managers such as Homebrew have a prefix of their own.
+    beside_tool = Path(tool).resolve().parent.parent / "lib/softhsm/libsofthsm2.so"
+    return next(filter(_is_softhsm, [*library.KNOWN_MODULES, str(beside_tool)]), None)
 
 
 def _is_softhsm(path: str) -> bool:

@@ -132,7 +132,7 @@ def load(path: str) -> Any:
 def _own_instance(path: str) -> Any | None:
     """Load the module from a copy in memory, which the loader takes for another library. None where
     the system does not allow that, or the module does not work that way."""
-    if sys.platform != "linux":
+    if sys.platform != "linux" or not hasattr(os, "memfd_create"):
         return None
     key = (os.getpid(), path)
     try:
