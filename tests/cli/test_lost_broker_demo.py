@@ -6,14 +6,14 @@ import json
 import sqlite3
 import tempfile
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 
 from ciphermq.cli.demo.lost_broker import check_payments
 from ciphermq.cli.main import run
-from support.demo import processes_in, start
+from support.demo import ELSEWHERE
 from support.postgres import required_binaries
 from support.soak import sized
 
@@ -28,27 +28,46 @@ def directory() -> Iterator[Path]:
         yield Path(name)
 
 
+def processes_logging_in(directory: Path) -> list[str]:
+    """Find processes by their standard output, since a forked one has its parent's arguments."""
+    found = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # it has ended, or is another user's
+            if (process / "fd/1").readlink().is_relative_to(directory):
+                found.append(process.name)
+    return found
+
+
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("database", ["sqlite", "postgres"])
-def test_every_effect_happens_once(database: str, directory: Path) -> None:
+def test_every_effect_happens_once(
+    database: str,
+    directory: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    """The demo runs in this process, so that `support.preloading` forks its many processes."""
     kept, more = directory / "kept", []
     if database == "postgres":
         required_binaries()
         more = ["--postgres"]
     count = sized(1000, soak=100_000)
     more += ["--messages", str(count)]
-    process = start(directory, "--lose-broker", "--json", "--keep", str(kept), *more)
-    output, errors = process.communicate(timeout=850)
-    assert (process.returncode, errors) == (0, "")
+    for name, value in {**ELSEWHERE, "TMPDIR": str(directory)}.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(tempfile, "tempdir", str(directory))
+    status = run(["demo", "--lose-broker", "--json", "--keep", str(kept), *more])
+    output, errors = capfd.readouterr()
+    assert (status, errors) == (0, "")
     found = json.loads(output)
     assert found["sent"] == found["payments"] == count
     assert [found[each] for each in ("lost", "twice", "wrong", "without_receipt")] == [0] * 4
     assert (found["kills"], found["deletions"]) == (11, 2)
     assert found["deleted_messages"] >= count // 5
     assert "store id has changed" in (kept / "run" / "worker-1.log").read_text()
-    assert processes_in(directory) == []
+    assert processes_logging_in(directory) == []
     if database == "sqlite":  # not by the demo's own comparison
         with closing(sqlite3.connect(kept / "billing.sqlite")) as db:
             paid = [line for (line,) in db.execute("SELECT line FROM payments ORDER BY number")]

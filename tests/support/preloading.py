@@ -35,11 +35,18 @@ _PRELOADED: Final = {
         "ciphermq.server.engine.embedded",
         "ciphermq.server.server",
     ),
+    "ciphermq.cli.demo.services": (
+        "ciphermq.cli.demo.services",
+        "ciphermq.client.client",
+        "ciphermq.client.connecting",
+        "asyncpg",
+    ),
     "ciphermq.proxy.main": ("ciphermq.proxy.main", "ciphermq.proxy.supervisor.supervisor"),
     "ciphermq.proxy.migration.main": ("ciphermq.proxy.migration.main", "httpcore"),
 }
 _REAL_STARTS: Final = (
-    *("demo", "quick_start", "other_systems", "proxy_processes"),
+    *("test_demo", "cluster_demo", "sealing_demo", "test_systems"),
+    *("quick_start", "other_systems", "proxy_processes"),
     *("signals", "test_reloading", "proxy_system"),
 )
 """Words in the names of the files that test start-up or signals, or that find processes by their
