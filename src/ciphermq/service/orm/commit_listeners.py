@@ -33,6 +33,8 @@ class CommitListeners:
         self._watchers: dict[str, Callable[..., None]] = {}
         self._noted_info: object = None
         """The session's `info` after the last `before_commit`; None: there was none."""
+        self._noted_new: list[object] = []
+        self._noted_deleted: list[object] = []
         self._has_noted_objects = False
         self._is_flush_noted = False
         self._has_written = False
@@ -51,14 +53,9 @@ class CommitListeners:
         if self._are_paired() and self._has_pending():
             self._before_commit()
 
-    def release_after_commit(self) -> None:
-        """The session's next commit is real."""
-        self.is_over = True
-        self._session.dispatch.after_commit = self._after.listeners
-
     def restore(self) -> None:
         """Leave the session as it was."""
-        self.release_after_commit()
+        self._session.dispatch.after_commit = self._after.listeners
         self._session.dispatch.before_commit = self._before.listeners
         for name, watcher in self._watchers.items():
             import_module("sqlalchemy.event").remove(self._session, name, watcher)
@@ -70,17 +67,26 @@ class CommitListeners:
         session = self._session
         return bool(session.new or session.dirty or session.deleted)
 
+    def _is_note_stale(self) -> bool:
+        session = self._session
+        is_undone = any(each not in session for each in self._noted_new) or any(
+            each in session for each in self._noted_deleted
+        )
+        return is_undone or self._has_written or self._noted_info != _outline(session.info)
+
     def _before_commit(self) -> None:
         session = self._session
         if not self._are_paired():
             self._before.listeners(session)
             return
         has_pending = self._has_pending()
-        if not (has_pending or self._has_written or self._noted_info != _outline(session.info)):
+        if not (has_pending or self._is_note_stale()):
             return
         if self._has_noted_objects:
             _warn_once(type(session))
         self._before.listeners(session)
+        self._noted_new = list(session.new)
+        self._noted_deleted = list(session.deleted)
         self._has_noted_objects |= has_pending
         self._is_flush_noted = self._has_pending()
         self._has_written = False
@@ -110,21 +116,12 @@ class CommitListeners:
 
     def _rolled_back(self, session: Any) -> None:
         if self._is_flush_noted:  # the commit has failed, so its note must be replaced
-            self.undone()
+            self._is_flush_noted = False
+            self._has_written = True
         ours = note_decision, self._rolled_back
         others = (*session.dispatch.after_rollback, *session.dispatch.after_soft_rollback)
         if self._has_noted_objects and any(each not in ours for each in others):
             _warn_once(type(session))  # such a listener drops the note of an earlier commit too
-
-    def undone(self) -> None:
-        """What the listeners have noted last is rolled back."""
-        self._is_flush_noted = False
-        self._has_written = True
-
-    @property
-    def last_note(self) -> object:
-        """Is another object after each `before_commit`."""
-        return self._noted_info
 
 
 class _StandIn:

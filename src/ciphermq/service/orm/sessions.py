@@ -108,7 +108,6 @@ def _savepoint(session: Any, listeners: CommitListeners) -> Iterator[None]:
     former = session.commit, session.rollback
     listeners.before_savepoint()
     with session.begin_nested():
-        note = listeners.last_note
         marks = [session.begin_nested()]
 
         def end(method: str) -> None:
@@ -125,8 +124,6 @@ def _savepoint(session: Any, listeners: CommitListeners) -> Iterator[None]:
             with suppress(Exception):  # the connection may be lost
                 marks[-1].rollback()
             session.expire_all()
-            if listeners.last_note is not note:
-                listeners.undone()
             raise
         finally:
             session.commit, session.rollback = former
@@ -166,8 +163,8 @@ def _continuing(db: Any, session: Any, enclosing: CommitListeners | None) -> Ite
         raise
     else:
         if is_outermost:
-            listeners.release_after_commit()
             session.commit()
+            listeners.after_commit()  # inside the commit, they could load no expired attribute
     finally:
         if enclosing is None:
             listeners.restore()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from abc import abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cached_property
@@ -35,7 +35,7 @@ _PAUSE: Final = 0.11
 """SQLite has no queue for its write lock: a waiting writer looks every 0.1 s. So handlers pause
 after each `_LONGEST_RUN`, or a backlog would lock out the relay and the application."""
 
-_writing: ContextVar[object] = ContextVar("ciphermq_writing", default=None)
+_writing: ContextVar[Sequence[object]] = ContextVar("ciphermq_writing", default=())
 
 
 class SqliteDatabase(ServiceDatabase):
@@ -123,12 +123,13 @@ class SqliteDatabase(ServiceDatabase):
 
     @contextmanager
     def _only_writer(self, database: object) -> Iterator[None]:
-        if (former := _writing.get()) == database:
+        if database in (former := _writing.get()):
             raise UsageError("this transaction would wait for the one around it: use that `db`")
-        _writing.set(database)
+        _writing.set(held := [database])
         try:
             yield
         finally:
+            held.clear()  # for copies of the context, in which commit hooks run
             _writing.set(former)
 
     def add(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
