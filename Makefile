@@ -25,7 +25,7 @@ LOCK   := $(VENV)/lock/bin/uv pip compile --quiet --python-version 3.11.0 --gene
 SHELL       := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo check test costs soak test-without test-versions test-pythons test-lowest test-postgres test-fips test-deploy faults simulate simulate-years simulate-history simulate-branches fuzz services lint format bench docs site drill lock clean
+.PHONY: help demo check test costs soak test-released test-without test-versions test-pythons test-lowest test-postgres test-fips test-deploy faults simulate simulate-years simulate-history simulate-branches fuzz services lint format bench docs site drill lock clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -44,6 +44,9 @@ costs: $(VENV)/.dev $(VENV)/.site services ## the whole suite, and note each tes
 
 soak: $(VENV)/.dev $(VENV)/.site services ## the suite at full sizes, with more seeds and every benchmark (PART and ARGS as above)
 	@LONG_TESTS=1 $(PYTEST) --timeout 580 $(if $(PART),--part '$(PART)') $(ARGS)
+
+test-released: $(VENV)/.dev services ## the last release's own tests against today's source (ARGS=tests/service for less)
+	@$(BIN)/python tests/last_release.py --numprocesses auto --dist worksteal $(ARGS)
 
 test-without: $(VENV)/.dev services ## what remains of the suite when extensions are deleted (WITHOUT=v1,zmq; else all)
 	@$(BIN)/python tests/without.py $(or $(WITHOUT),all) --numprocesses auto --dist worksteal $(ARGS)

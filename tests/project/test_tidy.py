@@ -154,7 +154,7 @@ def test_every_error_a_caller_may_catch_is_in_the_tree() -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["README.md", "CHANGELOG.md", "SECURITY.md", "LICENSE", "Makefile"]
+    "name", ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "LICENSE", "Makefile"]
 )
 def test_the_usual_files_are_there(name: str) -> None:
     assert (ROOT / name).stat().st_size > 200
