@@ -101,6 +101,9 @@ class TimelinePrinter:
             print(line, flush=True)
 
 
+_HANDLERS_FAILURES: Final = ("a handler ", "a key function failed", "a message is rejected")
+
+
 class _LogHandler(logging.Handler):
     def __init__(self, timeline: Timeline, on_traceback: Callable[[BaseException], None]) -> None:
         super().__init__()
@@ -112,6 +115,7 @@ class _LogHandler(logging.Handler):
         text = " ".join([event, *(f"{name}={value}" for name, value in fields.items())])
         error = record.exc_info[1] if record.exc_info else None
         self._timeline.note(f"{record.levelname.lower()}:", f"{text} {error!r}" if error else text)
+        is_bug = record.levelno >= logging.ERROR and not event.startswith(_HANDLERS_FAILURES)
         # A method that a stand-in lacks would otherwise pass for a handler's own failure.
-        if error and (record.levelno >= logging.ERROR or isinstance(error, AttributeError)):
+        if error and (is_bug or isinstance(error, AttributeError)):
             self._on_traceback(error)

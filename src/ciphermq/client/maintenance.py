@@ -10,6 +10,7 @@ from enum import Flag, auto
 from typing import Any, Final, NamedTuple
 
 from ciphermq._common import limits
+from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.reconnect import ReconnectingConnection
 from ciphermq.errors import CipherMQError, ConnectionLost, Refused, WaitTimeout
@@ -74,10 +75,10 @@ class Maintenance:
         """Begin, once the client is connected."""
         self._changed.clear()
         work = [
-            self.run(Trigger.START),
-            self._follow_changes(),
-            self._repeat(),
-            *(watch() for watch in self.schedule.watches),
+            restarting(self.run, Trigger.START),
+            restarting(self._follow_changes),
+            restarting(self._repeat),
+            *map(restarting, self.schedule.watches),
         ]
         self._tasks = [asyncio.create_task(each) for each in work]
 

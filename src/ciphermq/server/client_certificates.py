@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from ciphermq._common import clock, limits
+from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto.pki import dates, names
 from ciphermq.crypto.pki.dates import CERTIFICATE_WARNING
@@ -173,7 +174,7 @@ class ClientCertificates:
 
     def start(self) -> None:
         """Read the key records regularly, and log what expires."""
-        self._watcher = asyncio.get_running_loop().create_task(self._watch())
+        self._watcher = asyncio.get_running_loop().create_task(restarting(self._watch))
 
     async def stop(self) -> None:
         """Stop reading key records. Idempotent."""

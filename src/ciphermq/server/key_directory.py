@@ -19,6 +19,7 @@ from hashlib import sha256
 from typing import Final, NamedTuple
 
 from ciphermq._common import limits
+from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto import group_records, key_records
 from ciphermq.crypto.pki import names
@@ -233,8 +234,8 @@ class KeyDirectory:
         """
         self.broadcast_crl_number()
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._read_changes(on_members))
-            tasks.create_task(self._compare_groups())
+            tasks.create_task(restarting(self._read_changes, on_members))
+            tasks.create_task(restarting(self._compare_groups))
 
     async def _read_changes(self, on_members: Callable[[], Awaitable[None]]) -> None:
         while not _is_cancelled():

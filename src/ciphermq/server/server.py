@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from ciphermq._common import clock, limits
 from ciphermq._common.audit.trail import AuditTrail, NoTrail, Trail
+from ciphermq._common.background import restarting
 from ciphermq._common.key_service_watch import KeyServiceWatch
 from ciphermq._common.telemetry import Refusals, get_logger
 from ciphermq._common.telemetry.message_log import MessageLog
@@ -323,26 +324,28 @@ class Server:
     def _watch(self, seconds: float) -> None:
         loop = asyncio.get_running_loop()
         self._watchers = [
-            loop.create_task(self._engine.clock.watch()),
-            loop.create_task(self.context.keys.watch(self.context.end_forbidden_consumers)),
-            loop.create_task(self._tls.watch(seconds, self._recheck_sessions)),
-            loop.create_task(self._renewal.own.watch()),
+            loop.create_task(restarting(self._engine.clock.watch)),
             loop.create_task(
-                self._access_rules.watch(seconds, self.context.end_forbidden_consumers)
+                restarting(self.context.keys.watch, self.context.end_forbidden_consumers)
+            ),
+            loop.create_task(restarting(self._tls.watch, seconds, self._recheck_sessions)),
+            loop.create_task(restarting(self._renewal.own.watch)),
+            loop.create_task(
+                restarting(self._access_rules.watch, seconds, self.context.end_forbidden_consumers)
             ),
             loop.create_task(
-                self.context.reply_queues.watch(self._engine, limits.REPLY_QUEUE_UNUSED)
+                restarting(self.context.reply_queues.watch, self._engine, limits.REPLY_QUEUE_UNUSED)
             ),
         ]
         if self._settings.tls.dedicated_issuer:
-            expiry = end_expired_sessions(self.context, self._disconnect)
+            expiry = restarting(end_expired_sessions, self.context, self._disconnect)
             self._watchers.append(loop.create_task(expiry))
         if self.context.key_services.commands:
-            self._watchers.append(loop.create_task(self.context.key_services.run()))
+            self._watchers.append(loop.create_task(restarting(self.context.key_services.run)))
         if self._sharing is not None:
-            self._watchers.append(loop.create_task(self._sharing.watch()))
+            self._watchers.append(loop.create_task(restarting(self._sharing.watch)))
         if self._cluster is not None:
-            self._watchers.append(loop.create_task(self._cluster.watch()))
+            self._watchers.append(loop.create_task(restarting(self._cluster.watch)))
 
     def _record_start(self, where: HostPort) -> None:
         settings = self._settings

@@ -91,6 +91,8 @@ class MessageHistory:
         self._copy = (origin.carrier or origin).batch_id.hex()
         self._dead_letter_key = f"{self._key} {self._copy}"
         self._policy = RetryPolicy(queue, max_tries or origin.max_tries)
+        self.earlier_failures = 0
+        """The message's failed calls before this one, once `end` has run."""
 
     def exists(self) -> Operation[bool]:
         """Whether the message has a row. This only reads."""
@@ -124,6 +126,7 @@ class MessageHistory:
             # A release may be an outage's, which makes no dead letter. Its next delivery does.
             is_released = requested.action is Disposition.RELEASE
             return requested if is_released else (yield from self._dead_letter(FURTHER_COPY))
+        self.earlier_failures = row.failures
         if requested.action is Disposition.REJECT:
             return (yield from self._reject(requested))
         if requested.action is Disposition.RELEASE:

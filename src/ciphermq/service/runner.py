@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from ciphermq._common.http.probes import serving_probes
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import get_logger, local_variables
 from ciphermq._common.threads import in_daemon_thread
 from ciphermq.client.client import Client
 from ciphermq.client.connecting import ConnectContext
@@ -120,6 +120,7 @@ class ServiceRunner:
                 self._ending.set()
                 await _cancel(supervisor)
         if self._error is not None:
+            local_variables.remove_from(self._error)  # a tracker reports what ends a program
             raise self._error
         _log.info("the service has stopped")
 

@@ -13,6 +13,7 @@ import threading
 from typing import Final
 from weakref import WeakSet
 
+from ciphermq._common.background import surviving
 from ciphermq.transport.frame_connection import FrameConnection
 
 _OFTEN: Final = 4
@@ -46,7 +47,8 @@ def _keepalive() -> None:
                 _thread = None
                 return
         for connection in connections:
-            connection.send_if_blocked()
+            with surviving(_keepalive):
+                connection.send_if_blocked()
         shortest = min(connection.options.heartbeat for connection in connections)
         del connection, connections  # references would keep the connections alive during the wait
         _more.wait(shortest / _OFTEN)

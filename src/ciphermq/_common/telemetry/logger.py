@@ -5,7 +5,10 @@ application that embeds the client keeps its own. Without any handler, warnings 
 standard error and the rest is dropped, as is usual in Python.
 
 Secrets are kept out of all logs in this module: fields whose names suggest a secret or a payload
-are hidden, and bytes are shown by their length unless they are as short as an id.
+are hidden, and bytes are shown by their length unless they are as short as an id. An exception
+is logged without its local variables.
+
+Logging never raises, whatever the application's handlers and filters do.
 """
 
 from __future__ import annotations
@@ -13,11 +16,13 @@ from __future__ import annotations
 import logging
 import re
 import sys
+import traceback
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 from ciphermq._common.escaping import printable
+from ciphermq._common.telemetry import local_variables
 from ciphermq._common.telemetry.record import RECORD_FIELDS
 
 ROOT: Final = "ciphermq"
@@ -68,7 +73,13 @@ class Logger:
     def _log(self, level: int, event: str, fields: dict[str, Any]) -> None:
         if not self._logger.isEnabledFor(level):
             return
-        exc_info = fields.pop("exc_info", None)
+        error = fields.pop("exc_info", None)
+        if isinstance(error, bool):
+            error = sys.exception() if error else None
+        exc_info = None
+        if error is not None:
+            local_variables.remove_from(error)
+            exc_info = (type(error), error, error.__traceback__)
         cleaned = {
             key: clean(key, value) for key, value in (*self._fields.items(), *fields.items())
         }
@@ -78,14 +89,18 @@ class Logger:
         # The event is in the format, by which tools group records. The fields are an argument:
         # untrusted text in them may have a per cent sign.
         form = printable(event).replace("%", "%%") + "%s"
-        self._logger.log(
-            level,
-            form,
-            text,
-            extra={RECORD_FIELDS: (event, cleaned)},
-            exc_info=exc_info,
-            stacklevel=_CALLER,
-        )
+        extra = {RECORD_FIELDS: (event, cleaned)}
+        try:
+            with local_variables.hiding_the_stack():
+                self._logger.log(
+                    level, form, text, extra=extra, exc_info=exc_info, stacklevel=_CALLER
+                )
+        except Exception as failure:  # noqa: BLE001 - of the application's code
+            # The handlers after the failed one have not got the record.
+            record = logging.LogRecord(self._logger.name, level, "", 0, form, (text,), exc_info)
+            reason = "".join(traceback.format_exception_only(failure)).strip()
+            setattr(record, RECORD_FIELDS, (event, cleaned | {"log_handler_failed": reason}))
+            _print(record)
 
 
 def get_logger(area: str, **fields: Any) -> Logger:
@@ -109,6 +124,17 @@ def clean(key: str, value: Any) -> Any:
     return text if len(text) <= _LONGEST_TEXT else text[:_LONGEST_TEXT] + "…"
 
 
+def _print(record: logging.LogRecord) -> None:
+    # Standard error may be closed, have no reader, or lead to a failing handler, as Celery's does.
+    with suppress(Exception):
+        from ciphermq._common.telemetry.formats import (
+            ConsoleFormatter,  # most programs never need it
+        )
+
+        if sys.stderr is not None:
+            print(ConsoleFormatter().format(record), file=sys.stderr, flush=True)
+
+
 class _LastResort(logging.Handler):
     """Writes warnings and errors to standard error in a program that has not set up any logging.
 
@@ -118,14 +144,8 @@ class _LastResort(logging.Handler):
     """
 
     def emit(self, record: logging.LogRecord) -> None:
-        if logging.lastResort is None or sys.stderr is None or self._is_handled(record.name):
-            return
-        from ciphermq._common.telemetry.formats import (
-            ConsoleFormatter,  # most programs never need it
-        )
-
-        with suppress(OSError, ValueError):  # standard error has no reader any more, or is closed
-            print(ConsoleFormatter().format(record), file=sys.stderr, flush=True)
+        if logging.lastResort is not None and not self._is_handled(record.name):
+            _print(record)
 
     def _is_handled(self, name: str) -> bool:
         logger: logging.Logger | None = logging.getLogger(name)

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from ciphermq._common.background import restarting
 from ciphermq._common.signals import SAME_REQUEST, handling_then_ignoring
 from ciphermq._common.terminal import has_terminal
 from ciphermq.cli.common.loop import run
@@ -96,9 +97,11 @@ async def _serve(
         _tune_gc()
         _print_ready(where, broker.zmq_where, broker.web.where, as_json=as_json)
         file = MoveFile(settings.storage.move_path)
-        watching.append(loop.create_task(watch_for_move(file, config, broker.move, stop)))
+        watching.append(
+            loop.create_task(restarting(watch_for_move, file, config, broker.move, stop))
+        )
         listed = names.list_paths(settings, config)
-        others.append(loop.create_task(broker.context.lost_names.keep_list(listed)))
+        others.append(loop.create_task(restarting(broker.context.lost_names.keep_list, listed)))
         others.append(loop.create_task(warn_of_the_other_engine(settings)))
 
     await check_before_start(settings, config)

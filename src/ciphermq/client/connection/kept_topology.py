@@ -18,6 +18,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from ciphermq._common import limits
+from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.connection.store_changes import MAX_DECLARATIONS, Declaration, StoreChanges
@@ -60,7 +61,7 @@ class KeptTopology:
             return
         self._kept[holder] = Declaration(frames.Bind, queue, *binding)
         if self._watching is None or self._watching.done():
-            self._watching = asyncio.create_task(self._watch(), name="ciphermq bindings")
+            self._watching = asyncio.create_task(restarting(self._watch), name="ciphermq bindings")
 
     def release(self, holder: object) -> None:
         """Stop keeping what `holder` has asked for."""

@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Final, Protocol
 
 from ciphermq._common import limits
+from ciphermq._common.background import restarting
 from ciphermq._common.clock import RemoteClock
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.affinity import Affinity
@@ -204,7 +205,7 @@ class ReconnectingConnection:
         if self._closed:
             return
         self._reconnect_task = self._loop.create_task(
-            self._keep_connected(), name="ciphermq connection"
+            restarting(self._keep_connected), name="ciphermq connection"
         )
         self._reconnect_task.add_done_callback(self._reconnect_task_ended)
 
@@ -212,21 +213,28 @@ class ReconnectingConnection:
         while True:
             connection = self.current
             if connection is None or connection.replacing:
-                self._adopt(await self._open_with_retries())
+                await self._reconnect()
                 continue
             await self._changed.wait()
             self._changed.clear()
 
-    def _reconnect_task_ended(self, task: asyncio.Task[None]) -> None:
-        """The task has ended: at `close`, by a bug, or because the program cancelled all tasks.
-        After a bug, callers that wait for a connection must get the error at once."""
-        if task.cancelled():
-            if not self._closed:
-                # Not at once: some programs cancel tasks until there are none.
-                self._loop.call_later(limits.RECONNECT_BACKOFF_INITIAL, self._start_reconnect_task)
-        elif (error := task.exception()) is not None:
-            _log.error("the connection failed and is not retried", url=self.url, exc_info=error)
+    async def _reconnect(self) -> None:
+        """After a bug, callers that wait for a connection get its error at once."""
+        connection = None
+        try:
+            connection = await self._open_with_retries()
+            self._adopt(connection)
+        except Exception as error:
+            if connection is not None:  # some listeners may not have got it
+                connection.close("an internal error")
             self._fail_waiting(error)
+            raise
+
+    def _reconnect_task_ended(self, _: asyncio.Task[None]) -> None:
+        """The task has ended: at `close`, or because the program cancelled all tasks."""
+        if not self._closed:
+            # Not at once: some programs cancel tasks until there are none.
+            self._loop.call_later(limits.RECONNECT_BACKOFF_INITIAL, self._start_reconnect_task)
 
     async def _wait_for_loop_end(self) -> AsyncGenerator[None]:
         """End the task with the event loop if nobody closes the client: `asyncio.run` cancels all

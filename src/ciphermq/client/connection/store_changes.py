@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple
 
+from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.connection.broker_connection import BrokerConnection
@@ -136,7 +137,7 @@ class StoreChanges:
         await self._repeat_pending(connection)
         if self._pending and (self._retrying is None or self._retrying.done()):
             self._retrying = asyncio.get_running_loop().create_task(
-                self._retry(), name="ciphermq declarations"
+                restarting(self._retry), name="ciphermq declarations"
             )
 
     async def _retry(self) -> None:

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import asyncpg
 
+from ciphermq._common.background import surviving
 from ciphermq.client.database.login import ASYNCPG_FAILURES
 from ciphermq.client.database.operations import Rows
 from ciphermq.errors import CipherMQError
@@ -68,7 +69,7 @@ class Notifier:
     async def _send(self) -> None:
         statement, self._wanted = self._wanted, ""
         pause = _PAUSE_AFTER_FAILURE
-        with suppress(CipherMQError):
+        with surviving(self._send), suppress(CipherMQError):
             await self._ask(statement)
             pause = NOTIFY_INTERVAL
         self._loop.call_later(pause, self._resume)
@@ -99,7 +100,7 @@ class Watch:
             self._task = asyncio.create_task(self._look())
 
     async def _look(self) -> None:
-        with suppress(CipherMQError):
+        with surviving(self._look), suppress(CipherMQError):
             if not await self._ask(self._query):
                 self.pause()
                 return

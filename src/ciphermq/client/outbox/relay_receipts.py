@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from ciphermq._common.background import restarting
 from ciphermq._common.clock import now_ms
 from ciphermq._common.quantities import to_seconds
 from ciphermq._common.telemetry import get_logger
@@ -108,7 +109,9 @@ class ReceiptTracker:
     def start(self) -> None:
         """Begin to read receipts, unless that was done."""
         if self._task is None:
-            self._task = self._loop.create_task(self._read(), name="ciphermq receipt reader")
+            self._task = self._loop.create_task(
+                restarting(self._read), name="ciphermq receipt reader"
+            )
 
     async def prepare(self) -> None:
         """Make sure that receivers can return receipts, before a message asks for one."""

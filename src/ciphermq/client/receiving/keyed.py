@@ -169,7 +169,7 @@ class KeyedScheduler(HandlerScheduler):
             self._begin_pause(error)
         else:
             # A retry that succeeded would come after later messages of its key.
-            _log.warning(
+            _log.error(
                 "a key function failed, so its message becomes a dead letter",
                 **handling.names_of(message),
                 exc_info=error,

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
+from ciphermq._common.background import restarting
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
@@ -119,7 +120,9 @@ class ReceiptSender:
         if (owed := self._owed.get(address)) is not None and owed.keys:
             owed.awaited.set()
         if address not in self._tasks and not self._closed:
-            task = self._loop.create_task(self._send_all(address), name="ciphermq receipts")
+            task = self._loop.create_task(
+                restarting(self._send_all, address), name="ciphermq receipts"
+            )
             self._tasks[address] = task
             task.add_done_callback(lambda _: self._ended(address))
 

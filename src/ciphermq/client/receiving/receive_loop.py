@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from ciphermq._common import clock
+from ciphermq._common.background import restarting
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.payload_receiver import ArrivalQueue, is_chunked
@@ -172,7 +173,9 @@ class ReceiveLoop:
         Returns the task that does this, which is the same until `resume`.
         """
         if self._requeuing is None:
-            self._requeuing = self.source.loop.create_task(self._requeue(), name="ciphermq requeue")
+            self._requeuing = self.source.loop.create_task(
+                restarting(self._requeue), name="ciphermq requeue"
+            )
             self.source.wake()
         return self._requeuing
 

@@ -12,7 +12,6 @@ from ciphermq.client.receiving.inbox_base import InboxBase
 from ciphermq.client.receiving.messages import Batch
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.seen_numbers import SeenStreams, Sighting
-from ciphermq.errors import CipherMQError
 from ciphermq.protocol.bitmap import Bitmap
 
 T = TypeVar("T")
@@ -81,7 +80,7 @@ class BackgroundCommits:
         self._flusher = flusher
         self._on_error = on_error
         self._stores: list[tuple[list[Sighting], Callable[[], None]]] = []
-        self._task: asyncio.Task[CipherMQError | None] | None = None
+        self._task: asyncio.Task[Exception | None] | None = None
 
     def start(self) -> None:
         """Begin to commit the acks, and send each to the broker once it is committed."""
@@ -102,12 +101,12 @@ class BackgroundCommits:
         if (error := await asyncio.shield(self._task)) is not None:
             raise error
 
-    async def _run(self) -> CipherMQError | None:
+    async def _run(self) -> Exception | None:
         while (done := self._flusher.uncommitted()) or self._stores:
             stores = self._stores.copy()
             try:
                 await self.inbox.finish_async(done, [each for some, _ in stores for each in some])
-            except CipherMQError as error:
+            except Exception as error:  # noqa: BLE001 - whatever it is, the receiver must get it
                 self._on_error(error)
                 stores = self._stores.copy()
                 return error

@@ -25,6 +25,7 @@ from functools import partial
 from typing import Final
 
 from ciphermq._common import clock
+from ciphermq._common.background import surviving
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client import tracing
 from ciphermq.client.connection.backoff import Backoff
@@ -44,6 +45,8 @@ prefetched messages."""
 
 _TIMER_MARGIN: Final = 0.25
 """Seconds by which the timer may be late before the event loop counts as blocked."""
+
+_PAUSE_AFTER_BUG: Final = 1.0
 
 
 class HandlerCall:
@@ -245,15 +248,20 @@ class HandlerScheduler:
         if self._timer is None:
             return
         self._timer.cancel()
+        delay = _PAUSE_AFTER_BUG
+        with surviving(self._check):
+            delay = self._renew_and_supervise()
+        self._timer = self._source.loop.call_later(max(delay, RETRY_INTERVAL), self._check)
+
+    def _renew_and_supervise(self) -> float:
         if self._renews():
             self._source.renew_in_time()
-        delay = 0.0
-        if self._buffer.lock.acquire(blocking=False):
-            try:
-                delay = self._supervise(clock.source.monotonic())
-            finally:
-                self._buffer.lock.release()
-        self._timer = self._source.loop.call_later(max(delay, RETRY_INTERVAL), self._check)
+        if not self._buffer.lock.acquire(blocking=False):
+            return 0.0
+        try:
+            return self._supervise(clock.source.monotonic())
+        finally:
+            self._buffer.lock.release()
 
     def _renews(self) -> bool:
         """Whether to renew. A renewal counts for all unacked messages, so it must not keep a
@@ -302,9 +310,8 @@ class HandlerScheduler:
         if self._timeout is None:
             self._log_once(call)
             return
-        names = handling.names_of(call.message)
         call.timed_out = True
-        _log.warning("a handler has timed out", **names, handler_timeout=self._timeout)
+        self._settler.log_timeout(call.message, self._timeout)
         inbox = self._buffer.inbox
         tried = self._settler.timed_out(call.message).action is Disposition.NACK
         for message in (call.message, *call.redeliveries):

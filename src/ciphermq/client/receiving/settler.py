@@ -6,12 +6,17 @@ this class as it is, and a `Service` uses a subclass.
 
 from __future__ import annotations
 
+from typing import Final
+
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving import handling, settlements
 from ciphermq.client.receiving.conflicts import ConflictRetries
 from ciphermq.client.receiving.handling import HandlerFailure
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.settlements import Settlement
+from ciphermq.protocol.retry_policy import RetryPolicy
+
+_REMEMBERED_FAILURES: Final = 4096
 
 _log = get_logger("client")
 
@@ -24,6 +29,8 @@ class Settler:
 
     def __init__(self) -> None:
         self._conflicts = ConflictRetries()
+        self._failed: dict[str, None] = {}
+        """The ids of the messages that have failed here lately, oldest first."""
 
     def returned(self, message: Message, result: object) -> Settlement:
         """The handler has returned. Raises `UsageError` if `result` is work that has not run."""
@@ -46,8 +53,18 @@ class Settler:
             return None
         if failure is HandlerFailure.CONFLICT and (retry := self._conflicts.retry(message)):
             return retry
-        _log.warning("a handler failed", **handling.names_of(message), exc_info=error)
+        log = _log.error if self._note_failure(message) else _log.warning
+        log("a handler failed", **handling.names_of(message), exc_info=error)
         return settlements.nack()
+
+    def log_timeout(self, message: Message, timeout: float) -> None:
+        """Log that the call has outlasted its timeout."""
+        fields = handling.names_of(message) | {"handler_timeout": timeout}
+        if self._note_failure(message):
+            error = TimeoutError(f"the handler of {message.queue} took more than {timeout:g} s")
+            _log.error("a handler has timed out", **fields, exc_info=error)
+        else:
+            _log.warning("a handler has timed out", **fields)
 
     def timed_out(self, message: Message) -> Settlement:
         """The call has outlasted its timeout, and may still be running. This is called in the
@@ -56,3 +73,17 @@ class Settler:
 
     def paused(self, until: float) -> None:
         """All handlers pause until this time of the monotonic clock."""
+
+    def _note_failure(self, message: Message) -> bool:
+        """Return whether this is the message's first failure here, or may be its last. Those are
+        logged as errors, which an error tracker shows."""
+        is_first = message.id not in self._failed
+        self._failed[message.id] = None
+        if len(self._failed) > _REMEMBERED_FAILURES:
+            del self._failed[next(iter(self._failed))]
+        return is_first or self._may_be_last(message)
+
+    def _may_be_last(self, message: Message) -> bool:
+        """The broker doesn't say how many of the earlier deliveries were attempts."""
+        policy = RetryPolicy(message.queue, message.origin.max_tries)
+        return policy.is_exhausted(message.redeliveries + 1)

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from ciphermq._common.background import surviving
+
 _INTERVAL: Final = 0.25
 """The fewest seconds between two checks."""
 
@@ -19,7 +21,8 @@ def watching(check: Callable[[], float]) -> Iterator[None]:
     def watch() -> None:
         delay = 0.0
         while not ended.wait(min(max(delay, _INTERVAL), threading.TIMEOUT_MAX)):
-            delay = check()
+            with surviving(check):
+                delay = check()
 
     thread = threading.Thread(target=watch, name="ciphermq watchdog", daemon=True)
     thread.start()

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Final, Self
 
 from ciphermq._common import arguments, limits
+from ciphermq._common.background import restarting
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.threads import in_thread
 from ciphermq.client.affinity import Affinity
@@ -261,7 +262,7 @@ class Sender:
         self._batcher.add(item)
         # A program that cancels all tasks may have cancelled this one, too.
         if self._task is None or self._task.done():
-            self._task = self._loop.create_task(self._run(), name="ciphermq sender")
+            self._task = self._loop.create_task(restarting(self._run), name="ciphermq sender")
         self._wake.set()
         return item.answer
 

@@ -25,6 +25,7 @@ from typing import Any, Final
 
 import msgspec
 
+from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import Histogram, get_logger
 from ciphermq.cluster.catalog.topology import FORGET_MOVED_BACK, PostgresTopology
 from ciphermq.cluster.engine.administration import QueueAdministration
@@ -171,15 +172,15 @@ class RabbitEngine:
         self._declarations.start_counting(
             lambda: [*self.queue_names(), *self._repair.own], self._manager.consumers_here
         )
-        self._tasks.start(self._repair.watch())
-        self._tasks.start(self.backlog.share(self.queue_names, self._notices.send))
-        self._tasks.start(self._manager.requeue_stale())
-        self._tasks.start(self._held_ages.share(self._notices.send))
-        self._tasks.start(self._pausing.watch())
-        self._tasks.start(self._silent.watch())
+        self._tasks.start(restarting(self._repair.watch))
+        self._tasks.start(restarting(self.backlog.share, self.queue_names, self._notices.send))
+        self._tasks.start(restarting(self._manager.requeue_stale))
+        self._tasks.start(restarting(self._held_ages.share, self._notices.send))
+        self._tasks.start(restarting(self._pausing.watch))
+        self._tasks.start(restarting(self._silent.watch))
         self._intake.timeouts.start(self._readers, self._writing, CHANGES)
-        self._tasks.start(self._payloads.watch())
-        self._tasks.start(self._v1.watch())
+        self._tasks.start(restarting(self._payloads.watch))
+        self._tasks.start(restarting(self._v1.watch))
         self._manager.start()
 
     async def _declare_own(self) -> None:

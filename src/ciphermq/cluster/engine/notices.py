@@ -16,6 +16,7 @@ from aiormq.abc import DeliveredMessage
 from aiormq.exceptions import ChannelAccessRefused, ChannelNotFoundEntity, ChannelPreconditionFailed
 from pamqp.commands import Basic
 
+from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.engine.connections import (
     FAILURES,
@@ -79,7 +80,9 @@ class ServerNotices:
             raise self._connection.lacks_permission(error) from error
         except ChannelPreconditionFailed as error:
             raise ClusterError(str(explain(_WHAT, error))) from error
-        self._task = asyncio.get_running_loop().create_task(self._keep_listening(channel))
+        self._task = asyncio.get_running_loop().create_task(
+            restarting(self._keep_listening, channel)
+        )
 
     async def _listen(self) -> Channel:
         channel = await self._connection.channel()

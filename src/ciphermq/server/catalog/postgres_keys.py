@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from ciphermq._common import clock
+from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
 from ciphermq.server.catalog import postgres_schema as schema
@@ -46,7 +47,7 @@ class PostgresKeys:
 
     def start(self) -> None:
         """Start refreshing the cache."""
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._task = asyncio.get_running_loop().create_task(restarting(self._run))
 
     async def stop(self) -> None:
         """Stop refreshing the cache. May be called again."""

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import asyncpg
 
+from ciphermq._common.background import restarting
 from ciphermq.server.settings.values import Address
 
 Connection = Any
@@ -78,7 +79,7 @@ class PrimaryMonitor:
         """Look for a writable host. If there is one, `failures` is empty, and the checks begin."""
         self.failures = await self._find()
         if not self.failures:
-            self._task = asyncio.get_running_loop().create_task(self._run())
+            self._task = asyncio.get_running_loop().create_task(restarting(self._run))
 
     async def stop(self) -> None:
         """Stop the checks. May be called again."""

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Final
 
+from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.client import Client
 from ciphermq.client.connection.backoff import Backoff
@@ -41,7 +42,7 @@ class GroupKeyWatch:
     async def running(self) -> AsyncIterator[None]:
         """Watch during the block."""
         self._keys.opened.discard(self._group)  # the service may have been removed meanwhile
-        task = asyncio.create_task(self._watch())
+        task = asyncio.create_task(restarting(self._watch))
         try:
             yield
         finally:

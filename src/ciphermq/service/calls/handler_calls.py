@@ -179,6 +179,9 @@ class HandlerCaller(Settler):
         """See `Settler.paused`."""
         self._paused_until = until
 
+    def _may_be_last(self, message: Message) -> bool:
+        return False  # the service counts attempts itself, and logs the rejection
+
     def _decode(self, message: HandlerMessage) -> Any:
         """Follows the Inbox's entry, so that no duplicate and no reused id is rejected here."""
         if len(message.payload) > self._handler.max_size:
@@ -259,7 +262,14 @@ class HandlerCaller(Settler):
                 return None
             history = self._history(message, source.max_tries.recent())
             instead = database.update_history(history.begin(self._handler.timeout, self._isolation))
-            return None if instead is None else self._unless_done(source, message, instead)
+            if instead is None:
+                return None
+            error = None
+            if instead.reason == "timeout":
+                error = TimeoutError(
+                    f"handler `{self._handler.name}` has timed out, or ended with its process"
+                )
+            return self._unless_done(source, message, instead, error)
 
     def _end(self, source: CallSource, message: HandlerMessage, error: Exception) -> Settlement:
         """Record a call that has raised `error`, and return what to do."""
@@ -285,18 +295,31 @@ class HandlerCaller(Settler):
         if failure is HandlerFailure.RECEIVER:
             self._end_uncounted(message)
             raise error
-        if not isinstance(error, RollBack):
+        return self._end_counted(source, message, None if isinstance(error, RollBack) else error)
+
+    def _end_counted(
+        self, source: CallSource, message: HandlerMessage, error: Exception | None
+    ) -> Settlement:
+        """`error`: None if the handler has only asked for a settlement."""
+        if error is not None:
             self._on_error(error, message)
-            _log.warning("a handler failed", **self._names(message), exc_info=error)
         requested, max_tries = message.requested_settlement or settlements.nack(), None
         if requested.action is Disposition.NACK:
             self._metrics.count("failed_attempts", self._handler.queue)
             max_tries = source.max_tries.now()
-        with self._pausing_in_outages():
-            outcome = self._database.update_history(
-                self._history(message, max_tries).end(requested)
-            )
-            return self._unless_done(source, message, outcome)
+        history = self._history(message, max_tries)
+        is_rejected = False
+        try:
+            with self._pausing_in_outages():
+                outcome = self._database.update_history(history.end(requested))
+                outcome = self._unless_done(source, message, outcome, error)
+                is_rejected = outcome.action is Disposition.REJECT
+                return outcome
+        finally:
+            if error is not None and not is_rejected:  # a rejection's record has the exception
+                # An error tracker shows errors, and need not show every retry.
+                log = _log.warning if history.earlier_failures else _log.error
+                log("a handler failed", **self._names(message), exc_info=error)
 
     def _end_uncounted(self, message: Message) -> None:
         if _may_have_history(message):
@@ -310,7 +333,13 @@ class HandlerCaller(Settler):
     def _history(self, message: Message, max_tries: int | None = None) -> MessageHistory:
         return MessageHistory(self._handler.queue, message, max_tries)
 
-    def _unless_done(self, source: CallSource, message: Message, outcome: Settlement) -> Settlement:
+    def _unless_done(
+        self,
+        source: CallSource,
+        message: Message,
+        outcome: Settlement,
+        error: Exception | None = None,
+    ) -> Settlement:
         """Check, count and log a rejection. A commit may have happened although its answer was
         lost, or came after the timeout."""
         if outcome.action is not Disposition.REJECT:
@@ -320,10 +349,12 @@ class HandlerCaller(Settler):
             return settlements.ACK
         names = self._names(message)
         if outcome is FURTHER_COPY:
-            _log.warning("a copy of a rejected message is a dead letter too", **names)
+            _log.warning(
+                "a copy of a rejected message is a dead letter too", **names, exc_info=error
+            )
         else:
             reason = self._metrics.count_rejection(self._handler.queue, outcome.reason)
-            _log.error("a message is rejected", **names, reason=reason)
+            _log.error("a message is rejected", **names, reason=reason, exc_info=error)
         return outcome
 
     @contextmanager

@@ -25,6 +25,7 @@ from typing import Final, Protocol
 import msgspec
 from aiormq import Channel
 
+from ciphermq._common.background import restarting
 from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.cluster.engine.connections import FAILURES, ClusterConnection
 from ciphermq.cluster.engine.tasks import EngineTasks
@@ -106,8 +107,8 @@ class ServerClaims:
     def start(self, connection: ClusterConnection, exchange: str) -> None:
         """Begin to report to the exchange of the servers' notices."""
         self._destination = connection, exchange
-        self._tasks.start(self._tick())
-        self._tasks.start(self._report_when_due())
+        self._tasks.start(restarting(self._tick))
+        self._tasks.start(restarting(self._report_when_due))
 
     # --- what is known ------------------------------------------------------------------------
 

@@ -1,0 +1,52 @@
+"""Restarts background work that an unexpected error has ended.
+
+Nobody awaits such work, so its program would go on without it, and nothing would say so.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Final, TypeVarTuple
+
+from ciphermq._common.telemetry import get_logger
+
+Arguments = TypeVarTuple("Arguments")
+
+_FIRST_PAUSE: Final = 0.1
+_LONGEST_PAUSE: Final = 60.0
+"""Seconds before a restart. The pause doubles, so that a lasting fault doesn't fill the log."""
+
+_log = get_logger("tasks")
+
+
+async def restarting(work: Callable[[*Arguments], Awaitable[object]], *args: *Arguments) -> None:
+    """Run `work` until it returns or is cancelled. After an error, log that and run it again."""
+    pause = _FIRST_PAUSE
+    while True:
+        try:
+            await work(*args)
+        except Exception as error:
+            # The clean-up after a cancellation may have raised this error in its place.
+            if (task := asyncio.current_task()) is not None and task.cancelling():
+                raise
+            _report(work, error)
+        else:
+            return
+        await asyncio.sleep(pause)
+        pause = min(2 * pause, _LONGEST_PAUSE)
+
+
+@contextmanager
+def surviving(work: object) -> Iterator[None]:
+    """Log and suppress an error of `work`, which the caller's thread or timer will call again."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - see above
+        _report(work, error)
+
+
+def _report(work: object, error: Exception) -> None:
+    name = getattr(work, "__qualname__", type(work).__name__)
+    _log.error("a background task failed, and is restarted", task=name, exc_info=error)

@@ -1,0 +1,77 @@
+"""Keeps local variables, which hold payloads and keys, from the application's error tracker."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from traceback import walk_tb
+from types import FrameType, FunctionType, TracebackType
+from typing import Any, Final
+
+_MODULE_NAMES: Final = ("__name__", "__file__", "__loader__")
+"""The globals by which tools find a frame's module and its source."""
+
+_NO_INSTRUCTION: Final = -1
+"""Makes a traceback use its line number, and not the positions in its frame's code."""
+
+
+def remove_from(error: BaseException) -> None:
+    """Give an exception, its causes and its members tracebacks without variables.
+
+    The exception itself changes, since not every class can be copied. `traceback.clear_frames`
+    would leave out the frames that are still running, and close the suspended ones.
+    """
+    waiting: list[BaseException | None] = [error]
+    seen = set()
+    while waiting:
+        if (each := waiting.pop()) is None or id(each) in seen:
+            continue
+        seen.add(id(each))
+        copy = None
+        for frame, line in reversed(list(walk_tb(each.__traceback__))):
+            copy = TracebackType(copy, _empty_frame(frame), _NO_INSTRUCTION, line or 0)
+        BaseException.with_traceback(each, copy)  # a frozen dataclass refuses an assignment
+        waiting += each.__cause__, each.__context__
+        if isinstance(each, BaseExceptionGroup):
+            waiting += each.exceptions
+
+
+def _template() -> Iterator[None]:
+    """The frame of a generator that has not started has no variables, and no caller."""
+    yield
+
+
+def _empty_frame(original: FrameType) -> FrameType:
+    code = _template.__code__.replace(
+        co_filename=original.f_code.co_filename,
+        co_name=original.f_code.co_name,
+        co_qualname=original.f_code.co_qualname,
+        co_firstlineno=original.f_code.co_firstlineno,
+    )
+    names = {name: original.f_globals[name] for name in _MODULE_NAMES if name in original.f_globals}
+    frame: FrameType = FunctionType(code, names)().gi_frame
+    return frame
+
+
+@contextmanager
+def hiding_the_stack() -> Iterator[None]:
+    """Keep Sentry from adding the callers' variables to a record that is logged in the block.
+
+    Its option `attach_stacktrace`, which is on by default from SDK 3, does that for a record
+    without an exception, and `add_full_stack` for the others.
+    """
+    if (new_scope := getattr(sys.modules.get("sentry_sdk"), "new_scope", None)) is None:
+        yield
+        return
+    with new_scope() as scope:
+        scope.add_event_processor(_without_variables)
+        yield
+
+
+def _without_variables(event: dict[str, Any], _hint: object) -> dict[str, Any]:
+    event["threads"] = {"values": []}  # the SDK adds the stack later, unless this key is there
+    for exception in event.get("exception", {}).get("values", ()):
+        for frame in exception.get("stacktrace", {}).get("frames", ()):
+            frame.pop("vars", None)
+    return event
