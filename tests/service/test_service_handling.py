@@ -157,6 +157,7 @@ def test_it_warns_of_a_silent_peer_and_of_another_consumer(file, broker, caplog)
     broker.run(service, database=file)
     place(service, 1, to="audit")
     until(lambda: "returns no receipts" in caplog.text)
+    assert "slow job" in caplog.text
     assert "another consumer" not in caplog.text
     with broker.connect_sync("billing").receiver():
         until(lambda: "another consumer" in caplog.text)

@@ -32,8 +32,8 @@ _SILENT_PEERS: Final = (
 """When no receipts come, only a route's oldest row is sent again."""
 
 _NO_RECEIPTS: Final = (
-    "a peer returns no receipts, so its messages are sent again: it is down or refuses them, or it "
-    "has no Inbox and needs `receipts=False`"
+    "a peer returns no receipts, so its messages are sent again: it is down or refuses them, it "
+    "has no Inbox and needs `receipts=False`, or a slow job takes longer than `resend_after`"
 )
 _OTHER_CONSUMER: Final = (
     "the queue has another consumer: unless that uses the same SQLite file, a message can have its "

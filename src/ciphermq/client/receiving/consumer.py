@@ -203,6 +203,12 @@ class QueueSubscription:
     def _all_consumers(self) -> list[ConsumerDeliveries]:
         return self._consumers
 
+    @property
+    def unsettled(self) -> int:
+        """How many stored messages the broker counts as unacked here."""
+        held = (each for consumer in self._consumers for each in consumer.held.values())
+        return sum(each.live.bit_count() for each in held if not (each.transient or each.lost))
+
     def transient_batches(self) -> set[bytes]:
         """The keys of the unsettled batches that a requeue would drop."""
         held = (each for consumer in self._all_consumers() for each in consumer.held.values())

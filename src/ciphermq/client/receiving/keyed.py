@@ -28,6 +28,7 @@ from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving import handling
 from ciphermq.client.receiving.acks import BatchAcks, DeliveryHolder
+from ciphermq.client.receiving.backlog_sharing import SharingGroupingScheduler, SharingScheduler
 from ciphermq.client.receiving.call_groups import GroupingScheduler, may_join
 from ciphermq.client.receiving.handling import HandlerFailure, KeyFunction
 from ciphermq.client.receiving.key_queues import KeyedMessage, KeyQueues
@@ -58,6 +59,10 @@ def scheduler_for(
 ) -> HandlerScheduler:
     """The scheduler for these arguments of `run`. Raises `UsageError` if `key` can't work."""
     groups = settler.group_size > 1
+    if key is None and settler.shares_backlog:
+        return (SharingGroupingScheduler if groups else SharingScheduler)(
+            loop, settler, concurrency, timeout
+        )
     if key is None:
         return (GroupingScheduler if groups else HandlerScheduler)(
             loop, settler, concurrency, timeout

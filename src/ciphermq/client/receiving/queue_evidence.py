@@ -102,6 +102,12 @@ class QueueEvidence:
             if row and consumer.max_tries is not None:
                 self.max_tries = max(_number(row, "max_tries"), 0) or limits.MAX_TRIES
 
+    async def has_other_consumers(self) -> bool:
+        """Ask the broker. False without an answer, and on a cluster, whose counts are not exact."""
+        if (consumer := self._live_consumer()) is None or not self.exact:
+            return False
+        return _number(await _queue_row(consumer.connection, self.queue), "consumers") > 1
+
     async def look(self) -> QueueLook | None:
         """Ask the broker; None without a connection. A refusal says that nothing is known."""
         if (consumer := self._live_consumer()) is None:

@@ -26,6 +26,8 @@ class Settler:
 
     group_size = 1
     """The most messages that share a transaction. Above 1, the handler must know `call_groups`."""
+    shares_backlog = False
+    """Whether other consumers get the messages that wait behind slow calls (`backlog_sharing`)."""
 
     def __init__(self) -> None:
         self._conflicts = ConflictRetries()

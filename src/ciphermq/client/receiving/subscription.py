@@ -49,6 +49,8 @@ class Subscription:
         self.queue = queue
         self._acceptance = acceptance
         self._prefetch = prefetch
+        self._full_prefetch = prefetch
+        self._done = 0
         self.feed = QueueSubscription(
             context, queue, name=name, prefetch=prefetch, on_ending=on_ending, exclusive=exclusive
         )
@@ -246,7 +248,15 @@ class Subscription:
     def allow_for(self, done: int) -> None:
         """`done` messages are done, and only wait for an Inbox's commit: let the broker deliver
         others meanwhile. Otherwise they would use up the prefetch, and the receiver would wait."""
+        self._done = done
         self.feed.set_prefetch(self._prefetch + done)
+
+    def limit_prefetch(self, most: int) -> None:
+        """Use no more of the prefetch than this, until the next call."""
+        self._prefetch = min(most, self._full_prefetch)
+        # With so little credit, a free slot can't wait until half of it is missing.
+        self.feed.credit.eager = most < self._full_prefetch
+        self.allow_for(self._done)
 
     async def end(self) -> None:
         """See `QueueSubscription.end`."""

@@ -69,6 +69,8 @@ class RollBack(Exception):
 class HandlerCaller(Settler):
     """Makes and settles the calls of one handler. Threads may share it."""
 
+    shares_backlog = True
+
     def __init__(
         self,
         handler: HandlerDefinition,

@@ -1,0 +1,111 @@
+"""Workers share slow jobs, also those that one of them has prefetched."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+import threading
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from ciphermq import Service
+from ciphermq.client.receiving import backlog_sharing
+from ciphermq.client.receiving.queue_evidence import QueueEvidence
+from support.services import Order, bill, place, until
+
+GUIDE = Path(__file__).resolve().parents[2] / "docs" / "guides" / "background-job.md"
+
+
+class Worker:
+    """A replica with two slots, whose jobs each wait for a permit."""
+
+    def __init__(self, broker, database, *, is_async: bool = False, batch: int = 1) -> None:
+        self.started = []
+        self.permits = threading.Semaphore(0)
+
+        def plain(order: Order, db, message):
+            self.started.append(message.redelivered)
+            assert self.permits.acquire(timeout=100)
+            bill(order, db)
+
+        async def coroutine(order: Order, db, message):
+            self.started.append(message.redelivered)
+            assert await asyncio.to_thread(self.permits.acquire, timeout=100)
+            await db.execute(f"INSERT INTO invoices VALUES ({order.id})")
+
+        service = Service("billing", database=database.url)
+        options = {"senders": "shop", "concurrency": 2, "timeout": 200, "batch": batch}
+        service.handler(**options)(coroutine if is_async else plain)
+        broker.run(service, database=database.url)
+
+
+@pytest.fixture
+def queue(database, broker, monkeypatch):
+    """Gives the numbers of ready and of unacked jobs. A job has one attempt."""
+    monkeypatch.setattr(backlog_sharing, "_INTERVAL", 0.05)
+    database.execute("CREATE TABLE invoices (id integer)")
+    client = broker.connect_sync("billing")
+    client.update_queue("billing", max_tries=1)
+
+    def counts():
+        info = client.queue_info("billing")
+        return info["messages_ready"], info["messages_unacked"]
+
+    return counts
+
+
+@pytest.mark.parametrize(
+    ("is_async", "batch", "sends", "size"), [(False, 1, 1, 50), (True, 1, 12, 1), (False, 2, 1, 20)]
+)
+def test_added_workers_get_prefetched_jobs(
+    is_async, batch, sends, size, queue, database, broker, shop
+):
+    count = sends * size
+    workers = [Worker(broker, database, is_async=is_async, batch=batch)]
+    for first in range(0, count, size):
+        place(shop, *range(first, first + size))
+        until(lambda sent=first + size: sum(queue()) == sent)
+    for _ in range(2):
+        workers.append(Worker(broker, database, is_async=is_async, batch=batch))
+        until(lambda: len(workers[-1].started) == 2)
+
+    # Each worker holds only what it runs, and takes another job for each that it ends.
+    until(lambda: queue()[1] == 4 + 2 * batch)
+    for started in (3, 4):
+        workers[1].permits.release()
+        until(lambda started=started: len(workers[1].started) == started)
+
+    for worker in workers:
+        worker.permits.release(count)
+    broker.wait_until_idle()
+    assert sorted(database.rows("SELECT id FROM invoices")) == [(each,) for each in range(count)]
+    assert sum(len(each.started) for each in workers) == count
+
+
+def test_a_lone_worker_releases_nothing(queue, database, broker, shop, monkeypatch):
+    questions = []
+    ask = QueueEvidence.has_other_consumers
+    monkeypatch.setattr(
+        QueueEvidence, "has_other_consumers", lambda self: questions.append(self) or ask(self)
+    )
+    worker = Worker(broker, database)
+    place(shop, *range(6))
+    until(lambda: len(questions) > 2)
+    worker.permits.release(6)
+    broker.wait_until_idle()
+    assert worker.started == [False] * 6
+
+
+def test_the_guides_job_is_done(database, broker, monkeypatch):
+    monkeypatch.setenv("DATABASE_URL", database.url)
+    monkeypatch.setitem(sys.modules, "jobs", jobs := ModuleType("jobs"))
+    (code,) = re.findall(r"(?s)```python\n(.*?)```", GUIDE.read_text())
+    exec(code, vars(jobs))
+    broker.run(jobs.service, database=database.url)
+    job_id = jobs.request_export(7)
+    broker.wait_until_idle()
+    assert jobs.service.state(job_id).status == "done"
+    assert database.rows("SELECT customer FROM exports") == [(7,)]
