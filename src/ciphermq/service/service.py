@@ -35,7 +35,7 @@ from ciphermq.client.sending.outgoing import outgoing_message
 from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.message import OutgoingMessage
-from ciphermq.service import handlers, web_server
+from ciphermq.service import handlers, stand_in, web_server
 from ciphermq.service.choice import chooser
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handlers import SERVICE_MAX_SIZE, SERVICE_TIMEOUT, HandlerDefinition
@@ -43,6 +43,7 @@ from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.mistakes import NeverRunHint, needing_senders
 from ciphermq.service.runner import ServiceRunner
 from ciphermq.service.sqlite.file_database import SqliteFileDatabase
+from ciphermq.service.stand_in import StandIn
 from ciphermq.service.transactions import ServiceTransaction, db_first
 from ciphermq.service.typed.encoding import encode
 from ciphermq.service.unawaited import watched
@@ -251,6 +252,8 @@ class Service:
             A context manager that yields a connection: by `with` like that of a plain handler, and
             by `async with` like that of an async one.
         """
+        if inline := self._stand_in():
+            return inline.transaction()
         return ServiceTransaction(self._database)
 
     @db_first
@@ -304,10 +307,10 @@ class Service:
             StoreError: The database can't be used.
             IdentityError: The identity can't be opened, or its certificate is not valid.
         """
-        message = _message(payload, headers, content_type)
+        message = encoded_message(payload, headers, content_type)
         asks = _asks_for_receipt(receipts, exchange, key)
         options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at, key, asks)
-        return self._database.add(db, message, options)
+        return (self._stand_in() or self._database).add(db, message, options)
 
     @db_first
     @watched
@@ -362,10 +365,10 @@ class Service:
         Cancellation:
             The message may have been stored: roll the transaction back.
         """
-        message = _message(payload, headers, content_type)
+        message = encoded_message(payload, headers, content_type)
         asks = _asks_for_receipt(receipts, exchange, key)
         options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at, key, asks)
-        return await self._database.add_async(db, message, options)
+        return await (self._stand_in() or self._database).add_async(db, message, options)
 
     def state(self, message_id: str) -> MessageState:
         """Look up what has become of a message that asks for a receipt. This blocks.
@@ -380,6 +383,8 @@ class Service:
             UsageError: This is no message id.
             StoreError: The database can't be read.
         """
+        if inline := self._stand_in():
+            return inline.state(message_id)
         return self._database.read(outcomes.state(message_id))
 
     # --- running --------------------------------------------------------------------------------
@@ -412,6 +417,9 @@ class Service:
         Cancellation:
             Ends the service as `stop` does.
         """
+        if inline := self._stand_in():
+            await inline.run(database)
+            return
         with self._running(database, identity, url) as runner, stopping_on_signals(runner.stop):
             await runner.run(http)
 
@@ -448,6 +456,10 @@ class Service:
         Cancellation:
             Ends the service as `stop` does.
         """
+        if inline := self._stand_in():
+            async with inline.lifespan(database):
+                yield
+            return
         with self._running(database, identity, url) as runner:
             task = asyncio.create_task(runner.run(http), name="ciphermq service")
             try:
@@ -463,6 +475,8 @@ class Service:
         """Make `run` return. Any thread and any signal handler may call this."""
         if (runner := self._runner) is not None:
             runner.stop()
+        elif inline := self._stand_in():
+            inline.stop()
 
     def why_not_ready(self) -> str | None:
         """Answer a readiness probe.
@@ -470,6 +484,8 @@ class Service:
         Returns:
             None if the service can handle and send messages now, otherwise the reason.
         """
+        if self._stand_in():
+            return None
         runner = self._runner
         return "the service is not running" if runner is None else runner.why_not_ready()
 
@@ -497,7 +513,18 @@ class Service:
             self._where if where is None else where, identity or self._identity
         )()
         defined = list(self._handlers.values())
-        functions = [(each.function, each.concurrency) for each in defined]
+        self._check_functions(database)
+        connecting = partial(
+            connect, url or self._url, **{"close_timeout": SERVICE_CLOSE, **options}
+        )
+        self._runner = ServiceRunner(database, defined, self._on_start, connecting)
+        try:
+            yield self._runner
+        finally:
+            self._runner = None
+
+    def _check_functions(self, database: ServiceDatabase) -> None:
+        functions = [(each.function, each.concurrency) for each in self._handlers.values()]
         for function, slots in (*functions, *((each, None) for each in self._on_start)):
             with handlers.naming(function):
                 is_async = handlers.starts_async(function, database.check_function)
@@ -507,14 +534,10 @@ class Service:
                 "`on_connect` is for a SQLite file: use the hook of your ORM or pool, or put "
                 "settings into the `options` of PostgreSQL's URL"
             )
-        connecting = partial(
-            connect, url or self._url, **{"close_timeout": SERVICE_CLOSE, **options}
-        )
-        self._runner = ServiceRunner(database, defined, self._on_start, connecting)
-        try:
-            yield self._runner
-        finally:
-            self._runner = None
+
+    def _stand_in(self) -> StandIn | None:
+        """What a test's `InlineBroker` has in place of the database and the runner."""
+        return stand_in.brokers[-1](self) if stand_in.brokers and self._runner is None else None
 
     def _check_not_running(self) -> None:
         if self._runner is not None:
@@ -544,9 +567,10 @@ def _identity_of(name: str, who: Identity | str | Path | None) -> Identity:
     return identity
 
 
-def _message(
+def encoded_message(
     payload: object, headers: Mapping[str, str] | None, content_type: str | None
 ) -> OutgoingMessage:
+    """The message for these arguments of `Service.send`."""
     data, media_type = encode(payload)
     return outgoing_message(data, headers, media_type if content_type is None else content_type)
 

@@ -3,22 +3,42 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+)
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 from ciphermq.errors import UsageError
 from ciphermq.service import enclosing
-from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.unawaited import is_of_database, requiring_await
 
 F = TypeVar("F", bound=Callable[..., object])
 
 
+class TransactionSource(Protocol):
+    """The methods of `ServiceDatabase` that begin a block."""
+
+    def transaction(self) -> AbstractContextManager[Any]:
+        """A connection inside a transaction."""
+
+    def transaction_async(self) -> AbstractAsyncContextManager[Any]:
+        """An asynchronous connection inside a transaction."""
+
+    def savepoint(self, borrowed: Any) -> AbstractContextManager[Any]:
+        """A connection inside a savepoint of the enclosing transaction."""
+
+    def savepoint_async(self, borrowed: Any) -> AbstractAsyncContextManager[Any]:
+        """An asynchronous connection inside such a savepoint."""
+
+
 class ServiceTransaction:
     """The context manager of `Service.transaction`, for `with` or for `async with`."""
 
-    def __init__(self, database: ServiceDatabase) -> None:
+    def __init__(self, database: TransactionSource) -> None:
         self._database = database
         self._block: Any = None
 

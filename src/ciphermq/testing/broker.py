@@ -224,11 +224,13 @@ class TemporaryBroker:
             self._opened.drop_connections()
 
     def __enter__(self) -> Self:
+        from ciphermq.service import stand_in
         from ciphermq.testing.deployment import InProcessDeployment
 
         with self._lock:
             self._check_unused()
             self._deployment = InProcessDeployment(self._settings)
+            stand_in.brokers.append(self._no_stand_in)
             try:
                 self._deployment.start()
             except BaseException:
@@ -259,10 +261,16 @@ class TemporaryBroker:
         if self._closed or self._deployment is not None:
             raise UsageError("a TemporaryBroker can be entered only once: make a new one")
 
+    def _no_stand_in(self, _service: Service) -> None:
+        """Services are real in this block, also in a suite that runs on `InlineBroker`."""
+
     def _close(self) -> None:
+        from ciphermq.service import stand_in
+
         with self._lock, ExitStack() as stack:
             deployment, self._deployment, self._closed = self._deployment, None, True
             if deployment is not None:
+                stack.callback(stand_in.brokers.remove, self._no_stand_in)
                 stack.callback(deployment.close)
             for client in self._sync_clients:
                 # As after a cancellation: a stopped broker would never confirm what is in flight.

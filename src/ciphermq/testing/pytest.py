@@ -14,8 +14,20 @@ from typing import Any
 import pytest
 
 from ciphermq.testing.broker import TemporaryBroker
+from ciphermq.testing.inline.broker import InlineBroker
 
-__all__ = ["ciphermq_broker", "ciphermq_settings"]
+__all__ = ["ciphermq_broker", "ciphermq_inline", "ciphermq_settings"]
+
+
+@pytest.fixture
+def ciphermq_inline() -> Iterator[InlineBroker]:
+    """Let the test's services work without a broker or an identity.
+
+    Yields:
+        An open `InlineBroker` without messages.
+    """
+    with InlineBroker() as inline:
+        yield inline
 
 
 @pytest.fixture

@@ -1,0 +1,42 @@
+"""Lets a test replace what services store and run. Only `ciphermq.testing` adds to `brokers`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from typing import Any, Final, Protocol
+
+from ciphermq.client.outbox.options import SendOptions
+from ciphermq.client.outbox.outcomes import MessageState
+from ciphermq.protocol.message import OutgoingMessage
+from ciphermq.service.transactions import ServiceTransaction
+
+
+class StandIn(Protocol):
+    """Takes the place of one service's database and runner."""
+
+    def transaction(self) -> ServiceTransaction:
+        """See `Service.transaction`."""
+
+    def add(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
+        """See `ServiceDatabase.add`."""
+
+    async def add_async(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
+        """See `ServiceDatabase.add_async`."""
+
+    def state(self, message_id: str) -> MessageState:
+        """See `Service.state`."""
+
+    def lifespan(self, database: object) -> AbstractAsyncContextManager[object]:
+        """See `Service.lifespan`."""
+
+    async def run(self, database: object) -> None:
+        """See `Service.run`."""
+
+    def stop(self) -> None:
+        """See `Service.stop`."""
+
+
+brokers: Final[list[Callable[[Any], StandIn | None]]] = []
+"""The open test brokers, of which the last counts. Each gives a service's stand-in, and a real
+broker gives None. Not a context variable: a test's web server has threads of its own."""

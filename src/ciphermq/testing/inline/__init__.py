@@ -1,0 +1,1 @@
+"""`InlineBroker`: tests of services without a broker, an identity or a thread."""

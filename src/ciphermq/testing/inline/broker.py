@@ -1,0 +1,205 @@
+"""`InlineBroker`, as a test uses it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, Self
+
+from ciphermq.errors import UsageError
+
+# pytest imports this module at every start, so all else is imported when a broker is used.
+if TYPE_CHECKING:
+    from ciphermq._common.quantities import Seconds
+    from ciphermq.service.service import Service
+    from ciphermq.testing.inline.sent import SentMessage
+    from ciphermq.testing.inline.services import InlineServices
+
+
+class InlineBroker:
+    """Records what services send, and calls their handlers when the test asks for that.
+
+    Inside its `with` block, no `Service` of the process needs a broker or an identity, and
+    `Service.lifespan` only calls the `on_start` functions. A block inside another begins without
+    messages. A service that is running on a real broker stays there.
+
+    Attributes:
+        groups: The members of each group that a handler names in `senders`. The test fills it.
+
+    Raises:
+        UsageError: On entering the block while it is open.
+    """
+
+    def __init__(self) -> None:
+        self.groups: dict[str, Collection[str]] = {}
+        self._services: InlineServices | None = None
+
+    def start(self) -> Self:
+        """Do what entering the block does. At the top of a module of tests, this covers them all.
+
+        Returns:
+            The broker.
+
+        Raises:
+            UsageError: It is open already.
+        """
+        from ciphermq.testing.inline.services import InlineServices
+
+        if self._services is not None:
+            raise UsageError("this InlineBroker is open already: make another")
+        self._services = InlineServices()
+        return self
+
+    def stop(self) -> None:
+        """Do what leaving the block does: drop all messages, and let services send again."""
+        if (services := self._services) is not None:
+            self._services = None
+            services.close()
+
+    def use(self, service: Service, *, database: object) -> None:
+        """Give a service's handlers and `Service.transaction` another database.
+
+        Args:
+            service: The service.
+            database: What `Service` takes. Or the connection of SQLAlchemy, psycopg or asyncpg that
+                has the test's own transaction: the service then uses savepoints in that.
+
+        Raises:
+            UsageError: An argument is invalid.
+        """
+        self._opened.of(service).use(database)
+
+    def sent(self, service: Service) -> list[SentMessage]:
+        """List what a service has sent, whether it is handled or not.
+
+        Args:
+            service: The sender.
+
+        Returns:
+            Its messages, oldest first, without those that were rolled back.
+        """
+        return self._opened.sent(service)
+
+    def run_until_idle(
+        self, *services: Service, advance: Seconds = 0, allow_errors: bool = False
+    ) -> None:
+        """Call these services' handlers here, until no message for them is due.
+
+        A handler's exception is raised after its rollback. A message that has failed or was
+        requeued is delivered again by the next call.
+
+        Args:
+            *services: The receivers.
+            advance: How far to move the broker's clock meanwhile, so that delayed messages become
+                due. The application's clock stays as it is.
+            allow_errors: Whether to go on after a failure or a rejection.
+
+        Raises:
+            AssertionError: A message was rejected or nacked, has no handler, or is not committed.
+            UsageError: No service is named, or a handler is async and an event loop is running.
+        """
+        from ciphermq.testing.inline.dispatch import InlineDispatcher
+        from ciphermq.testing.inline.services import finish
+
+        dispatcher = InlineDispatcher(self._opened, services, self.groups, blocks=True)
+        finish(dispatcher.run(advance, allow_errors))
+
+    async def run_until_idle_async(
+        self, *services: Service, advance: Seconds = 0, allow_errors: bool = False
+    ) -> None:
+        """Do what `run_until_idle` does, in an async test's task.
+
+        Args:
+            *services: The receivers.
+            advance: How far to move the broker's clock meanwhile.
+            allow_errors: Whether to go on after a failure or a rejection.
+
+        Raises:
+            AssertionError: A message was rejected or nacked, has no handler, or is not committed.
+            UsageError: No service is named.
+
+        Cancellation:
+            Rolls the running handler back.
+        """
+        from ciphermq.testing.inline.dispatch import InlineDispatcher
+
+        await InlineDispatcher(self._opened, services, self.groups).run(advance, allow_errors)
+
+    def deliver(
+        self,
+        service: Service,
+        payload: object,
+        *,
+        sender: str,
+        queue: str | None = None,
+        routing_key: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        content_type: str | None = None,
+    ) -> None:
+        """Call one handler here with a new message. Its exception is raised after its rollback.
+
+        Args:
+            service: The receiver.
+            payload: What `Service.send` takes. It is encoded, and decoded for the handler.
+            sender: The client that the message is from.
+            queue: The handler's queue or group. The default is the service's only handler, or else
+                that of its inbox.
+            routing_key: Makes the message come through the handler's exchange, with this key.
+            headers: Application headers.
+            content_type: The payload's media type.
+
+        Raises:
+            AssertionError: The message was rejected or nacked.
+            UsageError: An argument is invalid, or the handler is async and an event loop is
+                running.
+        """
+        from ciphermq.testing.inline.dispatch import InlineDispatcher
+        from ciphermq.testing.inline.services import finish
+
+        dispatcher = InlineDispatcher(self._opened, [service], self.groups, blocks=True)
+        finish(dispatcher.deliver(payload, sender, queue, routing_key, headers, content_type))
+
+    async def deliver_async(
+        self,
+        service: Service,
+        payload: object,
+        *,
+        sender: str,
+        queue: str | None = None,
+        routing_key: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        content_type: str | None = None,
+    ) -> None:
+        """Do what `deliver` does, in an async test's task.
+
+        Args:
+            service: The receiver.
+            payload: What `Service.send` takes.
+            sender: The client that the message is from.
+            queue: The handler's queue or group.
+            routing_key: Makes the message come through the handler's exchange, with this key.
+            headers: Application headers.
+            content_type: The payload's media type.
+
+        Raises:
+            AssertionError: The message was rejected or nacked.
+            UsageError: An argument is invalid.
+
+        Cancellation:
+            Rolls the handler back.
+        """
+        from ciphermq.testing.inline.dispatch import InlineDispatcher
+
+        dispatcher = InlineDispatcher(self._opened, [service], self.groups)
+        await dispatcher.deliver(payload, sender, queue, routing_key, headers, content_type)
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    @property
+    def _opened(self) -> InlineServices:
+        if self._services is None:
+            raise UsageError("an InlineBroker works only inside its `with` block, or after `start`")
+        return self._services

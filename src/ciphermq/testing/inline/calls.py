@@ -1,0 +1,97 @@
+"""One call of a handler under an `InlineBroker`, made by the service's own `HandlerCaller`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from ciphermq.client.receiving import settlements
+from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo
+from ciphermq.client.receiving.messages import Message
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.service.attempt_counts import CrashIsolation
+from ciphermq.service.calls.handler_calls import HandlerCaller, RollBack, span_of
+from ciphermq.service.calls.handler_message import HandlerMessage
+from ciphermq.service.handlers import HandlerDefinition
+from ciphermq.service.metrics import ServiceMetrics
+from ciphermq.testing.inline import marks, sending
+from ciphermq.testing.inline.database import InlineDatabase
+from ciphermq.testing.inline.marks import CommitStatus, SendMark
+from ciphermq.testing.inline.queues import QueuedCopy, RecordedSend
+
+
+class InlineCall(HandlerCaller):
+    """Raises what the handler or a commit hook raises. After a commit, `copy` is done."""
+
+    def __init__(
+        self,
+        handler: HandlerDefinition,
+        database: InlineDatabase,
+        send: RecordedSend,
+        copy: QueuedCopy,
+    ) -> None:
+        metrics = ServiceMetrics([handler.queue])
+        super().__init__(handler, database.real(), metrics, CrashIsolation(), self._note_invalid)
+        self.settlement = settlements.ACK
+        self.invalid: Exception | None = None
+        """Why the payload can't be decoded."""
+        self._inline = database
+        self._copy = copy
+        self._entry = SendMark(CommitStatus.ROLLED_BACK)
+        """In place of the Inbox's entry, this tells a failed hook from a failed commit."""
+        sent = send.sent
+        origin = DeliveryInfo(
+            queue=handler.queue,
+            sender=sent.sender,
+            batch_id=send.batch_id,
+            count=1,
+            exchange=sent.exchange,
+            routing_key=sent.queue or sent.routing_key,
+            redeliveries=copy.deliveries,
+            redelivered=copy.deliveries > 0,
+        )
+        acks = BatchAcks(origin, 1, _NoBroker(), AckFlusher())
+        self._delivered = Message(0, send.opened, origin, acks)
+
+    def run(self) -> None:
+        """Call a plain handler."""
+        with self._settling(is_async=False) as message, self._inline.calling() as db:
+            self._handle(self._decode(message), db, message)
+            self._entry = sending.mark(db)
+
+    async def run_async(self) -> None:
+        """Call an async handler."""
+        with self._settling(is_async=True) as message:
+            async with self._inline.calling_async() as db:
+                await self._handle_async(self._decode(message), db, message)
+                self._entry = await sending.mark_async(db)
+
+    @contextmanager
+    def _settling(self, *, is_async: bool) -> Iterator[HandlerMessage]:
+        message = HandlerMessage(self._delivered, is_async=is_async)
+        try:
+            with span_of(message):
+                yield message
+        except RollBack:
+            self.settlement = message.requested_settlement or settlements.nack()
+        except Exception:
+            marks.refresh([self._entry])
+            if self._entry.status is not CommitStatus.ROLLED_BACK:
+                self._copy.outcome = "done"
+            raise
+        else:
+            self._copy.outcome = "done"
+
+    def _note_invalid(self, error: Exception, _message: Message) -> None:
+        self.invalid = error
+
+
+class _NoBroker:
+    """A `DeliveryHolder` that needs no news: the call's transaction decides the outcome."""
+
+    lost = False
+
+    def ack(self, bits: Bitmap, **_: object) -> None:
+        pass
+
+    nack = requeue_later = release = ack

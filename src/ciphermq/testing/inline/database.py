@@ -1,0 +1,200 @@
+"""A service's transactions under an `InlineBroker`: the real ones without an Inbox's entry, or
+savepoints in the transaction that a test rolls back at its end."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
+from dataclasses import replace
+from functools import partial
+from importlib import import_module
+from typing import Any
+
+from ciphermq.client.database import failures, guard
+from ciphermq.client.database.drivers import AsyncDriver, driver_of
+from ciphermq.client.sqlite import begin_as_a_write_would
+from ciphermq.service import enclosing
+from ciphermq.service.borrowed import BorrowedConnection
+from ciphermq.service.database import ServiceDatabase
+from ciphermq.service.orm import sources
+from ciphermq.service.orm.sessions import in_greenlet
+from ciphermq.service.orm.sources import AlchemySource, DjangoSource, OrmSource
+from ciphermq.service.sqlite.file_database import SqliteFileDatabase
+
+
+def is_connection(value: object) -> bool:
+    """Whether it is one connection of SQLAlchemy, psycopg or asyncpg."""
+    if failures.library(value) == "sqlalchemy":
+        return hasattr(value, "exec_driver_sql")
+    return failures.library(value) in ("psycopg", "asyncpg") and hasattr(value, "transaction")
+
+
+class InlineDatabase:
+    """`real` returns the database for which `where` stands at present."""
+
+    def __init__(
+        self, where: Any, real: Callable[[], ServiceDatabase], connection: Any = None
+    ) -> None:
+        self.where = where
+        self.real = real
+        self._connection = connection
+        self._warned: set[str] = set()
+
+    def inside(self, connection: object) -> InlineDatabase:
+        """This database, within the test's transaction on `connection`."""
+        return InlineDatabase(self.where, self.real, connection)
+
+    def test_connection(self) -> Any:
+        """The connection with the test's transaction, or None. Django's doesn't count."""
+        if self._connection is not None and not getattr(self._connection, "closed", False):
+            return self._connection
+        bind = getattr(self._source(), "bind", None)
+        return bind if is_connection(bind) else None
+
+    def _source(self) -> OrmSource | None:
+        return sources.source_of(self.where) if sources.is_orm(self.where) else None
+
+    def _borrow(self, connection: Any) -> BorrowedConnection:
+        """Prepare the test's connection, whose engine may not be the service's."""
+        if failures.library(connection) != "sqlalchemy":
+            is_async = isinstance(driver_of(connection), AsyncDriver)
+            return BorrowedConnection(connection, is_async=is_async)
+        source = self._source()
+        if not isinstance(source, AlchemySource) or source.sessions is None:
+            return AlchemySource(connection).wrap(connection)
+        return replace(source, sessions=partial(source.sessions, bind=connection)).wrap(connection)
+
+    def _enclosing(self, borrowed: object) -> AbstractContextManager[None]:
+        return enclosing.EnclosingTransaction(self, borrowed, self._warned)
+
+    def _taking_over(self) -> AbstractContextManager[None]:
+        """Make `Service.transaction` join the real database's enclosing transaction."""
+        outer = enclosing.present()
+        return nullcontext() if outer is None else self._enclosing(outer.borrowed)
+
+    # --- the blocks of `Service.transaction` ----------------------------------------------------
+
+    def transaction(self) -> AbstractContextManager[Any]:
+        """See `ServiceDatabase.transaction`."""
+        if (connection := self.test_connection()) is None:
+            return self.real().transaction()
+        return self._global_session_on(connection) or self._in_test(connection, encloses=False)
+
+    def transaction_async(self) -> AbstractAsyncContextManager[Any]:
+        """See `ServiceDatabase.transaction_async`."""
+        if (connection := self.test_connection()) is None:
+            return self.real().transaction_async()
+        if (continued := self._global_session_on(connection)) is not None:
+            return in_greenlet(continued)
+        return self._in_test_async(connection, encloses=False)
+
+    def savepoint(self, borrowed: Any) -> AbstractContextManager[Any]:
+        """See `ServiceDatabase.savepoint`."""
+        return self.real().savepoint(borrowed)
+
+    def savepoint_async(self, borrowed: Any) -> AbstractAsyncContextManager[Any]:
+        """See `ServiceDatabase.savepoint_async`."""
+        return self.real().savepoint_async(borrowed)
+
+    def _global_session_on(self, connection: object) -> AbstractContextManager[Any] | None:
+        source = self._source()
+        if isinstance(source, AlchemySource) and source.bind is connection:
+            return source.scope_transaction()
+        return None
+
+    # --- the blocks of handlers and of `on_start` -----------------------------------------------
+
+    @contextmanager
+    def calling(self, *, at_start: bool = False) -> Iterator[Any]:
+        """The `db` of a plain function. Commit hooks run at the end of the block."""
+        real = self.real()
+        if (connection := self.test_connection()) is not None:
+            with self._in_test(connection, encloses=True) as db:
+                yield db
+        elif isinstance(source := self._source(), DjangoSource):
+            with (
+                _running_commit_hooks(source.connection()),
+                real.transaction() as db,
+                self._enclosing(source.wrap(db)),
+            ):
+                yield db
+        elif isinstance(real, SqliteFileDatabase) and not at_start:  # `alone` would let it commit
+            with real.transaction() as db, self._enclosing(db):
+                yield db
+        else:
+            with real.transaction(alone=True) as db, self._taking_over():
+                yield db
+
+    @asynccontextmanager
+    async def calling_async(self) -> AsyncIterator[Any]:
+        """The `db` of an async function."""
+        if (connection := self.test_connection()) is not None:
+            async with self._in_test_async(connection, encloses=True) as db:
+                yield db
+        else:
+            async with self.real().transaction_async(alone=True) as db:
+                with self._taking_over():
+                    yield db
+
+    @contextmanager
+    def _in_test(self, connection: Any, *, encloses: bool) -> Iterator[Any]:
+        is_alchemy = failures.library(connection) == "sqlalchemy"
+        with ExitStack() as stack:
+            stack.enter_context(_savepoint(connection) if is_alchemy else connection.transaction())
+            borrowed = self._borrow(connection)
+            if encloses:
+                stack.enter_context(self._enclosing(borrowed))
+            yield stack.enter_context(borrowed.working())
+        borrowed.committed()
+
+    @asynccontextmanager
+    async def _in_test_async(self, connection: Any, *, encloses: bool) -> AsyncIterator[Any]:
+        core = getattr(connection, "sync_connection", None)
+        async with connection.transaction() if core is None else in_greenlet(_savepoint(core)):
+            borrowed = self._borrow(connection)
+            with self._enclosing(borrowed) if encloses else nullcontext():
+                async with borrowed.working_async() as db:
+                    yield db
+        await borrowed.committed_async()
+
+
+@contextmanager
+def _savepoint(connection: Any) -> Iterator[None]:
+    """A savepoint on SQLAlchemy's connection, which the block must not end."""
+    if not connection.in_transaction():
+        connection.begin()
+    if connection.dialect.name == "sqlite":  # or the end of the savepoint would commit
+        begin_as_a_write_would(sources.sqlite_connection(connection))
+
+    def refuse() -> None:
+        raise guard.broken()
+
+    with connection.begin_nested() as nested, ExitStack() as stack:
+        for name in {"commit", "rollback", "close"} - vars(connection).keys():
+            setattr(connection, name, refuse)
+            stack.callback(delattr, connection, name)
+        yield
+        if not nested.is_active:
+            refuse()
+
+
+@contextmanager
+def _running_commit_hooks(connection: Any) -> Iterator[None]:
+    """Run the block's `on_commit` hooks, for which a test's transaction would wait forever."""
+    if not connection.in_atomic_block:
+        yield
+        return
+    capture = import_module("django.test").TestCase.captureOnCommitCallbacks
+    before = len(connection.run_on_commit)
+    try:
+        with capture(using=connection.alias, execute=True):
+            yield
+    finally:
+        del connection.run_on_commit[before:]  # the test's own capture would run them again

@@ -1,0 +1,203 @@
+"""Delivers an `InlineBroker`'s messages to handlers, in order, and reports how each has ended."""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Collection, Hashable, Mapping, Sequence
+from itertools import count
+from typing import Final, NamedTuple
+
+from ciphermq._common import arguments, clock, limits
+from ciphermq.client.outbox.options import SendOptions
+from ciphermq.client.receiving import settlements
+from ciphermq.client.receiving.acceptance import Acceptance
+from ciphermq.client.receiving.settlements import Disposition, Settlement
+from ciphermq.errors import Requeue, SenderNotAllowed, UsageError
+from ciphermq.protocol import ids
+from ciphermq.service.handlers import HandlerDefinition
+from ciphermq.service.service import Service, encoded_message
+from ciphermq.testing.inline.calls import InlineCall
+from ciphermq.testing.inline.queues import QueuedCopy, RecordedSend, not_rolled_back
+from ciphermq.testing.inline.services import InlineService, InlineServices
+
+INLINE_CHAIN: Final = 10_000  # limit
+"""The longest chain of handlers that each send the next message, in one call of
+`InlineBroker.run_until_idle`. A longer one counts as endless."""
+
+
+class _InlineDelivery(NamedTuple):
+    send: RecordedSend
+    copy: QueuedCopy
+    service: InlineService
+    handler: HandlerDefinition
+    depth: int = 0
+    """How many handlers of this run have led to it."""
+
+    @property
+    def key(self) -> Hashable:
+        """Equal for deliveries that wait for each other."""
+        send = self.send
+        if send.order_key is None:
+            return self.copy
+        return send.sent.sender, self.handler.queue, send.order_key
+
+
+class InlineDispatcher:
+    """One call of `run_until_idle` or `deliver`."""
+
+    def __init__(
+        self,
+        broker: InlineServices,
+        services: Sequence[Service],
+        groups: Mapping[str, Collection[str]],
+        *,
+        blocks: bool = False,
+    ) -> None:
+        if not services:
+            raise UsageError("name the services whose handlers are to run")
+        self._queues = broker.queues
+        self._services = [broker.of(each) for each in services]
+        self._groups = groups
+        self._blocks = blocks
+        self._seen = 0
+        self._numbers = count()
+        self._by_key: dict[Hashable, deque[_InlineDelivery]] = {}
+        self._next: list[tuple[int, int, _InlineDelivery]] = []
+        """A heap of each key's first delivery, by the time at which it is due."""
+
+    async def deliver(
+        self,
+        payload: object,
+        sender: str,
+        queue: str | None,
+        routing_key: str | None,
+        headers: Mapping[str, str] | None,
+        content_type: str | None,
+    ) -> None:
+        """See `InlineBroker.deliver`."""
+        (service,) = self._services
+        if not ids.is_client_id(arguments.name("sender", sender)):
+            raise arguments.wrong("sender", "a client id, such as 'shop'", sender, quote=True)
+        if queue is None:
+            queue = next(iter(service.handlers)) if len(service.handlers) == 1 else service.name
+        if (handler := service.handlers.get(queue)) is None:
+            raise UsageError(_no_handler(service, queue))
+        to = queue if handler.is_group else service.name
+        if routing_key is None:
+            options = SendOptions(to, None if queue == to else queue)
+        else:
+            options = SendOptions(to, None, handler.routes[-1][0], routing_key, receipts=False)
+        send = RecordedSend(sender, encoded_message(payload, headers, content_type), options, 0)
+        if (copy := send.copy_for(handler)) is None:
+            raise UsageError(f"handler `{handler.name}` is not bound to the key {routing_key!r}")
+        await service.start(blocks=self._blocks)
+        await self._handle(_InlineDelivery(send, copy, service, handler))
+
+    async def run(self, advance: object, allow_errors: bool) -> None:
+        """See `InlineBroker.run_until_idle`."""
+        if not 0 <= (seconds := arguments.seconds("advance", advance)) <= 100 * limits.MAX_DELAY:
+            raise arguments.wrong("advance", "from 0 seconds to 100 years", advance)
+        queues = self._queues
+        last_offset_ms = queues.offset_ms + round(seconds * 1000)
+        self._take_new(0)  # an uncommitted send may have a lock for which `on_start` would wait
+        for service in self._services:
+            await service.start(blocks=self._blocks)
+        self._take_new(0)
+        while self._next and self._next[0][0] <= clock.now_ms() + last_offset_ms:
+            due_ms, _, delivery = heapq.heappop(self._next)
+            queues.offset_ms += max(0, due_ms - queues.now_ms())
+            try:
+                await self._handle(delivery)
+            except Exception:
+                if not allow_errors:
+                    raise
+            if delivery.copy.outcome is not None:
+                waiting = self._by_key[delivery.key]
+                waiting.popleft()
+                if waiting:
+                    self._schedule(waiting[0])
+            self._take_new(delivery.depth + 1)
+        queues.offset_ms = last_offset_ms
+
+    def _take_new(self, depth: int) -> None:
+        new = self._queues.sends[self._seen :]
+        self._seen += len(new)
+        for send in not_rolled_back(new):
+            for delivery in self._deliveries(send, depth):
+                if depth > INLINE_CHAIN:
+                    raise AssertionError(
+                        f"handler `{delivery.handler.name}` still gets messages after a chain of "
+                        f"{INLINE_CHAIN} calls: do the handlers answer each other forever?"
+                    )
+                if not send.is_committed:
+                    raise AssertionError(
+                        f"a message of {send.sent.sender!r} is not committed: commit after `send`. "
+                        "If that is the test's own transaction, first call "
+                        "`use(service, database=connection)`"
+                    )
+                waiting = self._by_key.setdefault(delivery.key, deque())
+                waiting.append(delivery)
+                if len(waiting) == 1:
+                    self._schedule(delivery)
+
+    def _deliveries(self, send: RecordedSend, depth: int) -> list[_InlineDelivery]:
+        found: dict[str, _InlineDelivery] = {}
+        for service in self._services:
+            for queue, handler in service.handlers.items():
+                if (copy := send.copy_for(handler)) is not None:
+                    found.setdefault(queue, _InlineDelivery(send, copy, service, handler, depth))
+        for service in self._services:
+            queue = send.sent.queue or service.name
+            waits = queue in send.copies and send.copies[queue].outcome is None
+            if waits and service.name in send.sent.to and queue not in found:
+                raise AssertionError(_no_handler(service, queue))
+        return [each for each in found.values() if each.copy.outcome is None]
+
+    def _schedule(self, delivery: _InlineDelivery) -> None:
+        heapq.heappush(self._next, (delivery.copy.due_ms, next(self._numbers), delivery))
+
+    async def _handle(self, delivery: _InlineDelivery) -> None:
+        send, copy, service, handler, _ = delivery
+        if 0 < send.expires_ms <= self._queues.now_ms():
+            copy.outcome = "failed"
+            return
+        call = InlineCall(handler, service.database, send, copy)
+        if (settlement := self._refusal(delivery)) is None:
+            try:
+                await service.call(handler.function, call.run, call.run_async, blocks=self._blocks)
+            except Requeue:
+                return
+            finally:
+                copy.deliveries += 1
+            settlement = call.settlement
+        about = f"the message of {send.sent.sender!r} for handler `{handler.name}`"
+        if settlement.action is Disposition.REJECT:
+            copy.outcome = "rejected"
+            why = ": ".join(filter(None, (settlement.reason, settlement.detail)))
+            raise AssertionError(f"{about} is rejected: {why}") from call.invalid
+        if settlement.delay:
+            copy.due_ms = self._queues.now_ms() + round(settlement.delay * 1000)
+        if settlement.action is Disposition.NACK:
+            raise AssertionError(f"{about} is nacked")
+
+    def _refusal(self, delivery: _InlineDelivery) -> Settlement | None:
+        """What a receiver decides before it decrypts."""
+        sent = delivery.send.sent
+        name = delivery.service.name
+        if name not in sent.to and not any("/" in each for each in sent.to):
+            return settlements.reject(f"its `to` doesn't name {name!r}, which can't open it")
+        accepted = Acceptance.of(None, delivery.handler.senders, None)
+        members = (arguments.names(it, self._groups.get(it, ())) for it in accepted.groups)
+        if accepted.accepts_client(sent.sender) or any(sent.sender in each for each in members):
+            return None
+        hint = ", and `InlineBroker.groups` lists their members" if accepted.groups else ""
+        detail = f"its senders are {delivery.handler.senders}{hint}"
+        return settlements.reject(SenderNotAllowed.code, detail)
+
+
+def _no_handler(service: InlineService, queue: str) -> str:
+    return (
+        f"the service {service.name!r} has no handler for the queue {queue!r}, only for "
+        f"{list(service.handlers)}: correct `queue`, or import the handler's module"
+    )

@@ -1,0 +1,126 @@
+"""The messages of an `InlineBroker`: where they go, when they are due, and how they have ended."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Literal
+
+from ciphermq._common import clock, patterns
+from ciphermq.client.outbox.options import Addition, SendOptions, single_body
+from ciphermq.client.outbox.outcomes import MessageState
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.protocol import body, ids
+from ciphermq.protocol.message import OutgoingMessage
+from ciphermq.service.handlers import HandlerDefinition
+from ciphermq.testing.inline import marks
+from ciphermq.testing.inline.marks import CommitStatus, SendMark
+from ciphermq.testing.inline.sent import SentMessage
+
+
+class QueuedCopy:
+    """A message in one queue. Its times are those of `InlineQueues.now_ms`."""
+
+    def __init__(self, due_ms: int) -> None:
+        self.due_ms = due_ms
+        self.deliveries = 0
+        self.outcome: Literal["done", "rejected", "failed"] | None = None
+
+
+class RecordedSend:
+    """Making one checks and encodes as an Outbox does."""
+
+    def __init__(
+        self, sender: str, message: OutgoingMessage, options: SendOptions, offset_ms: int
+    ) -> None:
+        addition = options.checked(Receipts(), message.sent_ms)
+        self.opened = body.decode(single_body(message).data)
+        self.batch_id = ids.new_batch_id(message.sent_ms)
+        self.sent = sent = _shown(self.batch_id, sender, message, options, addition)
+        self.order_key = addition.order_key
+        self.has_receipts = addition.receipts is not None
+        self.due_ms = addition.due_ms and addition.due_ms + offset_ms
+        self.expires_ms = addition.expires_ms and addition.expires_ms + offset_ms
+        named = () if sent.exchange else (sent.queue,) if sent.queue else sent.to
+        self.copies = {queue: QueuedCopy(self.due_ms) for queue in named}
+        self.mark = SendMark(CommitStatus.COMMITTED)
+        self.is_in_test_transaction = False
+        """Whether it was sent inside the transaction that a test rolls back at its end."""
+
+    def copy_for(self, handler: HandlerDefinition) -> QueuedCopy | None:
+        """Its copy in the handler's queue. Each exchange routes as a topic exchange does."""
+        if handler.binding is not None and handler.queue not in self.copies:
+            exchange, key = handler.routes[-1]
+            sent = self.sent
+            if exchange == sent.exchange and patterns.matches_topic(key, sent.routing_key):
+                self.copies[handler.queue] = QueuedCopy(self.due_ms)
+        return self.copies.get(handler.queue)
+
+    def state(self) -> MessageState:
+        """What an Outbox would know, without signed receipts."""
+        sent = self.sent
+        marks.refresh([self.mark])
+        if not (self.has_receipts and self.is_committed):
+            return MessageState(sent.id, "unknown")
+        if waiting := [queue for queue, copy in self.copies.items() if copy.outcome is None]:
+            return MessageState(sent.id, "waiting", owing=sent.to if sent.queue else (*waiting,))
+        outcomes = {copy.outcome for copy in self.copies.values()}
+        if "failed" in outcomes:
+            return MessageState(sent.id, "failed", code="expired")
+        return MessageState(sent.id, "rejected" if "rejected" in outcomes else "done")
+
+    @property
+    def is_committed(self) -> bool:
+        """Whether it is committed, as far as the test lets anything be."""
+        if self.mark.status is CommitStatus.OPEN:
+            return self.is_in_test_transaction
+        return self.mark.status is CommitStatus.COMMITTED
+
+
+class InlineQueues:
+    """Any thread may add to `sends`."""
+
+    def __init__(self) -> None:
+        self.sends: list[RecordedSend] = []
+        self.by_id: dict[str, RecordedSend] = {}
+        self.offset_ms = 0
+        """How far the test has advanced the broker's clock."""
+
+    def now_ms(self) -> int:
+        """The broker's clock, which follows a test's frozen or shifted one."""
+        return clock.now_ms() + self.offset_ms
+
+    def add(self, send: RecordedSend) -> str:
+        """Record a send that has its mark, and return its id."""
+        self.sends.append(send)
+        self.by_id[send.sent.id] = send
+        return send.sent.id
+
+
+def not_rolled_back(sends: list[RecordedSend]) -> list[RecordedSend]:
+    """Ask the databases, and leave out the sends that were rolled back."""
+    marks.refresh(each.mark for each in sends)
+    return [each for each in sends if each.mark.status is not CommitStatus.ROLLED_BACK]
+
+
+def _shown(
+    batch_id: bytes, sender: str, message: OutgoingMessage, options: SendOptions, addition: Addition
+) -> SentMessage:
+    route = addition.routes[0]
+    return SentMessage(
+        id=ids.message_id(batch_id, 0),
+        sender=sender,
+        to=tuple(name for each in addition.routes for name in each.to),
+        payload=message.payload,
+        headers=dict(message.headers),
+        content_type=message.content_type,
+        queue=None if route.exchange else route.routing_key or None,
+        exchange=route.exchange,
+        routing_key=route.routing_key if route.exchange else "",
+        key=options.key,
+        due_at=_time(addition.due_ms),
+        expires_at=_time(addition.expires_ms),
+    )
+
+
+def _time(at_ms: int) -> datetime | None:
+    return datetime.fromtimestamp(at_ms / 1000, UTC) if at_ms else None

@@ -1,0 +1,270 @@
+"""What an open `InlineBroker` keeps, and its stand-in for each service."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from importlib import import_module
+from typing import Any, Final, NamedTuple, cast
+
+from ciphermq._common import arguments
+from ciphermq.client.database import failures
+from ciphermq.client.outbox.options import SendOptions
+from ciphermq.client.outbox.outcomes import MessageState
+from ciphermq.client.receiving.handling import check_result
+from ciphermq.errors import UsageError
+from ciphermq.protocol import ids
+from ciphermq.protocol.message import OutgoingMessage
+from ciphermq.service import handlers, stand_in
+from ciphermq.service.orm.sources import is_orm
+from ciphermq.service.orm.uncommitted_sends import note_send
+from ciphermq.service.service import Service
+from ciphermq.service.transactions import ServiceTransaction
+from ciphermq.service.unawaited import requiring_await
+from ciphermq.testing.engines import in_any_loop
+from ciphermq.testing.inline import sending
+from ciphermq.testing.inline.database import InlineDatabase, is_connection
+from ciphermq.testing.inline.queues import InlineQueues, RecordedSend, not_rolled_back
+from ciphermq.testing.inline.sent import SentMessage
+
+# ruff: noqa: SLF001 - a service shows its definition only to CipherMQ's own code
+
+_AsyncCall = Callable[[], Coroutine[Any, Any, None]]
+
+
+class _Lifespan(NamedTuple):
+    database: InlineDatabase
+    loop: asyncio.AbstractEventLoop
+    stopping: asyncio.Event
+
+
+_lifespans: Final[dict[Service, _Lifespan]] = {}
+"""Of all brokers: a module's `TestClient` outlasts the brokers of its tests."""
+
+
+def finish(work: Coroutine[Any, Any, None]) -> None:
+    """Run a coroutine whose calls all block. Django's ORM would refuse an event loop."""
+    with suppress(StopIteration):
+        work.send(None)
+
+
+class InlineServices:
+    """From its making until `close`, services ask it for their stand-ins."""
+
+    def __init__(self) -> None:
+        self.queues = InlineQueues()
+        self._services: dict[Service, InlineService] = {}
+        outer = (each for each in reversed(stand_in.brokers) if isinstance(each, InlineServices))
+        self._outer = next(outer, None)
+        stand_in.brokers.append(self)
+
+    def close(self) -> None:
+        """Let the broker around this one count again."""
+        stand_in.brokers.remove(self)
+
+    def of(self, service: Service) -> InlineService:
+        """The service's stand-in. It inherits the `use` of the broker around this one."""
+        if not isinstance(cast("object", service), Service):
+            raise arguments.wrong("service", "a `ciphermq.Service`", service)
+        if service not in self._services:
+            made = InlineService(service, self.queues, self._used_by(service))
+            self._services.setdefault(service, made)
+        return self._services[service]
+
+    __call__ = of
+
+    def _used_by(self, service: Service) -> InlineDatabase | None:
+        if service in self._services:
+            return self._services[service].used
+        return None if self._outer is None else self._outer._used_by(service)
+
+    def sent(self, service: Service) -> list[SentMessage]:
+        """See `InlineBroker.sent`."""
+        name = self.of(service).name
+        sends = [each for each in self.queues.sends if each.sent.sender == name]
+        return [each.sent for each in not_rolled_back(sends)]
+
+
+class InlineService:
+    """One service's `StandIn`."""
+
+    def __init__(self, service: Service, queues: InlineQueues, used: InlineDatabase | None) -> None:
+        self.name = service.name
+        self.handlers = service._handlers
+        self.used = used
+        self._service = service
+        self._queues = queues
+        self._own = InlineDatabase(service._where, service._choose)
+        self._started_on: object = None
+        """The database in which the `on_start` functions have run."""
+        service._hint.note_run()
+
+    @property
+    def database(self) -> InlineDatabase:
+        """The database that the test has chosen, or else the application."""
+        lifespan = _lifespans.get(self._service)
+        return self.used or (self._own if lifespan is None else lifespan.database)
+
+    def use(self, where: object) -> None:
+        """See `InlineBroker.use`."""
+        self.used = self.database.inside(where) if is_connection(where) else self._at(where)
+
+    def _at(self, where: object) -> InlineDatabase:
+        return InlineDatabase(where, self._service._chooser(where, None))
+
+    # --- sending --------------------------------------------------------------------------------
+
+    def transaction(self) -> ServiceTransaction:
+        """See `Service.transaction`. Without an ORM, its tables may come from `on_start`."""
+        database = self.database
+        return ServiceTransaction(database) if is_orm(database.where) else _AfterStart(self)
+
+    def add(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
+        """See `ServiceDatabase.add`."""
+        send = RecordedSend(self.name, message, options, self._queues.offset_ms)
+        send.mark = sending.mark(db)
+        return self._record(db, send)
+
+    async def add_async(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
+        """See `ServiceDatabase.add_async`."""
+        send = RecordedSend(self.name, message, options, self._queues.offset_ms)
+        send.mark = await sending.mark_async(db)
+        return self._record(db, send)
+
+    def _record(self, db: object, send: RecordedSend) -> str:
+        note_send(db)
+        bound = sending.bound_connection(db)
+        known = self.database.test_connection()
+        if bound and not known and failures.library(self.database.where) == "sqlalchemy":
+            self.use(bound)  # on another connection, handlers would not see the test's rows
+        send.is_in_test_transaction = bool(bound or known or sending.is_django(db))
+        return self._queues.add(send)
+
+    def state(self, message_id: str) -> MessageState:
+        """See `Service.state`."""
+        message_id = ids.message_id(*ids.parse_message_id(message_id))
+        send = self._queues.by_id.get(message_id)
+        if send is None or send.sent.sender != self.name:
+            return MessageState(message_id, "unknown")
+        return send.state()
+
+    # --- running --------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def lifespan(self, database: object) -> AsyncIterator[None]:
+        """See `Service.lifespan`."""
+        service = self._service
+        if service in _lifespans:
+            raise UsageError(f"the service {self.name!r} is running already")
+        chosen = self._own if database is None else self._at(database)
+        _lifespans[service] = _Lifespan(chosen, asyncio.get_running_loop(), asyncio.Event())
+        try:
+            async with self.database.real().pooling(1):
+                await self._start(blocks=False)
+                yield
+        finally:
+            del _lifespans[service]
+
+    async def run(self, database: object) -> None:
+        """See `Service.run`."""
+        async with self.lifespan(database):
+            await _lifespans[self._service].stopping.wait()
+
+    def stop(self) -> None:
+        """See `Service.stop`."""
+        if (lifespan := _lifespans.get(self._service)) is not None:
+            lifespan.loop.call_soon_threadsafe(lifespan.stopping.set)
+
+    async def start(self, *, blocks: bool) -> None:
+        """Check the handlers and call the `on_start` functions, once for each database."""
+        real = self.database.real()
+        lifespan = _lifespans.get(self._service)
+        if real is not self._started_on and not (lifespan and lifespan.database.real() is real):
+            await self._start(blocks=blocks)
+
+    async def _start(self, *, blocks: bool) -> None:
+        database = self.database
+
+        def plain(function: Callable[[Any], Any]) -> None:
+            with database.calling(at_start=True) as db, requiring_await(db):
+                handlers.check_not_coroutine(function, result := function(db))
+                check_result(result)
+
+        async def asynchronous(function: Callable[[Any], Any]) -> None:
+            async with database.calling_async() as db:
+                with requiring_await(db):
+                    await function(db)
+
+        self._service._check_functions(database.real())
+        self._started_on = database.real()  # first, since a function may call `transaction`
+        try:
+            for it in self._service._on_start:
+                await self.call(it, partial(plain, it), partial(asynchronous, it), blocks=blocks)
+        except BaseException:
+            self._started_on = None
+            raise
+
+    async def call(
+        self,
+        function: Callable[..., Any],
+        plain: Callable[[], None],
+        asynchronous: _AsyncCall,
+        *,
+        blocks: bool,
+    ) -> None:
+        """Make the kind of call that suits `function`. If it `blocks`, it never suspends."""
+        check = self.database.real().check_function
+        if not handlers.starts_async(function, check):
+            with suppress(handlers.ReturnsCoroutine):
+                if not blocks and failures.library(self.database.where) == "django":
+                    await import_module("asgiref.sync").sync_to_async(plain)()
+                else:
+                    plain()
+                return
+            with handlers.naming(function):
+                check(is_async=True)
+        # The application's pooled connections work only in the event loop of its lifespan.
+        lifespan = _lifespans.get(self._service)
+        running = _running_loop()
+        if lifespan and lifespan.loop is not running and lifespan.loop.is_running():
+            done = asyncio.run_coroutine_threadsafe(asynchronous(), lifespan.loop)
+            if not blocks:
+                await asyncio.wrap_future(done)
+            done.result()
+        elif not blocks:
+            await asynchronous()
+        elif running is not None:
+            raise UsageError(
+                f"`{handlers.name_of(function)}` is async, and this call would block its event "
+                "loop: await `run_until_idle_async` or `deliver_async`"
+            )
+        else:
+            # With a factory, the runner leaves the thread's current loop as it is.
+            runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+            with in_any_loop(self.database.where), runner:
+                runner.run(asynchronous())
+
+
+class _AfterStart(ServiceTransaction):
+    """A transaction that first starts its service."""
+
+    def __init__(self, service: InlineService) -> None:
+        super().__init__(service.database)
+        self._service = service
+
+    def __enter__(self) -> Any:
+        finish(self._service.start(blocks=True))
+        return super().__enter__()
+
+    async def __aenter__(self) -> Any:
+        await self._service.start(blocks=False)
+        return await super().__aenter__()
+
+
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None

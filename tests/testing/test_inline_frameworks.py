@@ -1,0 +1,223 @@
+"""`InlineBroker` in the test set-ups of SQLAlchemy, FastAPI, Flask and pytest."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+from fastapi import FastAPI
+from flask import Flask, current_app
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import StaticPool, create_engine, event, text
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, sessionmaker
+
+from ciphermq import Service
+from ciphermq.errors import UsageError
+from ciphermq.testing import InlineBroker
+
+CREATE = text("CREATE TABLE IF NOT EXISTS notes (what text)")
+INSERT = text("INSERT INTO notes VALUES (:what)")
+SELECT = text("SELECT what FROM notes")
+
+
+@pytest.fixture(params=["memory", "file", "psycopg", "psycopg2"])
+def engine(request, tmp_path):
+    if request.param == "memory":
+        options = {"check_same_thread": False}
+        engine = create_engine("sqlite://", poolclass=StaticPool, connect_args=options)
+    elif request.param == "file":
+        engine = create_engine(f"sqlite:///{tmp_path}/app.db")
+    else:
+        url = request.getfixturevalue("database").url
+        engine = create_engine(url.replace(":", f"+{request.param}:", 1))
+    with engine.begin() as connection:
+        connection.execute(CREATE)
+    yield engine
+    engine.dispose()
+
+
+@pytest.mark.parametrize("how", ["own session", "configure", "use", "other engine"])
+def test_handlers_work_inside_sqlalchemys_rollback_recipe(engine, how):
+    sessions = sessionmaker(create_engine("sqlite://") if how == "other engine" else engine)
+    service = Service("app", database=sessions)
+    seen = []
+
+    @service.handler(senders="app")
+    def job(what: str, db):
+        seen.append(db.scalars(SELECT).all())
+        event.listen(db, "after_commit", lambda _: seen.append("hook"))
+        db.execute(INSERT, {"what": what})
+        db.commit()
+        seen.append("returns")
+
+    with InlineBroker() as inline, engine.connect() as connection:
+        connection.execute(INSERT, {"what": "fixture"})
+        if how == "configure":
+            sessions.configure(bind=connection)
+        elif how == "use":
+            inline.use(service, database=connection)
+        with Session(connection, join_transaction_mode="create_savepoint") as session:
+            service.send(session, "undone", to="app")
+            session.rollback()
+            service.send(session, "job", to="app")
+            session.commit()
+            inline.run_until_idle(service)
+            assert session.scalars(SELECT).all() == ["fixture", "job"]
+        assert [each.text for each in inline.sent(service)] == ["job"]
+        assert seen == [["fixture"], "returns", "hook"]
+        connection.rollback()
+        assert inline.sent(service) == connection.scalars(SELECT).all() == []
+
+
+def test_a_failed_commit_hook_reaches_the_test_and_leaves_the_message_done(engine):
+    service = Service("app", database=sessionmaker(engine))
+
+    @service.handler(senders="app")
+    def job(what: str, db):
+        db.execute(INSERT, {"what": what})
+        event.listen(db, "after_commit", lambda _: 1 / 0)
+
+    with InlineBroker() as inline, Session(engine) as session:
+        service.send(session, "job", to="app")
+        with pytest.raises(AssertionError, match="not committed"):
+            inline.run_until_idle(service)
+        session.commit()
+        with pytest.raises(ZeroDivisionError):
+            inline.run_until_idle(service)
+        inline.run_until_idle(service)
+        assert session.scalars(SELECT).all() == ["job"]
+
+
+@pytest.mark.filterwarnings("ignore:Using `httpx`")
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+def test_async_handlers_run_with_and_without_a_test_clients_lifespan(database, driver):
+    from fastapi.testclient import TestClient
+
+    engine = create_async_engine(database.url.replace(":", f"+{driver}:", 1))
+    service = Service("app", database=async_sessionmaker(engine))
+    app = FastAPI(lifespan=service.lifespan)
+
+    @service.on_start
+    async def create(db):
+        await db.execute(CREATE)
+        await db.execute(INSERT, {"what": "start"})
+
+    @service.handler(senders="app")
+    async def job(what: str, db):
+        await db.execute(INSERT, {"what": str(int(what))})
+
+    @app.post("/")
+    async def route(what: str):
+        async with service.transaction() as db:
+            await service.send_async(db, what, to="app")
+
+    with InlineBroker() as suite:
+        suite.deliver(service, "0", sender="app")
+        with TestClient(app) as client, ExitStack() as exits:
+            exits.callback(client.portal.call, engine.dispose)
+            for what in "12":
+                with InlineBroker() as inline:
+                    client.post("/", params={"what": what})
+                    inline.run_until_idle(service)
+            with pytest.raises(ValueError, match="three"):
+                suite.deliver(service, "three", sender="app")
+    assert [row[0] for row in database.rows(str(SELECT))] == ["start", "0", "start", "1", "2"]
+    assert not database.rows("SELECT 1 FROM pg_tables WHERE tablename LIKE 'ciphermq%'")
+    assert not database.rows("SELECT 1 FROM pg_largeobject_metadata")
+
+
+async def test_an_async_handler_runs_in_the_tests_task(database):
+    service = Service("app", database=database.url)
+    tasks = []
+
+    @service.handler(senders="app")
+    async def job(what: str, db):
+        tasks.append(asyncio.current_task())
+
+    with InlineBroker() as inline:
+        with pytest.raises(UsageError, match="deliver_async"):
+            inline.deliver(service, "", sender="app")
+        await inline.deliver_async(service, "", sender="app")
+    assert tasks == [asyncio.current_task()]
+
+
+def test_each_flask_application_has_its_own_database_in_memory():
+    db = SQLAlchemy()
+    service = Service("app", database=db)
+
+    @service.handler(senders="app")
+    def job(what: str, _db):
+        db.session.execute(INSERT, {"what": f"{what} in {current_app.name}"})
+        db.session.commit()
+
+    def route():
+        service.send(db.session, "mail", to="app")
+        db.session.commit()
+        with service.transaction() as session:
+            service.send(session, "export", to="app")
+        service.send(db.session, "undone", to="app")
+        db.session.rollback()
+        return ""
+
+    for name in ("first", "second"):
+        app = Flask(name)
+        app.config.update(SQLALCHEMY_DATABASE_URI="sqlite://", TESTING=True)
+        app.get("/")(route)
+        db.init_app(app)
+        with InlineBroker() as inline, app.app_context():
+            db.session.execute(CREATE)
+            app.test_client().get("/")
+            inline.run_until_idle(service)
+            assert db.session.scalars(SELECT).all() == [f"mail in {name}", f"export in {name}"]
+            db.session.remove()
+            db.engine.dispose()
+
+
+SUITE = """
+import ciphermq, pytest
+
+service = ciphermq.Service("shop", database="shop.db")
+
+def send(text):
+    with service.transaction() as db:
+        service.send(db, text, to="billing")
+
+send("at import")
+
+@pytest.fixture(scope="session", autouse=True)
+def a_wide_fixture():
+    send("before all")
+    yield
+    send("after all")
+
+@pytest.fixture(autouse=True)
+def a_fixture():
+    send("fixture")
+
+def test_that_knows_nothing():
+    send("first")
+
+def test_that_looks(ciphermq_inline):
+    send("second")
+    assert [each.text for each in ciphermq_inline.sent(service)] == ["fixture", "second"]
+"""
+
+
+def test_one_line_covers_a_pytest_suite_and_its_fixtures(tmp_path):
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["ciphermq.testing.pytest_inline"]')
+    (tmp_path / "test_shop.py").write_text(SUITE)
+    environment = {name: value for name, value in os.environ.items() if "PYTEST" not in name}
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-W", "error"],
+        cwd=tmp_path,
+        env=environment | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert (done.returncode, "2 passed" in done.stdout) == (0, True), done.stdout + done.stderr
