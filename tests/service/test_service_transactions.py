@@ -19,6 +19,7 @@ from hypothesis import given, settings, strategies
 
 from ciphermq import Service
 from ciphermq.service.calls import worker
+from ciphermq.testing import InlineBroker
 from support.handler_stacks import STACKS, Stack, result_of
 from support.soak import sized
 
@@ -278,3 +279,79 @@ async def test_a_transaction_outside_a_handler_is_whole_too(stack, place, broker
     # The receiver doesn't exist, so the messages wait.
     (sends,) = rows(place, "SELECT sum(count) FROM ciphermq_outbox_waiting")
     assert sends == sum(not each.endswith("unsent") for each in kept)
+
+
+async def check_inline(stack, inline, service, programs):
+    """The suite's check on `InlineBroker`, with two attempts for each message."""
+    calls = defaultdict(list)
+
+    @service.handler(senders="billing")
+    @stack.handler
+    async def perform(payload, db, message):
+        name, steps = json.loads(payload)
+        calls[name].append(call := Call(stack, service, db, message, name, len(calls[name]) + 1))
+        await call.run(steps)
+
+    async with stack.inside(service.transaction()) as db:
+        ids = [await stack.send(service, db, [*it], to="billing") for it in enumerate(programs)]
+    run = inline.run_until_idle_async if stack.is_async else inline.run_until_idle
+    for _ in range(2):
+        await result_of(run(service, allow_errors=True))
+    kept = []
+    for name, steps in enumerate(programs):
+        if service.state(ids[name]).status == "done":
+            kept += calls[name][-1].kept
+        else:
+            assert not must_succeed(stack, steps), steps
+    sent = [each.text for each in inline.sent(service) if each.to == ("shop",)]
+    assert sorted(sent) == sorted(it for it in kept if not it.endswith("unsent"))
+    return sorted(kept)
+
+
+async def in_its_thread(stack, work):
+    return await (work if stack.is_async else asyncio.to_thread(stack.call, work))
+
+
+def programs_with(*words):
+    """The listed programs that have one of these words in a step, and close no connection."""
+    found = (it for it in listed_programs() if any(word in str(it).lower() for word in words))
+    return [each for each in found if "close" not in str(each)]
+
+
+@pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")
+async def test_an_inline_brokers_effects_sends_and_states_agree(stack, place):
+    programs = programs_with("rollback", "savepoint", "joined", "'commit")
+    async with AsyncExitStack() as exits:
+        inline = exits.enter_context(InlineBroker())
+        service = Service("billing", database=await stack.database(place, exits))
+        await exits.enter_async_context(service.lifespan())
+        kept = await in_its_thread(stack, check_inline(stack, inline, service, programs))
+    assert sorted(rows(place, "SELECT what FROM effects")) == kept
+
+
+@pytest.mark.parametrize(
+    "stack", [each for each in STACKS if not each.startswith(("sqlite", "url"))], indirect=True
+)
+async def test_an_inline_broker_stays_inside_the_tests_transaction(stack, place):
+    # Nothing guards a test's transaction against plain SQL or the driver's own methods.
+    programs = programs_with("rollback", "savepoint", "joined", "'commit")
+    programs = [it for it in programs if "sql" not in str(it) and "raw" not in str(it)]
+
+    async def check():
+        with suppress(Failure):
+            async with AsyncExitStack() as blocks:
+                db = await stack.begin_as_a_test(database, blocks)
+                if stack.kind != "django":
+                    inline.use(service, database=db)
+                kept = await check_inline(stack, inline, service, programs)
+                assert sorted(await stack.column(db, "SELECT what FROM effects")) == kept
+                raise Failure
+        assert inline.sent(service) == []
+
+    async with AsyncExitStack() as exits:
+        inline = exits.enter_context(InlineBroker())
+        database = await stack.database(place, exits)
+        service = Service("billing", database=database)
+        await exits.enter_async_context(service.lifespan())
+        await in_its_thread(stack, check())
+    assert rows(place, "SELECT what FROM effects") == []

@@ -15,6 +15,7 @@ import sqlalchemy
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
+from ciphermq.service.orm.sources import source_of
 from support.databases import django_connection, url_of
 from support.postgres import pgbouncer
 
@@ -157,3 +158,31 @@ class Stack:
             block = db.begin_nested() if self.is_alchemy else db.transaction()
         async with self.inside(block):
             yield
+
+    async def begin_as_a_test(self, database, blocks: AsyncExitStack):
+        """A connection of a pool or an ORM, with a transaction that lasts as long as `blocks`."""
+        if self.kind == "django":
+            from django.db import connections
+
+            db = connections[database.alias]
+            blocks.callback(db.close)
+        else:
+            if self.is_alchemy:
+                borrowing = source_of(database).connect()
+            else:
+                borrowing = database.acquire() if "asyncpg" in self.words else database.connection()
+            db = await blocks.enter_async_context(self.inside(borrowing))
+        block = self.inside(db.begin()) if self.is_alchemy else self.savepoint(db)
+        await blocks.enter_async_context(block)
+        return db
+
+    async def column(self, db, query):
+        if self.kind == "django":
+            with db.cursor() as cursor:
+                cursor.execute(query)
+                rows = cursor.fetchall()
+        elif hasattr(db, "fetch"):
+            rows = await db.fetch(query)
+        else:
+            rows = await result_of((await self.execute(db, query)).fetchall())
+        return [row[0] for row in rows]

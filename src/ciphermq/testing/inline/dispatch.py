@@ -123,7 +123,7 @@ class InlineDispatcher:
     def _take_new(self, depth: int) -> None:
         new = self._queues.sends[self._seen :]
         self._seen += len(new)
-        for send in not_rolled_back(new):
+        for send in not_rolled_back([each for each in new if self._is_for_us(each)]):
             for delivery in self._deliveries(send, depth):
                 if depth > INLINE_CHAIN:
                     raise AssertionError(
@@ -140,6 +140,12 @@ class InlineDispatcher:
                 waiting.append(delivery)
                 if len(waiting) == 1:
                     self._schedule(delivery)
+
+    def _is_for_us(self, send: RecordedSend) -> bool:
+        return any(
+            service.name in send.sent.to or any(map(send.copy_for, service.handlers.values()))
+            for service in self._services
+        )
 
     def _deliveries(self, send: RecordedSend, depth: int) -> list[_InlineDelivery]:
         found: dict[str, _InlineDelivery] = {}

@@ -1,0 +1,133 @@
+"""A Django project's own tests under `InlineRunner`."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from support.databases import django_settings
+
+MANAGE = """
+import multiprocessing, os, sys
+from django.core.management import execute_from_command_line
+
+if __name__ == "__main__":
+    os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+    multiprocessing.set_start_method(sys.argv.pop())
+    execute_from_command_line(sys.argv)
+"""
+
+RUNNER = """
+from ciphermq.django.testing import InlineRunner
+from django.test.runner import DiscoverRunner
+
+class LibrarysRunner(DiscoverRunner):
+    def run_tests(self, *args, **kwargs):
+        print("the project's runner")
+        return super().run_tests(*args, **kwargs)
+
+class Own(InlineRunner, LibrarysRunner):
+    pass
+"""
+
+TESTS = """
+import ciphermq
+from asgiref.sync import sync_to_async
+from ciphermq.errors import UsageError
+from ciphermq.testing import InlineBroker
+from django.contrib.contenttypes.models import ContentType as Note
+from django.core.signals import request_finished
+from django.db import connection, transaction
+from django.http import HttpResponse
+from django.test import TestCase, TransactionTestCase
+from django.urls import path
+
+service = ciphermq.Service("app", database=connection)
+events = []
+
+@service.handler(senders="app")
+def job(what: str, db):
+    Note.objects.create(app_label="note", model=what)
+    transaction.on_commit(lambda: events.append(f"after {what}"))
+    events.append(what)
+    if what == "fails":
+        raise KeyError
+
+def view(request):
+    service.send(connection, "view", to="app")
+    return HttpResponse()
+
+urlpatterns = [path("atomic", transaction.atomic(view)), path("bare", view)]
+
+class Cases:
+    def test_that_knows_nothing(self):
+        with self.assertNumQueries(2):  # those of `atomic`
+            self.client.get("/atomic")
+
+    def test_a_view_without_a_transaction_fails(self):
+        with self.assertRaisesMessage(UsageError, "atomic"):
+            self.client.get("/bare")
+
+    def test_rollbacks_and_hooks(self):
+        events.clear()
+        inline = self.enterContext(InlineBroker())
+        for what in ("first", "undone", "second", "fails"):
+            with transaction.atomic():
+                service.send(connection, what, to="app")
+                transaction.set_rollback(what == "undone")
+        with self.assertRaises(KeyError), TestCase.captureOnCommitCallbacks(execute=True):
+            inline.run_until_idle(service)
+        assert events == ["first", "after first", "second", "after second", "fails"], events
+        assert Note.objects.filter(app_label="note").count() == 2
+
+    def test_jobs_can_run_after_each_request(self):
+        inline = self.enterContext(InlineBroker())
+        request_finished.connect(run := lambda **_: inline.run_until_idle(service))
+        self.addCleanup(request_finished.disconnect, run)
+        self.client.get("/atomic")
+        assert Note.objects.filter(model="view").exists()
+
+    async def test_async(self):
+        with InlineBroker() as inline:
+            await sync_to_async(self.client.get)("/atomic")
+            await inline.run_until_idle_async(service)
+        assert await Note.objects.filter(model="view").aexists()
+
+class RolledBack(Cases, TestCase):
+    @classmethod
+    def setUpTestData(cls):
+        service.send(connection, "fixture", to="app")
+
+class Committed(Cases, TransactionTestCase):
+    pass
+"""
+
+
+@pytest.mark.parametrize(
+    ("vendor", "runner", "processes", "start_method"),
+    [
+        ("postgres", "ciphermq.django.testing.InlineRunner", 1, "fork"),
+        ("sqlite", "runner.Own", 2, "fork"),
+        ("sqlite", "runner.Own", 2, "spawn"),
+    ],
+)
+def test_a_projects_tests_pass(tmp_path, request, vendor, runner, processes, start_method):
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "app.db"}
+    if vendor == "postgres":
+        database = django_settings(request.getfixturevalue("database").url)
+    settings = {
+        "DATABASES": {"default": database},
+        "INSTALLED_APPS": ["django.contrib.contenttypes", "ciphermq.django"],
+        "ROOT_URLCONF": "tests",
+        "SECRET_KEY": "test",
+        "TEST_RUNNER": runner,
+    }
+    files = {"manage": MANAGE, "runner": RUNNER, "tests": TESTS}
+    for name, source in (files | {"settings": f"globals().update({settings})"}).items():
+        (tmp_path / f"{name}.py").write_text(source)
+    command = [sys.executable, "manage.py", "test", f"--parallel={processes}", start_method]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.returncode, "Ran 10 tests" in done.stderr) == (0, True), done.stdout + done.stderr
+    assert ("the project's runner" in done.stdout) == (runner == "runner.Own")
