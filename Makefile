@@ -2,7 +2,7 @@
 #
 # Stamps in the virtual environment say what is installed there, so that nothing is done twice:
 #   .run  the project and what it needs to run      .dev  what tests and linters need besides
-#   .site what builds the website
+#   .pip  a recent pip                              .site what builds the website
 #   .fuzz atheris, which only `make fuzz` needs and which has wheels for few platforms
 # All come from the locked files under requirements/, every package checked against its hash. That
 # includes what builds the project: pip would take its newest version, and check no hash.
@@ -125,6 +125,7 @@ lock: | $(BIN)/python ## lock what pyproject.toml asks for, and keep the other v
 	@$(LOCK) --extra fast --extra rabbitmq -c requirements/build.txt -o requirements/run.txt pyproject.toml
 	@$(LOCK) --extra dev -c requirements/build.txt -c requirements/run.txt -o requirements/dev.txt pyproject.toml
 	@$(BIN)/python tests/versions.py requirements site | $(LOCK) -c requirements/dev.txt -o requirements/site.txt -
+	@echo pip | $(LOCK) -o requirements/pip.txt -
 	@echo atheris | $(LOCK) -o requirements/fuzz.txt -
 	@$(BIN)/python tests/versions.py requirements lowest | $(LOCK) -c requirements/build.txt -o requirements/lowest.txt -
 
@@ -147,9 +148,14 @@ $(BIN)/python:
 	@echo "Making $(VENV)"
 	@$(PYTHON) -m venv $(VENV)
 
-$(VENV)/.run: requirements/build.txt requirements/run.txt pyproject.toml hatch_build.py $(COMPILED) | $(BIN)/python
-	@echo "Installing what CipherMQ needs to run"
+# The pip that comes with Python 3.11 takes more than twice as long to read a package index.
+$(VENV)/.pip: requirements/pip.txt | $(BIN)/python
 	@$(BIN)/python -c 'import pip' 2>/dev/null || $(BIN)/python -m ensurepip >/dev/null # after a kill
+	@$(INSTALL) -r requirements/pip.txt
+	@touch $@
+
+$(VENV)/.run: requirements/build.txt requirements/run.txt pyproject.toml hatch_build.py $(COMPILED) | $(VENV)/.pip
+	@echo "Installing what CipherMQ needs to run"
 	@$(INSTALL) -r requirements/build.txt -r requirements/run.txt
 	@$(PIP) install --no-deps --no-build-isolation --editable .
 	@touch $@
@@ -159,7 +165,7 @@ $(VENV)/.dev: requirements/dev.txt $(VENV)/.run
 	@$(INSTALL) -r requirements/dev.txt
 	@touch $@
 
-$(VENV)/.site: requirements/site.txt | $(BIN)/python
+$(VENV)/.site: requirements/site.txt | $(VENV)/.pip
 	@echo "Installing what builds the website"
 	@$(INSTALL) -r requirements/site.txt
 	@touch $@

@@ -132,6 +132,7 @@ def environment(name: str, interpreter: str, locks: tuple[str, ...]) -> Path:
         return python
     subprocess.run([interpreter, "-m", "venv", "--clear", directory], check=True)
     pip = [python, "-m", "pip", "--disable-pip-version-check", "--quiet", "install", "--no-compile"]
+    subprocess.run([*pip, "--require-hashes", "-r", LOCKS / "pip.txt"], check=True)  # it is faster
     wanted = [word for path in files for word in ("-r", path)]
     subprocess.run([*pip, "--require-hashes", "--no-deps", *wanted], check=True)
     subprocess.run([*pip, "--no-deps", "--no-build-isolation", "--editable", ROOT], check=True)
