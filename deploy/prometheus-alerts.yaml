@@ -262,7 +262,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.receiver }} returns no receipts to the service at {{ $labels.instance }}"
-          action: "The receiver is down, its handler fails, or its `senders` lack this service. Read its log."
+          action: "The receiver is down, its handler fails or is slow, or its `senders` lack this service. Read its log."
 
   - name: ciphermq-relay
     rules:

@@ -24,6 +24,8 @@ from simulation.promises import breach_of, with_an_honest_broker
 NAME: Final = "billing"
 _TRIALS: Final = "trials"
 """The queue of the trials after the faults."""
+_SECONDS: Final = 12.0
+"""The length of the workload, in which faults meet several releases."""
 _SECONDS_TO_SHARE: Final = 5.0
 
 
@@ -55,7 +57,8 @@ class SlowJobs(Feature):
 
     @classmethod
     def adjust(cls, plan: Plan, choices: random.Random) -> Plan:
-        return replace(plan, senders=(), receivers=(), seconds=max(plan.seconds, 12))
+        faults = tuple(replace(it, at=it.at * _SECONDS / plan.seconds) for it in plan.faults)
+        return replace(plan, senders=(), receivers=(), seconds=_SECONDS, faults=faults)
 
     def identities(self) -> Iterable[str]:
         return (NAME,)

@@ -20,6 +20,7 @@ from typing import Any, Final
 import asyncpg
 
 from ciphermq._common import clock
+from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database import failures, guard_hooks, private_attributes
 from ciphermq.client.database.guard import PooledSession
@@ -120,7 +121,7 @@ class OwnPool:
         pool = self._async_pools[asyncio.get_running_loop()] = await asyncpg.create_pool(
             min_size=0, max_size=self._most_idle, connect=self._connect_async, reset=_check_reset
         )
-        watch = asyncio.create_task(self._watch(), name="ciphermq pool")
+        watch = asyncio.create_task(restarting(self._watch), name="ciphermq pool")
         try:
             yield
         finally:
