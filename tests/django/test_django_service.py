@@ -179,6 +179,16 @@ def test_the_guides_test_leaves_no_persistent_connection(project, database):
     assert "being accessed" not in python(words)
 
 
+def test_the_guides_test_passes_twice_on_sqlite(project):
+    sqlite = {"ENGINE": "django.db.backends.sqlite3", "NAME": "db", "TEST": {"NAME": "test.db"}}
+    with Path("billing/settings.py").open("a") as settings:
+        settings.write(f"\nDATABASES['default'] = {sqlite!r}")
+    Path("billing/test_again.py").write_text(TESTS)
+    words = "pytest -p pytest_django.plugin -p ciphermq.testing.pytest -k an_order"
+    assert "2 passed" in python(words)
+    assert not list(Path().glob("*db*"))
+
+
 def test_pytest_django_tests_a_service(project, database):
     assert "9 passed" in python("pytest -p pytest_django.plugin -p ciphermq.testing.pytest")
     left = "SELECT datname FROM pg_database WHERE starts_with(datname, %s)"

@@ -10,7 +10,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 
 
-@pytest.mark.parametrize("example", ["pubsub", "django_celery", "django_service"])
+@pytest.mark.parametrize("example", ["pubsub", "django_celery", "django_service", "flask_service"])
 def test_the_demo_prints_what_its_readme_shows(example, tmp_path):
     readme = (ROOT / "examples" / example / "README.md").read_text()
     program, shown = re.search(r"\$ python (\S+demo\.py)\n(.+?)```", readme, re.DOTALL).groups()
