@@ -39,6 +39,15 @@ def backed_up(deployment: Deployment, target: Path) -> Path:
     return target
 
 
+def test_a_backup_of_a_whole_deployment_names_the_path_that_works(
+    deployment: Deployment, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run(["backup", str(deployment.home), str(tmp_path / "backup")]) == 2
+    error = capsys.readouterr().err
+    assert "ciphermq init" not in error
+    assert run(["backup", error.split()[-1], str(tmp_path / "backup")]) == 0
+
+
 def test_a_backup_is_restored_whole(
     deployment: Deployment, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

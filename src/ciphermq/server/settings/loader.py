@@ -200,9 +200,10 @@ def _read(path: Path) -> str:
     try:
         return textfile.decode(path.read_bytes())
     except FileNotFoundError:
-        raise ConfigError(
-            f"{path}: no such file; `ciphermq init DIR` makes one in DIR/server/config.toml"
-        ) from None
+        remedy = "`ciphermq init DIR` makes one in DIR/server/config.toml"
+        if (found := path.parent / "server" / path.name).is_file():
+            remedy = f"{path.parent} is a whole deployment, so name its broker's {found}"
+        raise ConfigError(f"{path}: no such file; {remedy}") from None
     except UnicodeDecodeError as error:
         raise ConfigError(f"{path}: {textfile.why_none(error)}") from None
     except OSError as error:
