@@ -24,6 +24,7 @@ from ciphermq.cli.main import run
 from ciphermq.errors import UsageError
 from ciphermq.server.storage.presence import is_server_absent
 from ciphermq.testing.processes import free_port
+from support.pages import ROOT
 from support.terminals import Terminal, Terminals
 
 READY = "the service is ready"
@@ -110,7 +111,11 @@ def test_a_service_restarts_for_its_own_code_and_loses_no_message(terminals: Ter
 
 def start_with_a_child(terminals: Terminals) -> Terminal:
     terminals.save("billing.py", WITH_A_CHILD)
-    dev = terminals.start(f"ciphermq dev billing --port {free_port()}").shows(READY)
+    dev = terminals.start(
+        f"ciphermq dev billing --port {free_port()}",
+        PYTHONPATH=str(ROOT / "tests/support/like_macos"),
+        FULL_SYNCS=os.devnull,
+    ).shows(READY)
     assert not is_server_absent(terminals.directory / "held")
     return dev
 

@@ -47,7 +47,7 @@ _PRELOADED: Final = {
 _REAL_STARTS: Final = (
     *("test_demo", "cluster_demo", "sealing_demo", "test_systems"),
     *("quick_start", "other_systems", "proxy_processes"),
-    *("signals", "test_reloading", "proxy_system"),
+    *("signals", "test_reloading", "proxy_system", "dev_command"),
 )
 """Words in the names of the files that test start-up or signals, or that find processes by their
 arguments."""
