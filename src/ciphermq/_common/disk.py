@@ -216,6 +216,14 @@ def sync_directory(path: Path) -> None:
         os.close(descriptor)
 
 
+def is_at(path: Path, descriptor: int) -> bool:
+    """Whether `path` still names an open file, which may have been renamed or removed."""
+    try:
+        return os.path.samestat(path.stat(), os.fstat(descriptor))
+    except FileNotFoundError:
+        return False
+
+
 def read_private(path: Path, *, limit: int) -> bytes:
     """Read a secret file.
 

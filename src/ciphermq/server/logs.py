@@ -26,7 +26,7 @@ from pathlib import Path
 from queue import Full, Queue
 from typing import Final, TextIO
 
-from ciphermq._common import limits, ownership
+from ciphermq._common import disk, limits, ownership
 from ciphermq._common.telemetry.formats import ConsoleFormatter, JsonFormatter
 from ciphermq._common.telemetry.logger import ROOT
 from ciphermq._common.telemetry.message_log import MessageEvent, MessageLog
@@ -128,11 +128,22 @@ class _QuietRotatingFile(RotatingFileHandler):
     def shouldRollover(self, record: logging.LogRecord) -> bool:  # noqa: N802
         """Whether the file is full, or its hour or day is over (in UTC, like the times in its
         lines)."""
+        self._follow_path()
         period = self._period_of(record.created)
         over, self._period = period > self._period, max(period, self._period)
         if over and Path(self.baseFilename).stat().st_size > 0:
             return True
         return bool(super().shouldRollover(record))
+
+    def _follow_path(self) -> None:
+        """Open the path again if another program, such as logrotate, has taken the file away."""
+        path = Path(self.baseFilename)
+        former = self.stream
+        if former is not None and not disk.is_at(path, former.fileno()):
+            _create(path)
+            self.stream = self._open()
+            with contextlib.suppress(OSError):
+                former.close()
 
     def _period_of(self, at: float) -> int:
         return int(at // self._seconds) if self._seconds else 0
@@ -239,10 +250,7 @@ def _files(settings: LoggingSection, level: int) -> list[logging.Handler]:
         else:
             continue
         try:
-            path.parent.parent.mkdir(parents=True, exist_ok=True)
-            ownership.make_directory(path.parent)
-            if not path.exists():
-                os.close(ownership.open_file(path, os.O_WRONLY, 0o666))
+            _create(path)
             handler = _QuietRotatingFile(path, settings)
         except OSError as error:
             for opened in handlers:
@@ -253,6 +261,13 @@ def _files(settings: LoggingSection, level: int) -> list[logging.Handler]:
         handler.setFormatter(JsonFormatter())
         handlers.append(handler)
     return handlers
+
+
+def _create(path: Path) -> None:
+    path.parent.parent.mkdir(parents=True, exist_ok=True)
+    ownership.make_directory(path.parent)
+    if not path.exists():
+        os.close(ownership.open_file(path, os.O_WRONLY, 0o666))
 
 
 def _console(stream: TextIO) -> logging.Handler:

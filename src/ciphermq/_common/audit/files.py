@@ -34,10 +34,13 @@ from ciphermq._common.audit.entries import (
     make_line,
 )
 from ciphermq._common.clock import RetentionClock
+from ciphermq._common.telemetry import get_logger
 
 AUDIT_FILE: Final = 16 * limits.MIB  # limit
 """Size at which a new file begins: some 60,000 entries, which are read in a fifth of a second at
 startup."""
+
+_log = get_logger("audit")
 
 
 class _End(NamedTuple):
@@ -73,7 +76,9 @@ class TrailFiles:
         with self._locked():
             end, self._end = self._end, None
             if end is None or not _is_last(end):
+                known = end
                 end = self._find_end(now_ms)
+                self._note_missing(known, end, now_ms)
             cut = self._cuts
             removed: list[Path] = []
             if end is None:
@@ -97,6 +102,17 @@ class TrailFiles:
                 for path in removed:
                     path.unlink(missing_ok=True)
         return TrailHead(end.trail, end.number, end.hash)
+
+    def _note_missing(self, known: _End | None, found: _End | None, now_ms: int) -> None:
+        """Record that another program has rotated, emptied or removed the newest file."""
+        if known is not None and (found is None or found.number < known.number):
+            details = {"file": known.path.name, "last": known.number, "hash": known.hash}
+            self._cuts.append(Event(now_ms, "entries missing", details))
+            _log.error(
+                "another program has removed entries of the audit trail: exclude its directory "
+                "from log rotation",
+                file=str(known.path),
+            )
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
@@ -196,13 +212,13 @@ def _write(end: _End, events: Sequence[Event]) -> _End:
 def _cut(path: Path, size: int, now_ms: int) -> tuple[Event, ...]:
     """Truncate a file to its first `size` bytes, which are valid.
 
-    If more than an incomplete line is cut off, it is saved in another file, and the returned event
-    records that.
+    If anything but an incomplete entry is cut off, it is saved in another file, and the returned
+    event records that.
     """
     with path.open("r+b") as file:
         file.seek(size)
         rest = file.read()
-        if b"\n" not in rest:
+        if b"\n" not in rest and rest[:1] in b"{\0":  # a power cut can leave zeros
             records: tuple[Event, ...] = ()
         else:
             aside = path.with_name(f"{path.name}.{size}.cut")

@@ -28,7 +28,7 @@ from queue import Full, Queue
 from threading import Thread
 from typing import BinaryIO, Final
 
-from ciphermq._common import limits
+from ciphermq._common import disk, limits
 from ciphermq._common.escaping import printable
 from ciphermq._common.telemetry.formats import JsonFormatter, parts
 from ciphermq._common.telemetry.logger import ROOT
@@ -241,7 +241,8 @@ class _File:
             ) from error
 
     def write(self, lines: bytes) -> None:
-        if self._size >= PROXY_LOG_FILE or time.time() >= self._until:
+        is_gone = self._out.closed or not disk.is_at(self._path, self._out.fileno())
+        if is_gone or self._size >= PROXY_LOG_FILE or time.time() >= self._until:
             self.close()
             self._open()
         self._size += len(lines)
@@ -263,6 +264,7 @@ class _File:
         # file, since every write appends.
         self._out = path.open("ab", buffering=0)
         # Set only after the file is open: until then each write has to try again.
+        self._path = path
         self._size = self._out.tell()
         self._until = (now // limits.DAY + 1) * limits.DAY
         self._remove_oldest(keep=path)
