@@ -37,11 +37,8 @@ class Input:
         """Whether this is a regular file, so that no read waits for a writer."""
         # Files under /proc state a size of 0.
         self.size = (status.st_size or None) if self.regular else None
-        self._reader = self._new_reader()
-
-    def _new_reader(self) -> SourceReader:
         file = io.FileIO(self._fd, closefd=False)
-        return SourceReader(file, self.name if self._owned else "standard input")
+        self._reader = SourceReader(file, self.name if self._owned else "standard input")
 
     def read1(self, size: int, /) -> bytes:
         """Return the bytes of one read; none at the end.
@@ -53,11 +50,6 @@ class Input:
     def read(self, size: int, /) -> bytes:
         """Like `read1`, for callers that expect a file object."""
         return self.read1(size)
-
-    def seek(self, offset: int) -> None:
-        """Continue at byte `offset`; only for a regular file."""
-        os.lseek(self._fd, offset, os.SEEK_SET)
-        self._reader = self._new_reader()
 
     async def reading(self, read: Callable[[], T]) -> T:
         """Call `read`, which reads from this input, without blocking the event loop for long."""

@@ -3,9 +3,13 @@
 The lines of one read and the new position are committed in one transaction. So after a run that
 was killed, the next one resumes at the byte where it stopped: no line is left out or added twice.
 
-This requires the same input. So the position is stored with digests of the first bytes and of
-those just before it, and an input with other bytes there is refused. An input that has grown
-since is accepted: its new part is sent.
+This requires the same input. So the position is stored with a checksum of all bytes before it, and
+an input with other bytes is refused. An input that has grown since is accepted: its new part is
+sent. The checksum is a CRC-32, which guards against accidents only: whoever can write the input
+chooses its content anyway, and SHA-256 of everything would slow a bulk send down.
+
+Releases up to 2.0.0b4 store and compare only digests of the first bytes and of those just before
+the position. They insert whole rows, so the checksum has a table of its own, with its own offset.
 """
 
 from __future__ import annotations
@@ -13,8 +17,10 @@ from __future__ import annotations
 import sqlite3
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
+from zlib import crc32
 
 from ciphermq._common import limits
+from ciphermq._common.threads import in_daemon_thread
 from ciphermq.cli.messages.input import Input
 from ciphermq.errors import StoreError
 
@@ -33,6 +39,13 @@ _CREATE: Final = """
         tail BLOB NOT NULL
     )
 """
+_CREATE_CHECKSUMS: Final = """
+    CREATE TABLE IF NOT EXISTS ciphermq_input_checksums (
+        source TEXT PRIMARY KEY,
+        offset INTEGER NOT NULL,
+        checksum INTEGER NOT NULL
+    )
+"""
 
 
 class InputPosition:
@@ -43,6 +56,8 @@ class InputPosition:
         self.offset = 0
         self.messages = 0
         self._source = source
+        self._outbox = outbox
+        self._checksum = 0
         self._head = b""
         self._tail = b""
         with outbox.transaction() as database:
@@ -51,13 +66,22 @@ class InputPosition:
                 "SELECT offset, messages, head, tail FROM ciphermq_inputs WHERE source = ?",
                 (source,),
             ).fetchone()
+            database.execute(_CREATE_CHECKSUMS)
+            self._stored_checksum = database.execute(
+                "SELECT offset, checksum FROM ciphermq_input_checksums WHERE source = ?", (source,)
+            ).fetchone()
+
+    @property
+    def is_within_line(self) -> bool:
+        """Whether the last message so far has no line feed."""
+        return self.offset > 0 and not self._tail.endswith(b"\n")
 
     @property
     def begun(self) -> bool:
         """Whether this run or an earlier one has added anything of the input."""
         return self._stored is not None or self.messages > 0
 
-    def find(self, source: Input) -> None:
+    async def find(self, source: Input) -> None:
         """Move `source` to where the last run stopped, if there was one.
 
         Raises `StoreError` if it is not the same input.
@@ -65,18 +89,29 @@ class InputPosition:
         if self._stored is None:
             return
         offset, self.messages, head, tail = self._stored
-        self._read(source, min(offset, _WINDOW), offset)
-        if source.regular and offset - _WINDOW > self.offset:
-            self.offset = offset - _WINDOW
-            source.seek(self.offset)
-        self._read(source, offset, offset)
-        if sha256(self._head).digest() != head or sha256(self._tail).digest() != tail:
+        checked, checksum = self._stored_checksum or (0, 0)
+        # A long input takes long to read, and the connection needs its heartbeats meanwhile.
+        await in_daemon_thread(lambda: self._read(source, checked, offset))
+        is_same = self._checksum == checksum
+        await in_daemon_thread(lambda: self._read(source, offset, offset))
+        digests = (sha256(self._head).digest(), sha256(self._tail).digest())
+        if not is_same or digests != (head, tail):
             raise self.other(source, f"its first {offset} bytes are different")
+        if checked != offset:
+            with self._outbox.transaction() as database:
+                self._store_checksum(database)
+
+    def _store_checksum(self, database: sqlite3.Connection) -> None:
+        database.execute(
+            "INSERT OR REPLACE INTO ciphermq_input_checksums VALUES (?, ?, ?)",
+            (self._source, self.offset, self._checksum),
+        )
 
     def advance(self, database: sqlite3.Connection, messages: list[bytes]) -> None:
         """Store the new position, in the transaction that adds `messages` to the Outbox."""
         self._pass(b"".join(messages))
         self.messages += len(messages)
+        self._store_checksum(database)
         database.execute(
             "INSERT OR REPLACE INTO ciphermq_inputs VALUES (?, ?, ?, ?, ?)",
             (
@@ -97,6 +132,7 @@ class InputPosition:
 
     def _pass(self, data: bytes) -> None:
         self.offset += len(data)
+        self._checksum = crc32(data, self._checksum)
         self._head += data[: _WINDOW - len(self._head)]
         self._tail = data[-_WINDOW:] if len(data) >= _WINDOW else (self._tail + data)[-_WINDOW:]
 

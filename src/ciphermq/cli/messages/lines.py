@@ -57,13 +57,13 @@ class InputLines:
                 return self._count([bytes(self._rest)] if self._rest else [])
             if not self.offset and not self._rest:
                 _warn_of_wide_encoding(chunk)
-            self._rest += chunk
-            end = self._rest.rfind(b"\n", len(self._rest) - len(chunk)) + 1
-            if end:
-                lines = io.BytesIO(self._rest[:end]).readlines()
-                del self._rest[:end]
+            if b"\n" in chunk:
+                lines = io.BytesIO(chunk).readlines()
+                lines[0] = bytes(self._rest) + lines[0]
+                self._rest = bytearray(b"" if chunk.endswith(b"\n") else lines.pop())
                 self._check(len(self._rest), len(lines))
                 return self._count(lines)
+            self._rest += chunk
             # Checked before the line's end is found: it may have none.
             self._check(len(self._rest), 0)
         return []

@@ -104,6 +104,14 @@ def send(
             "Whoever can write to that file can then neither read nor forge a message.",
         ),
     ] = False,
+    complete_lines: Annotated[
+        bool,
+        typer.Option(
+            "--complete-lines",
+            help="Leave a last line without a line feed for the next run with this --outbox. Use "
+            "it for a file that another program is still writing.",
+        ),
+    ] = False,
     confirm_timeout: Annotated[
         float,
         typer.Option(
@@ -128,6 +136,8 @@ def send(
 
     if encrypt_outbox and outbox is None:
         raise UsageError("--encrypt-outbox needs --outbox")
+    if complete_lines and (outbox is None or whole):
+        raise UsageError("--complete-lines needs --outbox, and doesn't apply to --whole")
     check_apart("--outbox", outbox, Path(file))
     plan = SendPlan(
         to=tuple(name.strip() for name in to.split(",") if name.strip()),
@@ -144,6 +154,7 @@ def send(
         outbox=outbox,
         confirm_timeout=confirm_timeout,
         broker_wait=confirm_timeout if wait_for_broker is None else wait_for_broker,
+        complete_lines=complete_lines,
     )
     run(_send(access, load_identity(access), plan, encrypts=encrypt_outbox, as_json=as_json))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -79,6 +80,10 @@ def v1_run_type(identity: Identity, plan: SendPlan) -> SendRunType | None:
     run_type = SEND_RUNS.get("v1", needed_by=needed_by, extension="v1")
     run_type.check(plan, receivers)
     return run_type
+
+
+def _warn(text: str) -> None:
+    print(f"ciphermq: warning: {text}", file=sys.stderr)
 
 
 class SendRun:
@@ -160,7 +165,7 @@ class SendRun:
             # Only once the relay has locked the Outbox: until then another run could change the
             # position.
             position = InputPosition(outbox, self._source_key())
-            await self._source.reading(lambda: position.find(self._source))
+            await position.find(self._source)
             self.total = position.messages
             lines = InputLines(self._source, offset=position.offset, count=position.messages)
             unsent = 0
@@ -178,7 +183,17 @@ class SendRun:
     async def _next_of(self, lines: InputLines, position: InputPosition) -> list[bytes]:
         """Read the next messages for the Outbox; none at the end."""
         if not self._plan.whole:
-            return await self._source.reading(lambda: self._next(lines))
+            found = await self._source.reading(lambda: self._next(lines))
+            if found and self._plan.complete_lines and not found[-1].endswith(b"\n"):
+                found.pop()
+                _warn(f"line {lines.count} has no line feed yet, and is left for the next run")
+            if found and position.is_within_line:
+                _warn(
+                    f"line {position.messages} was incomplete when an earlier run sent it, so its "
+                    "rest is a second message. Send a file that is still written with "
+                    "--complete-lines"
+                )
+            return found
         whole = await self._source.reading(
             lambda: read_whole(self._source, instead=_WITHOUT_OUTBOX)
         )
@@ -286,6 +301,8 @@ class SendPlan:
     """Seconds to wait for a confirmation."""
     broker_wait: float
     """Seconds to wait for a broker that can't be reached at the start."""
+    complete_lines: bool = False
+    """Whether a last line without a line feed is left for a later run."""
 
     @property
     def has_metadata(self) -> bool:

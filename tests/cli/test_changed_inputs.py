@@ -1,0 +1,75 @@
+"""``send --outbox`` resumes only the input that it has read, and splits no line silently."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from ciphermq.cli.messages.input import Input
+from ciphermq.cli.messages.input_position import InputPosition
+from ciphermq.client import Outbox
+from ciphermq.errors import StoreError
+from cli.live import broker, deployment, receive, send
+from support.broker import Broker
+
+__all__ = ["broker", "deployment"]
+
+CONTENT = b"".join(b"%099d\n" % number for number in range(4000))
+
+
+async def resume(folder: Path, content: bytes) -> int:
+    """Pass the new part of `content`, and return the offset at which it began."""
+    (folder / "in").write_bytes(content)
+    with Outbox(folder / "outbox") as outbox, closing(Input(str(folder / "in"))) as source:
+        position = InputPosition(outbox, "in")
+        await position.find(source)
+        offset = position.offset
+        if rest := source.read1(len(content)):
+            with outbox.transaction() as database:
+                position.advance(database, [rest])
+    return offset
+
+
+@pytest.mark.parametrize(
+    "earlier_release",
+    [
+        "",
+        "DROP TABLE ciphermq_input_checksums",
+        "REPLACE INTO ciphermq_input_checksums SELECT * FROM first_run",
+    ],
+    ids=["none", "did both runs", "did the second run"],
+)
+async def test_a_changed_byte_is_noticed_anywhere(tmp_path: Path, earlier_release: str) -> None:
+    await resume(tmp_path, CONTENT[:200_000])
+    with closing(sqlite3.connect(tmp_path / "outbox", isolation_level=None)) as database:
+        database.execute("CREATE TABLE first_run AS SELECT * FROM ciphermq_input_checksums")
+        assert await resume(tmp_path, CONTENT) == 200_000
+        database.execute(earlier_release)
+    assert await resume(tmp_path, CONTENT) == len(CONTENT)
+    for at in (*range(0, len(CONTENT), 33_333), len(CONTENT) - 1):
+        with pytest.raises(StoreError, match="--outbox"):
+            await resume(tmp_path, CONTENT[:at] + b"!" + CONTENT[at + 1 :])
+
+
+@pytest.mark.parametrize(
+    ("words", "messages"),
+    [([], ["one\n", "t", "wo\n"]), (["--complete-lines"], ["one\n", "two\n"])],
+)
+def test_a_half_written_line_waits_or_is_reported(
+    broker: Broker,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    words: list[str],
+    messages: list[str],
+) -> None:
+    for content in ("one\nt", "one\ntwo\n"):
+        (tmp_path / "in").write_text(content)
+        assert send("bob", tmp_path / "in", "--outbox", tmp_path / "outbox", *words) == 0
+    assert capsys.readouterr().err.count("line 2") == 1
+    assert receive("--json") == 0
+    rows = map(json.loads, capsys.readouterr().out.splitlines())
+    assert [row["payload"] for row in rows] == messages
