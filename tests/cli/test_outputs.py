@@ -26,12 +26,24 @@ class Delivered:
     def release(self, bits: Bitmap) -> None: ...
 
 
-def admitted(inbox: Inbox, payload: bytes) -> list[Batch]:
+def admitted(inbox: Inbox, payload: bytes, batch_id: bytes = b"") -> list[Batch]:
     messages = body.decode(Body.of_payloads([payload], 0).data)
-    origin = DeliveryInfo("bob", "alice", ids.new_batch_id(1000), 1, b"d" * 32)
+    origin = DeliveryInfo("bob", "alice", batch_id or ids.new_batch_id(1000), 1, b"d" * 32)
     return inbox.admit(
         [UnsealedBatch(messages, origin, bitmap.full(1), Delivered())], AckFlusher(inbox)
     )
+
+
+def test_a_message_that_is_delivered_twice_in_one_write_is_written_once(tmp_path: Path) -> None:
+    with Inbox(tmp_path / "inbox.db") as inbox:
+        output = KeptFile(tmp_path / "file", render, inbox, tmp_path / "inbox.db")
+        batch_id = ids.new_batch_id(1000)
+        first, second, third = (admitted(inbox, b"twin ", batch_id) for _ in range(3))
+        assert second
+        output.write([*first, *second, *admitted(inbox, b"other")])
+        output.write(third)
+        output.close()
+    assert (tmp_path / "file").read_bytes() == b"twin other"
 
 
 def render(batch: Batch) -> bytes:

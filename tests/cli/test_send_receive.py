@@ -560,26 +560,16 @@ class TestExactlyOnce:
             query = "SELECT sum(count) FROM ciphermq_outbox_waiting"
             assert database.execute(query).fetchone() == (6,)
 
-    def test_bytes_beyond_the_known_length_are_cut_off(self, file: Path, tmp_path: Path) -> None:
-        out = tmp_path / "out"
-        out.write_bytes(b"mine before\n")
-        words = ["--raw", "--to", out, "--inbox", tmp_path / "inbox"]
-        assert send("bob", file) == receive(*words) == 0
-        assert out.read_bytes() == b"mine before\n" + WILD
-        with out.open("ab") as torn:
-            torn.write(b"what a killed run left")
-        assert send("bob", file) == receive(*words) == 0
-        assert out.read_bytes() == b"mine before\n" + WILD + WILD
-
-    def test_a_file_that_lost_something_is_refused(
+    def test_lines_of_a_run_without_the_inbox_stay(
         self, file: Path, tmp_path: Path, capsys: Capture
     ) -> None:
-        words = ["--raw", "--to", tmp_path / "out", "--inbox", tmp_path / "inbox"]
-        assert send("bob", file) == receive(*words) == 0
-        (tmp_path / "out").write_bytes(WILD[:-1])
-        assert receive(*words) == 6
-        assert str(len(WILD)) in capsys.readouterr().err
-        assert (tmp_path / "out").read_bytes() == WILD[:-1]
+        out = tmp_path / "out"
+        out.write_bytes(b"mine before\n")
+        inbox = ["--inbox", tmp_path / "inbox"]
+        for words in (inbox, [], inbox):
+            assert send("bob", file) == receive("--raw", "--to", out, *words) == 0
+        assert out.read_bytes() == b"mine before\n" + 3 * WILD
+        assert str(12 + len(WILD)) in capsys.readouterr().err
 
     def test_one_file_has_one_writer(self, tmp_path: Path, capsys: Capture) -> None:
         import fcntl

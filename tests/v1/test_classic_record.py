@@ -66,13 +66,11 @@ def test_lines_that_a_crash_kept_from_the_ids_are_read(path: Path) -> None:
         assert "b" in record
 
 
-def test_a_line_that_a_crash_cut_short_is_removed(path: Path) -> None:
+def test_a_last_line_whose_line_feed_an_editor_removed_stays(path: Path) -> None:
     with ReceivedFile(path) as record:
         add(record, "a")
-    with path.open("ab") as file:
-        file.write(ReceivedMessage("b", "text", 1.0).line()[:-1])
+    path.write_bytes(path.read_bytes().rstrip())
     with ReceivedFile(path) as record:
-        assert "b" not in record
         add(record, "b")
     assert ids_in(path) == ["a", "b"]
 
@@ -116,7 +114,7 @@ def test_what_cant_be_written_is_not_in_it(path: Path, monkeypatch: pytest.Monke
             raise OSError(28, "No space left on device")
 
         with monkeypatch.context() as patched:
-            patched.setattr(os, "fsync", full)
+            patched.setattr(os, "fdatasync", full)
             with pytest.raises(StoreError, match="No space left"):
                 add(record, "b")
         assert ids_in(path) == ["a"]

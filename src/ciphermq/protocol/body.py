@@ -319,6 +319,10 @@ class Messages:
         stream.seek(len(self._plaintext) - sum(self._sizes))
         return list(map(stream.read, self._sizes))
 
+    def joined_payloads(self) -> bytes | memoryview:
+        """All payloads one after another, without a copy."""
+        return memoryview(self._plaintext)[len(self._plaintext) - sum(self._sizes) :]
+
     def properties(self, index: int) -> Properties:
         """Content type and headers of message `index`."""
         return NO_PROPERTIES if self._properties is None else self._properties[index]
@@ -356,6 +360,9 @@ class _SomeMessages(Messages):
 
     def payloads(self) -> list[bytes]:
         return list(map(self.payload, range(len(self))))
+
+    def joined_payloads(self) -> bytes:
+        return b"".join(self.payloads())
 
 
 def decode(plaintext: bytes, batch_id: bytes = b"") -> Messages:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,12 +12,13 @@ import msgspec
 
 from ciphermq.cli.common.output import json_text, moment, printable
 from ciphermq.cli.messages import kept_files
+from ciphermq.client.receiving.messages import joined_payloads
 from ciphermq.errors import UsageError
 
 if TYPE_CHECKING:
     from ciphermq.client.receiving.messages import Batch, Message
 
-Renderer = Callable[["Batch"], bytes]
+Renderer = Callable[["Batch"], bytes | memoryview]
 
 
 class Form(StrEnum):
@@ -32,25 +33,35 @@ class Form(StrEnum):
     """The payloads one after another, unchanged."""
 
 
-def renderer(form: Form, *, terminal: bool = False, files: Path | None = None) -> Renderer:
+def renderer(
+    form: Form,
+    *,
+    terminal: bool = False,
+    files: Path | None = None,
+    stored: Mapping[kept_files.MessageKey, Path] | None = None,
+) -> Renderer:
     """The function that formats a batch; for a `terminal` it escapes control characters. Payloads
-    in files are moved to the directory `files`."""
+    in files are moved to the directory `files`. `stored` has the files of all other payloads."""
     write = _renderer(form, terminal=terminal)
 
-    def render(batch: Batch) -> bytes:
+    def name(message: Message, file: Path) -> bytes:
+        if form is Form.JSON:
+            return _json_line(describe(message, file), terminal=terminal)
+        return f"{file}\n".encode()
+
+    def render(batch: Batch) -> bytes | memoryview:
         file = file_of(batch)
         if file is None:
-            return write(batch)
+            if stored is None:
+                return write(batch)
+            return b"".join(name(each, stored[each.id, each.sender or ""]) for each in batch)
         message = batch[0]
         if files is None:
             raise UsageError(
                 f"message {message.id} has {file.stat().st_size} bytes: say --files DIR to have "
                 "such content in files, or --raw to have only the content"
             )
-        kept = kept_files.keep(file, files, message.id, message.sender or "")
-        if form is Form.JSON:
-            return _json_line(describe(message, kept), terminal=terminal)
-        return f"{kept}\n".encode()
+        return name(message, kept_files.keep(file, files, message.id, message.sender or ""))
 
     return render
 
@@ -62,7 +73,7 @@ def file_of(batch: Batch) -> Path | None:
 
 def _renderer(form: Form, *, terminal: bool) -> Renderer:
     if form is Form.RAW:
-        return lambda batch: b"".join(batch.payloads)
+        return joined_payloads
     if form is Form.JSON and terminal:
         return lambda batch: b"".join(render_message(each, form, terminal=True) for each in batch)
     if form is Form.JSON:

@@ -1,4 +1,4 @@
-"""Names the files of ``ciphermq receive --files``.
+"""Names the files of ``ciphermq receive --files`` and ``--to-dir``.
 
 A file is named after its message's id, so that a redelivered message replaces its own file. But a
 sender chooses its ids, and may choose another's. Then the later file is ``ID@SENDER``.
@@ -10,18 +10,61 @@ import fcntl
 import filecmp
 import itertools
 import os
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from ciphermq._common import system
+from ciphermq._common import disk, system
+from ciphermq.errors import StoreNotWritten
 
 _SENDER: Final = "user.ciphermq.sender"
 """The extended attribute that names a file's sender, on file systems with such attributes."""
 
+_INCOMING: Final = ".ciphermq-incoming"
+"""The file that is being written. There is one name, so that crashes leave no more than one."""
+
+MessageKey = tuple[str, str]
+"""A message's id and sender."""
+
 
 def keep(file: Path, directory: Path, message_id: str, sender: str) -> Path:
     """Move a message's `file` to its name in `directory`, durably, and return that path."""
+    with _changing(directory):
+        return _rename(file, directory, message_id, sender)
+
+
+def store(payloads: Mapping[MessageKey, bytes], directory: Path) -> dict[MessageKey, Path]:
+    """Write each payload to a file in `directory`, durably, and return their paths."""
+    incoming = directory / _INCOMING
+    paths = {}
+    with _changing(directory):
+        incoming.unlink(missing_ok=True)
+        for key, payload in payloads.items():
+            with open(incoming, "xb", opener=partial(os.open, mode=disk.PRIVATE)) as file:
+                file.write(payload)
+                file.flush()
+                system.sync(file.fileno())
+            paths[key] = _rename(incoming, directory, *key)
+    return paths
+
+
+@contextmanager
+def _changing(directory: Path) -> Iterator[None]:
+    """Lock `directory`, which other receivers may share, and sync it after the block."""
+    with disk.writing(directory, StoreNotWritten):
+        disk.make_private_directory(directory)
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield
+            system.sync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def _rename(file: Path, directory: Path, message_id: str, sender: str) -> Path:
     if hasattr(os, "setxattr"):
         with suppress(OSError):
             os.setxattr(file, _SENDER, sender.encode())
@@ -31,15 +74,8 @@ def keep(file: Path, directory: Path, message_id: str, sender: str) -> Path:
         (message_id, f"{message_id}@{sender}"),
         (f"{message_id}@{sender}@{number}" for number in itertools.count(2)),
     )
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)  # other receivers may share the directory
-        paths = (directory / name for name in names)
-        kept = file.rename(next(path for path in paths if _may_replace(path, file, sender)))
-        system.sync(descriptor)
-    finally:
-        os.close(descriptor)
-    return kept
+    paths = (directory / name for name in names)
+    return file.rename(next(path for path in paths if _may_replace(path, file, sender)))
 
 
 def _may_replace(path: Path, file: Path, sender: str) -> bool:

@@ -1,13 +1,13 @@
 """The outputs for received batches, which decide when a batch may be acknowledged.
 
 `KeptFile` writes each message exactly once. File and Inbox can't change in one step, so the Inbox
-is authoritative: its transaction stores the length of the file. The order is::
+is authoritative. The order is::
 
-    write at the known length  →  sync the file  →  commit "done" and the new length  →  ack
+    commit a pending write  →  append and sync  →  commit "done", which deletes that record  →  ack
 
-A crash before the commit leaves bytes beyond the stored length. The next start cuts them off, and
-the batch is delivered again. After a crash that follows the commit, the batch is delivered again
-too, but the Inbox knows it.
+After a crash before the second commit, the next start removes the bytes of the pending write, and
+the batch is delivered again. After a later crash the batch is delivered again too, but the Inbox
+knows it.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from __future__ import annotations
 import contextlib
 import os
 import sqlite3
+import stat
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
-from ciphermq._common import disk, limits, system
+from ciphermq._common import limits, system
+from ciphermq._common.output.pending import PendingWriteRow
+from ciphermq._common.output.writer import FileWriter
 from ciphermq._common.threads import in_daemon_thread, in_thread
-from ciphermq.cli.messages.formats import (
-    Form,
-    Renderer,
-    renderer,
-)
+from ciphermq.cli.common.output import printable
+from ciphermq.cli.messages.formats import Renderer
 from ciphermq.errors import AlreadyDone, StoreError
 
 if TYPE_CHECKING:
@@ -34,9 +34,13 @@ if TYPE_CHECKING:
     from ciphermq.client.receiving.messages import Batch
 
 
-_CREATE: Final = (
-    "CREATE TABLE IF NOT EXISTS ciphermq_files (path TEXT PRIMARY KEY, length INTEGER NOT NULL)"
-)
+_SCHEMA: Final = """
+    CREATE TABLE IF NOT EXISTS ciphermq_files (path TEXT PRIMARY KEY, length INTEGER NOT NULL);
+    CREATE TRIGGER IF NOT EXISTS ciphermq_write_committed AFTER UPDATE ON ciphermq_files BEGIN
+        DELETE FROM ciphermq_pending_writes WHERE path = NEW.path;
+    END
+"""
+_SET_LENGTH: Final = "UPDATE ciphermq_files SET length = ? WHERE path = ?"
 
 
 class Output(Protocol):
@@ -52,19 +56,27 @@ class Output(Protocol):
 class StreamOutput:
     """Writes batches to standard output, a pipe or a device, which have no length to store."""
 
-    def __init__(self, path: Path | None, form: Form, files: Path | None) -> None:
-        """`path`: None for standard output. `form`, `files`: see `renderer`."""
+    def __init__(self, path: Path | None, renderer: Callable[[bool], Renderer]) -> None:
+        """`path`: None for standard output. `renderer` is told whether that is a terminal."""
         self._path = path
         self._stream = sys.stdout.buffer if path is None else path.open("wb")
         terminal = sys.stdout.isatty() if path is None else self._stream.isatty()
-        self._render = renderer(form, terminal=terminal, files=files)
+        self._render = renderer(terminal)
+        self._was_named = self._is_named_file()
+
+    def _is_named_file(self) -> bool:
+        try:
+            status = os.fstat(self._stream.fileno())
+        except OSError:  # a stream in memory
+            return False
+        return stat.S_ISREG(status.st_mode) and status.st_nlink > 0
 
     def write(self, batches: Sequence[Batch]) -> None:
         """Returns once the bytes are in the pipe or with the reader."""
         for batch in batches:
             self._write(self._render(batch))
 
-    def _write(self, data: bytes) -> None:
+    def _write(self, data: bytes | memoryview) -> None:
         try:
             self._stream.write(data)
             self._stream.flush()
@@ -72,6 +84,11 @@ class StreamOutput:
             if self._path is None:
                 raise
             raise StoreError(f"{self._path} can't be written: {error.strerror}") from error
+        if self._was_named and not self._is_named_file():
+            raise StoreError(
+                "the file of standard output was deleted. The messages stay in their queue: "
+                "receive with --to FILE, which begins a new file"
+            )
 
     async def copy(self, batch: Batch, source: Path) -> None:
         """See `Output`. The reader may be slow, and must not keep the program from ending."""
@@ -94,179 +111,139 @@ class StreamOutput:
 class AppendedFile:
     """Appends batches to a file. At least once: a redelivered batch is written again."""
 
-    def __init__(self, path: Path, render: Renderer) -> None:
+    def __init__(self, path: Path, render: Renderer, *, lines: bool = False) -> None:
         """Create the file if it is missing. Raises `StoreError` if another run writes to it."""
-        self._file = _LockedFile(path)
+        self._file = FileWriter(path, in_use=_in_use(path), lines=lines)
         self._render = render
-        self._end = self._file.size
+        try:
+            self._file.recover()
+        except BaseException:
+            self._file.close()
+            raise
 
     def write(self, batches: Sequence[Batch]) -> None:
         """Returns once the bytes are on the disk."""
-        data = b"".join(map(self._render, batches))
-        self._file.write(data, self._end)
-        self._end += len(data)
+        self._file.append(b"".join(map(self._render, batches)))
 
     async def copy(self, batch: Batch, source: Path) -> None:
         """See `Output`."""
         del batch
-        self._end += await in_thread(self._file.copy, source, self._end)
+        await in_thread(self._file.append, source)
 
     def close(self) -> None:
         """Close the file."""
         self._file.close()
 
 
+class _Narrowed(Exception):
+    """Rolls back a transaction that has fewer messages than were written."""
+
+
 class KeptFile:
-    """A file whose length is stored in the Inbox's transactions, so that it contains each message
-    exactly once.
-    """
+    """A file whose writes are recorded in the Inbox, so that it gets each message exactly once."""
 
-    def __init__(self, path: Path, render: Renderer, inbox: Inbox, inbox_path: Path) -> None:
-        """Cut off what a killed run has left beyond the stored length.
+    def __init__(
+        self, path: Path, render: Renderer, inbox: Inbox, inbox_path: Path, *, lines: bool = False
+    ) -> None:
+        """Remove what a killed run has written and not committed.
 
-        Raises `StoreError` if another run writes to the file, or if it is shorter than the stored
-        length.
+        Raises `StoreError` if another run writes to the file.
         """
-        self._file = _LockedFile(path)
         self._render = render
         self._inbox = inbox
+        self._inbox_path = inbox_path
         self._key = str(path.resolve())
-        try:
-            self._length = self._recall(inbox_path)
-            if self._file.size < self._length:
-                raise StoreError(
-                    f"{path} has {self._file.size} bytes, but {self._length} were received into "
-                    "it: another program changed it. Restore it, or receive into another file"
-                )
-            self._file.cut(self._length)
-        except BaseException:
-            self._file.close()
-            raise
+        with contextlib.ExitStack() as stack, self._explained():
+            database = sqlite3.connect(
+                inbox_path,
+                isolation_level=None,
+                timeout=limits.STORE_TIMEOUT,
+                check_same_thread=False,  # `copy` writes in another thread
+            )
+            stack.callback(database.close)
+            database.execute("PRAGMA synchronous = FULL")
+            pending = PendingWriteRow(database, self._key)
+            database.executescript(_SCHEMA)
+            name = str(inbox_path.resolve())
+            self._file = FileWriter(
+                path, in_use=_in_use(path), lines=lines, pending=pending, name=name
+            )
+            stack.callback(self._file.close)
+            self._file.recover()
+            self._adopt_length(database, path)
+            self._parts = stack.pop_all()
+
+    def _adopt_length(self, database: sqlite3.Connection, path: Path) -> None:
+        """Store the file's length, with a warning if the last run has left another."""
+        size = os.fstat(self._file.descriptor).st_size
+        database.execute("INSERT OR IGNORE INTO ciphermq_files VALUES (?, ?)", (self._key, size))
+        query = "SELECT length FROM ciphermq_files WHERE path = ?"
+        (length,) = database.execute(query, (self._key,)).fetchone()
+        if length != size:
+            database.execute(_SET_LENGTH, (size, self._key))
+            warning = (
+                f"ciphermq: warning: {path} has {size} bytes, and had {length} after the last "
+                "message of this --inbox. Its content stays, and new messages are appended"
+            )
+            print(printable(warning), file=sys.stderr)
 
     def write(self, batches: Sequence[Batch]) -> None:
         """Returns once both the bytes and the Inbox's record of them are on the disk.
 
         Messages that another receiver with the same Inbox has handled meanwhile are left out.
         """
-        self._commit(batches, self._write)
-
-    def _write(self, batches: Sequence[Batch]) -> int:
-        data = b"".join(map(self._render, batches))
-        self._file.write(data, self._length)
-        return len(data)
+        delivered = [batch.bits for batch in batches]
+        rendered = delivered
+        while True:
+            data = b"".join(map(self._render, batches))
+            if rendered != delivered:
+                # The transaction must get the duplicates again, because it acks them.
+                for batch, bits in zip(batches, delivered, strict=True):
+                    batch.narrow(bits)
+            with self._explained(), contextlib.suppress(_Narrowed):
+                self._commit(batches, rendered, self._file.append(data))
+                return
+            rendered = [batch.bits for batch in batches]
 
     async def copy(self, batch: Batch, source: Path) -> None:
         """See `Output`. Other processes can use the Inbox while the file is copied."""
-        size = await in_thread(self._file.copy, source, self._length)
-        self._commit([batch], lambda _: size)
-        self._file.cut(self._length)  # if another receiver has handled it meanwhile
+        with self._explained():
+            self._commit([batch], [batch.bits], await in_thread(self._file.append, source))
 
-    def _commit(self, batches: Sequence[Batch], write: Callable[[Sequence[Batch]], int]) -> None:
-        """Note that the batches are done and how many bytes `write` has written, together."""
-        database: sqlite3.Connection | None = None
+    def _commit(self, batches: Sequence[Batch], written: list[int], end: int) -> None:
+        """Record that the `written` messages of the batches are done, or remove their bytes."""
         try:
             with self._inbox.transaction(*batches) as database:
-                database.execute(
-                    "UPDATE ciphermq_files SET length = length + ? WHERE path = ?",
-                    (write(batches), self._key),
-                )
+                if [batch.bits for batch in batches] != written:
+                    raise _Narrowed
+                database.execute(_SET_LENGTH, (end, self._key))
         except AlreadyDone:
-            pass
-        finally:
-            # The commit may have succeeded or not, and the Inbox stores the length that counts.
-            if database is not None:
-                self._length = self._known(database)
-                self._file.cut(self._length)
+            self._file.recover()
+        except BaseException:
+            # If the commit has succeeded after all, there is no pending write to remove.
+            self._file.recover()
+            raise
+
+    @contextlib.contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except sqlite3.Error as error:
+            raise StoreError(f"{self._inbox_path}: the Inbox can't be used: {error}") from error
 
     def close(self) -> None:
         """Close the file, but not the Inbox."""
-        self._file.close()
+        self._parts.close()
 
-    def _recall(self, inbox_path: Path) -> int:
-        """The length of the file at the last run's commit; in the first run its present length."""
-        try:
-            with (
-                contextlib.closing(
-                    sqlite3.connect(inbox_path, isolation_level=None, timeout=limits.STORE_TIMEOUT)
-                ) as database,
-            ):
-                database.execute("PRAGMA synchronous = FULL")
-                database.execute(_CREATE)
-                database.execute(
-                    "INSERT OR IGNORE INTO ciphermq_files VALUES (?, ?)",
-                    (self._key, self._file.size),
-                )
-                return self._known(database)
-        except sqlite3.Error as error:
-            raise StoreError(f"{inbox_path}: the Inbox can't be used: {error}") from error
 
-    def _known(self, database: sqlite3.Connection) -> int:
-        query = "SELECT length FROM ciphermq_files WHERE path = ?"
-        try:
-            (length,) = database.execute(query, (self._key,)).fetchone()
-        except sqlite3.Error as error:
-            raise StoreError(f"the length of {self._key} can't be read: {error}") from error
-        return int(length)
+def _in_use(path: Path) -> str:
+    return (
+        f"{path} is being written to by another `ciphermq receive`: end that one, or receive into "
+        "another file"
+    )
 
 
 def sync_file(path: Path) -> None:
     """Wait until a file is on the disk."""
     with path.open("rb") as file:
         system.sync(file.fileno())
-
-
-class _LockedFile:
-    """A file that only one process writes to at a time."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        new = not path.exists()
-        # The file is private, because its messages were sealed on the way here.
-        try:
-            self._fd = disk.claim(path)
-        except BlockingIOError:
-            raise StoreError(
-                f"{path} is being written to by another `ciphermq receive`: end that one, or "
-                "receive into another file"
-            ) from None
-        if new:
-            disk.sync_directory(path.absolute().parent)
-
-    @property
-    def size(self) -> int:
-        return os.fstat(self._fd).st_size
-
-    def write(self, data: bytes, at: int) -> None:
-        """Write all of `data` and sync it."""
-        view = memoryview(data)
-        try:
-            while view:
-                written = os.pwrite(self._fd, view, at)
-                at += written
-                view = view[written:]
-            system.sync_data(self._fd)
-        except OSError as error:
-            raise StoreError(f"{self._path} can't be written: {error.strerror}") from error
-
-    def copy(self, source: Path, at: int) -> int:
-        """Write all bytes of another file and sync them; return how many."""
-        begin = at
-        try:
-            with source.open("rb") as file:
-                while data := file.read(limits.MIB):
-                    view = memoryview(data)
-                    while view:
-                        written = os.pwrite(self._fd, view, at)
-                        at, view = at + written, view[written:]
-            system.sync_data(self._fd)
-        except OSError as error:
-            raise StoreError(f"{self._path} can't be written: {error.strerror}") from error
-        return at - begin
-
-    def cut(self, length: int) -> None:
-        """Cut off what is beyond `length`."""
-        if self.size > length:
-            os.ftruncate(self._fd, length)
-
-    def close(self) -> None:
-        os.close(self._fd)

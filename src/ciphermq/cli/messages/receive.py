@@ -60,7 +60,16 @@ def receive(
             "--files",
             metavar="DIR",
             help="Put the content of messages over 1 MiB into files in this directory, and write "
-            "their paths instead.",
+            "their paths instead. Smaller messages get no file: see --to-dir.",
+        ),
+    ] = None,
+    to_dir: Annotated[
+        Path | None,
+        typer.Option(
+            "--to-dir",
+            metavar="DIR",
+            help="Put the content of each message, whatever its size, into a file in this "
+            "directory, and write its path instead.",
         ),
     ] = None,
     inbox: Annotated[
@@ -152,7 +161,10 @@ def receive(
     from ciphermq.cli.common.loop import run
     from ciphermq.cli.common.output import warn_of_pattern
     from ciphermq.cli.messages.receive_run import ReceivePlan, receive_as_planned
+    from ciphermq.errors import UsageError
 
+    if files is not None and to_dir is not None:
+        raise UsageError("--to-dir stores large messages too: leave out --files")
     broker_wait = wait_for_broker
     if broker_wait is None:
         broker_wait = math.inf if wait is None else wait
@@ -164,7 +176,8 @@ def receive(
         as_json=as_json,
         raw=raw,
         to=to,
-        files=files,
+        files=to_dir or files,
+        stores_all=to_dir is not None,
         command=command,
         reply=reply,
         inbox=inbox,
@@ -201,6 +214,9 @@ def _check(plan: ReceivePlan) -> None:
     if plan.command is not None and (plan.raw or plan.to is not None):
         raise UsageError("--exec gives messages to a command: --raw and --to don't apply")
     if plan.files is not None and (plan.raw or plan.command is not None):
-        raise UsageError("--raw and --exec give all of a message's content: --files doesn't apply")
+        option = "--to-dir" if plan.stores_all else "--files"
+        raise UsageError(
+            f"--raw and --exec give all of a message's content: {option} doesn't apply"
+        )
     if plan.raw and plan.as_json and plan.to is None:
         raise UsageError("--raw and --json contradict each other: choose one, or write --to a file")

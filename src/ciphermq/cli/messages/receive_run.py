@@ -3,21 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
+import os
 import signal
 import sys
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import (
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    redirect_stdout,
+    suppress,
+)
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TextIO
 
 from ciphermq._common import limits
 from ciphermq._common.threads import in_thread
 from ciphermq.cli.common.connecting import connected
 from ciphermq.cli.common.connection_options import ConnectionOptions
 from ciphermq.cli.common.output import counted, printable, report
+from ciphermq.cli.messages import kept_files
 from ciphermq.cli.messages.executing import Command
 from ciphermq.cli.messages.formats import Form, file_of, renderer
 from ciphermq.cli.messages.grouping import batch_groups, run_until_idle
@@ -42,6 +52,8 @@ class ReceivePlan:
     raw: bool
     to: Path | None
     files: Path | None
+    stores_all: bool
+    """Whether small payloads go to `files` too."""
     command: str | None
     reply: bool
     inbox: Path | None
@@ -67,7 +79,8 @@ async def receive_as_planned(
     with ExitStack() as stack:
         inbox = stack.enter_context(Inbox(plan.inbox)) if plan.inbox is not None else None
         run = _ReceiveRun(plan, inbox, Command(plan.command or "", identity))
-        output = None if plan.command is not None else _open_output(plan, inbox)
+        summary = _summary_stream(plan.to)
+        output = None if plan.command is not None else _open_output(plan, inbox, run.stored)
         if output is not None:
             stack.callback(output.close)
         _print_guarantee(plan)
@@ -75,7 +88,8 @@ async def receive_as_planned(
             await run.receive(access, identity, output)
         finally:
             if plan.to is not None or plan.command is not None:
-                run.show()
+                with redirect_stdout(summary):
+                    run.show()
     if run.interrupted:
         raise KeyboardInterrupt
     if plan.count is not None and run.received < plan.count and not run.stop.is_set():
@@ -83,18 +97,36 @@ async def receive_as_planned(
         raise Unfinished(f"{run.received} of {plan.count} messages came{waited}")
 
 
-def _open_output(plan: ReceivePlan, inbox: Inbox | None) -> Output:
+def _summary_stream(to: Path | None) -> TextIO:
+    """Return standard output, or standard error if the messages go to standard output."""
+    if to is None or to.is_char_device():
+        return sys.stdout
+    summary = sys.stdout
+    for descriptor in (1, 2):
+        with suppress(OSError):
+            if os.path.samestat(os.fstat(descriptor), to.stat()):
+                summary = sys.stderr if descriptor == 1 else summary
+                # The descriptor has an offset of its own, at which it would overwrite messages.
+                flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
+                fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_APPEND)
+    return summary
+
+
+def _open_output(
+    plan: ReceivePlan, inbox: Inbox | None, stored: dict[kept_files.MessageKey, Path]
+) -> Output:
     if plan.raw:
         form = Form.RAW
     elif plan.as_json or plan.to is not None:
         form = Form.JSON
     else:
         form = Form.TEXT
+    render = partial(renderer, form, files=plan.files, stored=stored if plan.stores_all else None)
     if plan.to is None or plan.to.is_char_device() or plan.to.is_fifo():
-        return StreamOutput(plan.to, form, plan.files)
+        return StreamOutput(plan.to, lambda terminal: render(terminal=terminal))
     if inbox is None or plan.inbox is None:
-        return AppendedFile(plan.to, renderer(form, files=plan.files))
-    return KeptFile(plan.to, renderer(form, files=plan.files), inbox, plan.inbox)
+        return AppendedFile(plan.to, render(), lines=not plan.raw)
+    return KeptFile(plan.to, render(), inbox, plan.inbox, lines=not plan.raw)
 
 
 def _print_guarantee(plan: ReceivePlan) -> None:
@@ -108,10 +140,20 @@ def _print_guarantee(plan: ReceivePlan) -> None:
         print("at least once: --inbox drops duplicates", file=sys.stderr)
 
 
-async def _keep_renewing(receiver: Receiver) -> None:
-    while True:
-        await asyncio.sleep(receiver.source.renewal)
-        receiver.renew()
+@contextmanager
+def _renewing(receiver: Receiver) -> Iterator[None]:
+    """Keep the receiver's unacked messages from timing out during a long write."""
+
+    async def renew() -> None:
+        while True:
+            await asyncio.sleep(receiver.source.renewal)
+            receiver.renew()
+
+    task = asyncio.create_task(renew())
+    try:
+        yield
+    finally:
+        task.cancel()
 
 
 class _ReceiveRun:
@@ -120,6 +162,8 @@ class _ReceiveRun:
     def __init__(self, plan: ReceivePlan, inbox: Inbox | None, command: Command) -> None:
         self._command = command
         self.received = 0
+        self.stored: dict[kept_files.MessageKey, Path] = {}
+        """With --to-dir, the files of the small payloads that are being written."""
         self.interrupted = False
         self.stop = asyncio.Event()
         self._waiting: asyncio.Timeout | None = None
@@ -195,7 +239,7 @@ class _ReceiveRun:
                     self._warn_of_refused(receiver, queue)
                     for file, group in groupby(batches, file_of):
                         if file is None:
-                            output.write(list(group))
+                            await self._write_small(receiver, output, list(group))
                             continue
                         for batch in group:
                             await self._write_large(receiver, output, batch, file)
@@ -205,19 +249,27 @@ class _ReceiveRun:
         finally:
             self._warn_of_refused(receiver, queue)
 
+    async def _write_small(self, receiver: Receiver, output: Output, batches: list[Batch]) -> None:
+        """Write batches whose payloads are in memory."""
+        if self._plan.stores_all and self._plan.files is not None:
+            payloads = {
+                (each.id, each.sender or ""): each.payload for batch in batches for each in batch
+            }
+            self.stored.clear()
+            with _renewing(receiver):
+                self.stored.update(await in_thread(kept_files.store, payloads, self._plan.files))
+        output.write(batches)
+
     async def _write_large(
         self, receiver: Receiver, output: Output, batch: Batch, file: Path
     ) -> None:
         """Write a payload that is in a file, which may take long."""
-        renewing = asyncio.create_task(_keep_renewing(receiver))
-        try:
+        with _renewing(receiver):
             if self._plan.raw:
                 await output.copy(batch, file)
             else:
                 await in_thread(sync_file, file)
                 output.write([batch])
-        finally:
-            renewing.cancel()
 
     def _warn_of_refused(self, receiver: Receiver, queue: str) -> None:
         if (new := receiver.refused - self._refused) > 0:

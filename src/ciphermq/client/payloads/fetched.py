@@ -44,3 +44,7 @@ class FetchedPayload(Messages):
     def payloads(self) -> list[bytes]:
         """See `Messages`."""
         return [self.payload(0)]
+
+    def joined_payloads(self) -> bytes:
+        """See `Messages`."""
+        return self.payload(0)

@@ -429,3 +429,9 @@ class Batch(Sequence[Message]):
 
     def __repr__(self) -> str:
         return f"<Batch {self.id} of {len(self)} from {self.sender or 'an unknown sender'}>"
+
+
+def joined_payloads(batch: Batch) -> bytes | memoryview:
+    """Return a batch's payloads one after another. A whole batch takes no work for each message."""
+    messages = batch._messages  # noqa: SLF001
+    return messages.joined_payloads() if len(batch) == len(messages) else b"".join(batch.payloads)

@@ -7,12 +7,11 @@ The file has one JSON object in each line, as receivers of 1.x wrote it::
 A line is on disk before its message is shown or acknowledged. The index (an SQLite file,
 ``.received_messages.jsonl.ids``) saves reading the whole file: after a crash, missing ids are read
 from the lines added since. So each message is in the file once, however often it comes and whatever
-crashes. The file may be moved away while no receiver runs; its ids stay in the index.
+crashes. The file may be rotated at any time; its ids stay in the index.
 """
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import sqlite3
@@ -22,7 +21,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
-from ciphermq._common import disk, system
+from ciphermq._common import system
+from ciphermq._common.output.pending import PendingWriteRow
+from ciphermq._common.output.writer import FileWriter
 from ciphermq.errors import StoreError
 from ciphermq.protocol.v1_format import internal_id, is_message_id
 
@@ -32,7 +33,10 @@ _SCHEMA: Final = """
         one INTEGER PRIMARY KEY CHECK (one = 1),
         inode INTEGER NOT NULL,
         read INTEGER NOT NULL -- so many bytes of it
-    )
+    );
+    CREATE TRIGGER IF NOT EXISTS write_indexed AFTER INSERT ON file BEGIN
+        DELETE FROM ciphermq_pending_writes;
+    END
 """
 _CHUNK: Final = 1_000
 
@@ -68,16 +72,21 @@ class ReceivedFile:
 
     def _open(self, stack: ExitStack) -> None:
         self.path.parent.mkdir(parents=True, exist_ok=True)
-        self._file = os.open(self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT, disk.PRIVATE)
-        stack.callback(os.close, self._file)
-        self._lock()
-        disk.sync_directory(self.path.parent)
         self._ids = sqlite3.connect(self._ids_path, isolation_level=None)
         stack.callback(self._ids.close)
         self._ids.execute("PRAGMA journal_mode = WAL")
         self._ids.execute("PRAGMA synchronous = NORMAL")
+        pending = PendingWriteRow(self._ids, "")
         self._ids.executescript(_SCHEMA)
-        self._size = self._catch_up()
+        in_use = (
+            f"{self.path} is in use by another receiver: each needs a file of its own (--output)"
+        )
+        self._file = FileWriter(self.path, in_use=in_use, lines=True, pending=pending, name="1.x")
+        stack.callback(self._file.close)
+        write = pending.load()
+        # The index is not synced, so after a power cut a complete write may have been acked.
+        self._file.recover(keep_complete=True)
+        self._catch_up(None if write is None else write.offset)
 
     def __enter__(self) -> Self:
         return self
@@ -104,69 +113,35 @@ class ReceivedFile:
         added = list(messages)
         data = b"".join(message.line() for message in added)
         try:
-            self._write(data)
-        except OSError as error:
-            self._cut(self._size)
-            raise StoreError(f"{self.path} can't be written: {error.strerror}") from error
-        self._size += len(data)
-        try:
-            self._remember((message.message_id for message in added), self._size)
+            end = self._file.append(data)
+            self._remember((message.message_id for message in added), end)
         except sqlite3.Error as error:
             raise self._damaged(error) from error
 
-    # --- the file ---------------------------------------------------------------------------
-
-    def _lock(self) -> None:
-        try:
-            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise StoreError(
-                f"{self.path} is in use by another receiver: each needs a file of its own "
-                "(--output)"
-            ) from None
-
-    def _write(self, data: bytes) -> None:
-        view = memoryview(data)
-        while view:
-            view = view[os.write(self._file, view) :]
-        system.sync(self._file)
-
-    def _cut(self, size: int) -> None:
-        """Remove the partial data of a failed write, so that no line begins in the middle of
-        another. If this fails too, the next start removes it."""
-        try:
-            os.ftruncate(self._file, size)
-        except OSError:
-            return
-
-    def _catch_up(self) -> int:
-        """Add new ids in the file to the index; returns the file's size without an incomplete last
-        line."""
-        about = os.fstat(self._file)
+    def _catch_up(self, last_write: int | None) -> None:
+        """Add the file's new ids to the index, among them those from the offset `last_write`."""
+        # A message whose id is in the index is acked, and a killed run may not have synced it.
+        system.sync_data(self._file.descriptor)
+        about = os.fstat(self._file.descriptor)
         known = self._ids.execute("SELECT inode, read FROM file").fetchone()
         # A replaced or shortened file is read from its beginning.
         start = known[1] if known and known[0] == about.st_ino and known[1] <= about.st_size else 0
-        end, ids = start, list[str]()
-        with self.path.open("rb") as file:
-            file.seek(start)
+        end = start if last_write is None else min(start, last_write)
+        ids: list[str] = []
+        with open(self._file.descriptor, "rb", closefd=False) as file:
+            file.seek(end)
             for line in file:
-                if not line.endswith(b"\n"):
-                    break
                 end += len(line)
                 ids += _ids_in(line)
                 if len(ids) >= _CHUNK:
                     self._remember(ids, end)
                     ids = []
         self._remember(ids, end)
-        if end < about.st_size:
-            os.ftruncate(self._file, end)
-            system.sync(self._file)
-        return end
 
     def _remember(self, message_ids: Iterable[str], read: int) -> None:
         now = int(time.time())
         rows = [(internal_id(message_id), now) for message_id in message_ids]
-        inode = os.fstat(self._file).st_ino
+        inode = os.fstat(self._file.descriptor).st_ino
         self._ids.execute("BEGIN")
         self._ids.executemany("INSERT OR REPLACE INTO shown VALUES (?, ?)", rows)
         self._ids.execute("INSERT OR REPLACE INTO file VALUES (1, ?, ?)", (inode, read))

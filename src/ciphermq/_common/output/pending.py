@@ -1,0 +1,109 @@
+"""Records a write before it begins, so that the run after a crash can identify its bytes.
+
+An offset is not enough, since another program may have written there since. The record has a
+checksum for each page of the file, because a kill or a power cut ends a write between two pages.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import struct
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from ciphermq._common import limits
+
+PAGE: Final = 4 * limits.KIB
+"""Divides the page size of every system."""
+
+_CHUNK: Final = 8 * limits.MIB
+"""The bytes of one read or write. A multiple of `PAGE`."""
+
+_CREATE: Final = """
+    CREATE TABLE IF NOT EXISTS ciphermq_pending_writes (
+        path TEXT PRIMARY KEY,
+        inode TEXT NOT NULL, -- may exceed SQLite's integers
+        offset INTEGER NOT NULL,
+        size INTEGER NOT NULL,
+        checksums BLOB NOT NULL
+    )
+"""
+
+Chunks = Callable[[int], Iterator[bytes]]
+"""Yields the content to write at an offset. Each chunk but the last ends with a page."""
+
+
+def read_chunks(descriptor: int, start: int, offset: int) -> Iterator[bytes]:
+    """Read a file from `start` on, as `Chunks` for `offset`."""
+    while chunk := os.pread(descriptor, _CHUNK - offset % PAGE, start):
+        start += len(chunk)
+        offset += len(chunk)
+        yield chunk
+
+
+class PendingWrite(NamedTuple):
+    """A write whose messages are not acked yet."""
+
+    inode: int
+    offset: int
+    size: int
+    checksums: bytes
+
+    @classmethod
+    def of(cls, chunks: Chunks, inode: int, offset: int) -> PendingWrite:
+        """Describe the write of `chunks` at `offset`."""
+        checksums = bytearray()
+        size = 0
+        for chunk in chunks(offset):
+            view = memoryview(chunk)
+            first = PAGE - (offset + size) % PAGE
+            rest = [crc32(view[at : at + PAGE]) for at in range(first, len(view), PAGE)]
+            checksums += struct.pack(f">{1 + len(rest)}I", crc32(view[:first]), *rest)
+            size += len(chunk)
+        return cls(inode, offset, size, bytes(checksums))
+
+    def found_in(self, descriptor: int) -> int:
+        """Return how many bytes of this write are in their place in a file."""
+        at = self.offset
+        for (checksum,) in struct.iter_unpack(">I", self.checksums):
+            size = min(PAGE - at % PAGE, self.offset + self.size - at)
+            page = os.pread(descriptor, size, at)
+            if len(page) < size or crc32(page) != checksum:
+                break
+            at += size
+        return at - self.offset
+
+
+class PendingWriteRow:
+    """The stored `PendingWrite` of one file.
+
+    The database's owner deletes the row with a trigger on its own commit. An earlier release then
+    deletes it too, so the row never describes bytes that were acked.
+    """
+
+    def __init__(self, database: sqlite3.Connection, path: str) -> None:
+        """`database` is in autocommit mode."""
+        self._database = database
+        self._path = path
+        database.execute(_CREATE)
+
+    def load(self) -> PendingWrite | None:
+        """Return the write that the last run has not committed, if there is one."""
+        row = self._database.execute(
+            "SELECT inode, offset, size, checksums FROM ciphermq_pending_writes WHERE path = ?",
+            (self._path,),
+        ).fetchone()
+        return None if row is None else PendingWrite(int(row[0]), *row[1:])
+
+    def store(self, write: PendingWrite) -> None:
+        """Commit the record of a write that is about to begin."""
+        self._database.execute(
+            "INSERT OR REPLACE INTO ciphermq_pending_writes VALUES (?, ?, ?, ?, ?)",
+            (self._path, str(write.inode), write.offset, write.size, write.checksums),
+        )
+
+    def delete(self) -> None:
+        """Forget a write whose bytes have been removed."""
+        self._database.execute("DELETE FROM ciphermq_pending_writes WHERE path = ?", (self._path,))

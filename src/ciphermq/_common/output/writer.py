@@ -1,0 +1,308 @@
+"""Appends received messages to the file that a path names, whatever other programs do to it.
+
+The writer remembers no offset. It appends with ``O_APPEND``, syncs, and then checks that the path
+still names that file and that the bytes are still there. If not, it writes them again, to the file
+that the path names now. Only then may the messages be acked.
+
+The writer removes only bytes that it has identified as its own and unacked: by comparing them while
+it runs, and by a `PendingWrite` after a crash. What another program has appended after such bytes
+moves up. It waits in ``.NAME.tail`` meanwhile, so that a crash can't lose it.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from ciphermq._common import disk, system
+from ciphermq._common.output.pending import PAGE, Chunks, PendingWrite, PendingWriteRow, read_chunks
+from ciphermq.errors import StoreError
+
+_ATTEMPTS: Final = 5
+"""How often a write is attempted while another program changes the file each time."""
+
+_LAST_WRITER: Final = "user.ciphermq.writer"
+"""The extended attribute that names a file's last receiver. After a crash, a receiver without the
+pending write may have written the same bytes to the same place, and acked them."""
+
+
+class FileWriter:
+    """The only receiver that writes to a path. Its methods raise `StoreError`."""
+
+    def __init__(
+        self,
+        path: Path,
+        *,
+        in_use: str,
+        lines: bool,
+        pending: PendingWriteRow | None = None,
+        name: str = "",
+    ) -> None:
+        """Open or create the file. Call `recover` before the first write.
+
+        Args:
+            path: The file.
+            in_use: The error message if another receiver has the file.
+            lines: Whether a write must begin on a new line.
+            pending: Where each write is recorded before it begins.
+            name: Distinguishes this receiver from those with another `pending`.
+        """
+        self._path = path
+        self._in_use = in_use
+        self._lines = lines
+        self._pending = pending
+        self._name = os.fsencode(name)
+        with self._explained():
+            self._file = _OpenFile(path)
+
+    @property
+    def descriptor(self) -> int:
+        """The file that was opened last, for reading."""
+        return self._file.fd
+
+    def recover(self, *, keep_complete: bool = False) -> None:
+        """Remove what a killed run has written and not committed, also from a file that was renamed
+        within its directory since. With `keep_complete`, only an incomplete write is removed."""
+        with self._explained():
+            if self._pending is not None and (write := self._pending.load()) is not None:
+                self._remove_pending(self._file, write, keep_complete=keep_complete)
+                if (renamed := self._renamed_file(write.inode)) is not None:
+                    # The file may be read-only by now, or another receiver's.
+                    with (
+                        suppress(PermissionError, BlockingIOError),
+                        closing(_OpenFile(renamed)) as file,
+                    ):
+                        self._remove_pending(file, write, keep_complete=False)
+            self._forget_pending()
+            self._file.restore_tail()
+            self._file.set_writer(self._name)
+
+    def _remove_pending(self, file: _OpenFile, write: PendingWrite, *, keep_complete: bool) -> None:
+        found = write.found_in(file.fd) if file.writer() in (None, self._name) else 0
+        if found and not (keep_complete and found == write.size):
+            file.remove(write.offset, found, self._forget_pending)
+
+    def _renamed_file(self, inode: int) -> Path | None:
+        if inode != self._file.inode:
+            with suppress(PermissionError), os.scandir(self._path.resolve().parent) as entries:
+                for entry in entries:
+                    if entry.inode() == inode and entry.is_file(follow_symlinks=False):
+                        return Path(entry.path)
+        return None
+
+    def _forget_pending(self) -> None:
+        if self._pending is not None:
+            self._pending.delete()
+
+    def append(self, content: bytes | Path) -> int:
+        """Append bytes or the content of a file, and return the offset of their end.
+
+        They are then on the disk, contiguous, in the file that the path names.
+        """
+        with self._explained(), _chunks_of(content) as chunks:
+            for _ in range(_ATTEMPTS):
+                self._follow_path()
+                if (end := self._attempt(chunks)) is not None:
+                    return end
+        raise StoreError(
+            f"{self._path} is deleted, or another program changes it during each write. The "
+            "messages stay in their queue: receive into another file"
+        )
+
+    def _follow_path(self) -> None:
+        if not self._file.is_at_path():
+            former = self._file
+            former.unlock()  # /dev/stdout names a deleted file again
+            self._file = _OpenFile(self._path, may_be_nameless=False)
+            former.close()
+            self._file.set_writer(self._name)
+
+    def _attempt(self, chunks: Chunks) -> int | None:
+        """Write once. If another program interferes, remove what was written and return None."""
+        file = self._file
+        if self._lines:
+            file.end_line()
+        offset = file.size
+        self._record(chunks, offset)
+        extents: list[range] = []
+        last = b""
+        end = None
+        try:
+            for last in chunks(offset):
+                file.write(last, extents)
+                if len(extents) > 1:
+                    return None
+            if not extents:
+                return offset
+            if extents[0].start != offset:  # another program has just changed the size
+                self._record(chunks, extents[0].start)
+            system.sync_data(file.fd)
+            last = last[-PAGE:]
+            if file.is_at_path() and file.has(last, extents[0].stop - len(last)):
+                end = extents[0].stop
+            return end
+        finally:
+            if end is None:
+                with suppress(OSError):  # the first error is the one to report
+                    self._undo(chunks, extents)
+
+    def _record(self, chunks: Chunks, offset: int) -> None:
+        if self._pending is not None:
+            self._pending.store(PendingWrite.of(chunks, self._file.inode, offset))
+
+    def _undo(self, chunks: Chunks, extents: list[range]) -> None:
+        """Remove those extents that still have their part of `chunks`."""
+        start = sum(map(len, extents))
+        for extent in reversed(extents):
+            start -= len(extent)
+            parts = _parts(chunks(0), start, len(extent))
+            if all(self._file.has(part, extent.start + at) for at, part in parts):
+                self._file.remove(extent.start, len(extent), self._forget_pending)
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except BlockingIOError:
+            raise StoreError(self._in_use) from None
+        except OSError as error:
+            raise StoreError(f"{self._path} can't be written: {error.strerror}") from error
+
+    def close(self) -> None:
+        """Close the file, which releases its lock."""
+        self._file.close()
+
+
+@contextmanager
+def _chunks_of(content: bytes | Path) -> Iterator[Chunks]:
+    if isinstance(content, bytes):
+        yield lambda _: iter([content])  # one write, which no other program's write can split
+    else:
+        with content.open("rb") as source:
+            yield partial(read_chunks, source.fileno(), 0)
+
+
+def _parts(chunks: Iterable[bytes], start: int, size: int) -> Iterator[tuple[int, bytes]]:
+    """Yield `size` bytes of `chunks` from `start` on, in parts with their distance from `start`."""
+    at = -start
+    for chunk in chunks:
+        if at >= size:
+            return
+        yield max(at, 0), chunk[max(-at, 0) : size - at]
+        at += len(chunk)
+
+
+class _OpenFile:
+    """A file that is open for appending, and locked against other receivers."""
+
+    def __init__(self, path: Path, *, may_be_nameless: bool = True) -> None:
+        """`may_be_nameless`: a temporary file that is passed as /dev/stdout never had a name."""
+        self._path = path
+        real = path.resolve()
+        self._tail = real.with_name(f".{real.name}.tail")
+        # A new file is private, because its messages were sealed on the way here.
+        self.fd = disk.claim(path)
+        try:
+            fcntl.fcntl(self.fd, fcntl.F_SETFL, os.O_APPEND)
+            opened = os.fstat(self.fd)
+            if opened.st_nlink:
+                disk.sync_name(real)  # the program that made the file may not have done it
+        except OSError:
+            self.close()
+            raise
+        self.inode = opened.st_ino
+        self._needs_name = bool(opened.st_nlink) or not may_be_nameless
+
+    @property
+    def size(self) -> int:
+        return os.fstat(self.fd).st_size
+
+    def is_at_path(self) -> bool:
+        is_deleted = self._needs_name and not os.fstat(self.fd).st_nlink
+        return disk.is_at(self._path, self.fd) and not is_deleted
+
+    def has(self, data: bytes, offset: int) -> bool:
+        return os.pread(self.fd, len(data), offset) == data
+
+    def end_line(self) -> None:
+        if (size := self.size) and os.pread(self.fd, 1, size - 1) not in (b"\n", b""):
+            os.write(self.fd, b"\n")
+
+    def write(self, data: bytes, extents: list[range]) -> None:
+        """Append `data`, and add the offsets that it got to `extents`, even if a part fails."""
+        view = memoryview(data)
+        while view:
+            written = os.write(self.fd, view)
+            view = view[written:]
+            end = os.lseek(self.fd, 0, os.SEEK_CUR)
+            start = end - written
+            if extents and extents[-1].stop == start:
+                start = extents.pop().start
+            extents.append(range(start, end))
+
+    def remove(self, offset: int, size: int, on_removed: Callable[[], None]) -> None:
+        """Remove some bytes, and call `on_removed` before later bytes take their place."""
+        saved_until = offset + size
+        for _ in range(_ATTEMPTS):
+            if self.size > saved_until:
+                saved_until = self._save_tail(offset + size)
+            if self.size == saved_until:
+                break
+        else:
+            self._tail.unlink(missing_ok=True)
+            raise OSError(errno.EBUSY, "another program keeps changing it; stop that program")
+        os.ftruncate(self.fd, offset)
+        system.sync_data(self.fd)
+        on_removed()
+        self.restore_tail()
+
+    def _save_tail(self, start: int) -> int:
+        """Copy the bytes from `start` on to the tail file, and return the offset of their end."""
+        self._tail.unlink(missing_ok=True)
+        try:
+            with open(self._tail, "xb", opener=partial(os.open, mode=disk.PRIVATE)) as tail:
+                tail.writelines(read_chunks(self.fd, start, 0))
+                tail.flush()
+                system.sync(tail.fileno())
+                disk.sync_name(self._tail)
+                return start + tail.tell()
+        except OSError:
+            self._tail.unlink(missing_ok=True)
+            raise
+
+    def restore_tail(self) -> None:
+        # In a shared directory, another user could have made that file.
+        if not os.path.lexists(self._tail) or self._tail.lstat().st_uid != os.geteuid():
+            return
+        with _chunks_of(self._tail) as chunks:
+            for chunk in chunks(0):
+                self.write(chunk, [])
+        system.sync_data(self.fd)
+        self._tail.unlink()
+        disk.sync_name(self._tail)
+
+    def writer(self) -> bytes | None:
+        if hasattr(os, "getxattr"):
+            with suppress(OSError):
+                return os.getxattr(self.fd, _LAST_WRITER)
+        return None
+
+    def set_writer(self, name: bytes) -> None:
+        if hasattr(os, "setxattr") and self.writer() != name:
+            with suppress(OSError):  # not every file system has such attributes
+                os.setxattr(self.fd, _LAST_WRITER, name)
+                system.sync(self.fd)
+
+    def unlock(self) -> None:
+        fcntl.flock(self.fd, fcntl.LOCK_UN)
+
+    def close(self) -> None:
+        descriptor = self.fd
+        self.fd = -1  # a thread that is still copying must not reach another file of that number
+        os.close(descriptor)
