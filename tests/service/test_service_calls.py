@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import array
 import asyncio
 import threading
 from collections import Counter
@@ -62,7 +63,7 @@ def test_a_reply_leaves_only_with_an_outcome_that_stands(is_async, database, bro
     def body(order, message):
         calls[order.id] += 1
         way = ways[order.id] if calls[order.id] == 1 else "commits"
-        assert not message.reply({"way": way}, headers={"call": str(calls[order.id])}) or is_async
+        message.reply({"way": way}, headers={"call": str(calls[order.id])})
         yield f"INSERT INTO seats VALUES ({order.id})"
         if way == "fails at the commit":
             yield f"INSERT INTO seats VALUES ({order.id})"
@@ -93,7 +94,7 @@ def test_an_async_handler_may_await_its_reply_and_a_later_task_may_reply(databas
     @service.handler(senders="shop")
     async def handle(order: Order, db, message: Message):
         if order.id == 1:
-            assert await message.reply("text") is None
+            await message.reply("text")
         else:
             tasks.append(asyncio.create_task(later(message)))
 
@@ -101,6 +102,28 @@ def test_an_async_handler_may_await_its_reply_and_a_later_task_may_reply(databas
     shop = broker.connect_sync("shop")
     replies = [shop.request("billing", f'{{"id": {each}}}', timeout=60).text for each in (1, 2)]
     assert replies == ["text", '{"id":2}']
+
+
+@pytest.mark.parametrize("way", ["plain", "awaited", "as a task"])
+def test_a_held_reply_arrives_with_the_id_that_its_handler_got(way, database, broker):
+    service = billing_service()
+    payloads = [b"small", array.array("B", b"a buffer"), bytes(600_000), bytes(1_200_000)]
+    ids = []
+
+    def handle(order: Order, db, message: Message):
+        ids.append(message.reply(payloads[order.id]))
+
+    async def handle_async(order: Order, db, message: Message):
+        held = message.reply(payloads[order.id])
+        ids.append(await (held if way == "awaited" else asyncio.create_task(held)))
+
+    service.handler(senders="shop")(handle if way == "plain" else handle_async)
+    broker.run(service, database=database.url)
+    shop = broker.connect_sync("shop")
+    for number, payload in enumerate(payloads):
+        for durable in (True, False):
+            reply = shop.request("billing", f'{{"id": {number}}}', timeout=60, durable=durable)
+            assert (reply.id, reply.payload) == (ids[-1], bytes(payload))
 
 
 def test_a_wrong_reply_is_refused_inside_the_transaction(file, broker, shop):

@@ -27,6 +27,10 @@ INTENDED: dict[str, list[str]] = {
         "test_a_change_is_refused_and_leaves_the_value_alone[*-Sub arrives as Base]",
         "test_a_value_arrives_equal_or_is_refused_beforehand",
     ],
+    "`message.reply` returns the reply's id again, as in 2.0.0b3": [
+        "test_a_reply_leaves_only_with_an_outcome_that_stands[False]",
+        "test_an_async_handler_may_await_its_reply_and_a_later_task_may_reply",
+    ],
     "annotations that worked in 2.0.0b3 are taken again": [
         "test_an_annotation_that_cant_work_is_refused[table*]",
         "test_an_annotation_that_cant_work_is_refused[tag that is not sent]",

@@ -30,6 +30,7 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.context import ClientContext
@@ -38,7 +39,7 @@ from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.receiver import Receiver
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.sending.outgoing import as_bytes, as_headers
-from ciphermq.client.sending.sender import Sender
+from ciphermq.client.sending.sender import Sender, preset_id
 from ciphermq.client.transient_requests import TransientRequest, TransientRequests
 from ciphermq.errors import (
     BatchTooLarge,
@@ -52,6 +53,7 @@ from ciphermq.errors import (
     WaitTimeout,
 )
 from ciphermq.protocol import ids
+from ciphermq.protocol import payload as naming
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER, Payload
 
@@ -70,6 +72,14 @@ _SENDERS_KEPT: Final = 0.25
 each. It keeps its client from being collected, so that must be brief."""
 
 _log = get_logger("client")
+
+
+def new_reply_id(size: int) -> bytes:
+    """The batch id for a reply of `size` bytes that is sent later."""
+    if size <= MAX_TRANSIENT_PAYLOAD:
+        return ids.new_batch_id(now_ms())
+    # It may need chunks. A manifest's id does no harm to a batch that has none.
+    return naming.batch_id(naming.new_id(), 0, now_ms())
 
 
 class _Request(NamedTuple):
@@ -205,14 +215,23 @@ class Requests:
         payload: Payload,
         headers: Mapping[str, str] | None,
         content_type: str | None,
+        batch_id: bytes | None = None,
     ) -> str | None:
-        """Send `client` the reply to its request of that `number`; see `Message.reply`."""
+        """Send `client` the reply to its request of that `number`; see `Message.reply`.
+
+        `batch_id`: from `new_reply_id`. Such a reply shares its batch with no other.
+        """
         found = _NUMBER.fullmatch(number)
         if found is None:
             raise UsageError(f"the request of {client!r} has no valid number: {number[:80]!r}")
         headers, payload = {**as_headers(headers), REPLY_HEADER: number}, as_bytes(payload)
         transient = found[2].startswith("0") and len(payload) <= MAX_TRANSIENT_PAYLOAD
-        sender = self._sender_to(client, ids.reply_queue(client, found[1]), transient=transient)
+        queue = ids.reply_queue(client, found[1])
+        if batch_id is None:
+            sender = self._sender_to(client, queue, transient=transient)
+        else:
+            sender = self._new_sender(client, queue, None, transient=transient)
+            preset_id(sender, batch_id)
         try:
             return await sender.send(payload, headers=headers, content_type=content_type)
         except (Unroutable, ConnectionLost) as error:
@@ -235,12 +254,18 @@ class Requests:
     ) -> Sender:
         sender = self._senders.get((client, queue, transient))
         if sender is None:
-            sender = self._sender(client, queue=queue, timeout=timeout)
-            sender._stream.transient = transient  # noqa: SLF001 - no part of the public API
+            sender = self._new_sender(client, queue, timeout, transient=transient)
             self._senders[client, queue, transient] = sender
             if not self._kept:
                 asyncio.get_running_loop().call_later(_SENDERS_KEPT, self._kept.clear)
             self._kept.append(sender)
+        return sender
+
+    def _new_sender(
+        self, client: str, queue: str | None, timeout: float | None, *, transient: bool
+    ) -> Sender:
+        sender = self._sender(client, queue=queue, timeout=timeout)
+        sender._stream.transient = transient  # noqa: SLF001 - no part of the public API
         return sender
 
     # --- the reply queue ------------------------------------------------------------------------

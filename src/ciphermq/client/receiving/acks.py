@@ -91,9 +91,9 @@ class RunDelivery:
 BatchKey = tuple[str, str | None, bytes]
 """A batch's queue, sender and id."""
 
-Answer = Callable[[str, str, Payload, Mapping[str, str] | None, str | None], Any]
-"""Sends a reply: to that client, for its request of that number, with headers and content type. An
-asynchronous client returns an awaitable."""
+Answer = Callable[[str, str, Payload, Mapping[str, str] | None, str | None, bytes | None], Any]
+"""Sends a reply: to that client, for its request of that number, with headers, content type and
+perhaps a batch id. An asynchronous client returns an awaitable."""
 
 
 class AckStore(Protocol):

@@ -180,7 +180,7 @@ class Message:
 
         In a handler of a `Service`, `payload` is any value that `Service.send` takes. The reply is
         held until the commit, or until the handler's own `reject` is stored, and is dropped after a
-        failure. The result is None, and an error in sending the reply is only logged.
+        failure. The result is the id that it will have, and an error in sending it is only logged.
 
         Args:
             payload: Bytes, another buffer, or text, which is sent as UTF-8.
@@ -200,10 +200,20 @@ class Message:
         Cancellation:
             A reply that was already sent may still arrive.
         """
+        return self._reply(payload, headers, content_type, None)
+
+    def _reply(
+        self,
+        payload: Payload,
+        headers: Mapping[str, str] | None,
+        content_type: str | None,
+        batch_id: bytes | None,
+    ) -> Any:
         answer = self._settling.answer
         if self.sender is None or not self.wants_reply or answer is None:
             raise UsageError(f"{self!r} is not a request: its sender waits for no reply")
-        return answer(self.sender, self.headers[REQUEST_HEADER], payload, headers, content_type)
+        number = self.headers[REQUEST_HEADER]
+        return answer(self.sender, number, payload, headers, content_type, batch_id)
 
     # --- settling ---------------------------------------------------------------------------
 

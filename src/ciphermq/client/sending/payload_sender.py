@@ -82,6 +82,8 @@ class PayloadSender:
         self._route = route
         self._shared_timeout = SharedTimeout(to_seconds(timeout))
         self._window = window
+        self.manifest_id: bytes | None = None
+        """The id of its only payload's manifest, if that was chosen beforehand."""
 
     def check(self, message: OutgoingMessage) -> None:
         """Raise `BatchTooLarge` when the message's headers leave no space for the manifest."""
@@ -147,10 +149,13 @@ class PayloadSender:
 
         The message is sent when the tasks in `after` have ended.
         """
+        record = UploadRecord()
+        if self.manifest_id is not None:
+            record.payload = naming.payload_of_manifest(int.from_bytes(self.manifest_id, "big"))
         with self._publisher.sending():
             await self._check_all(content, message, ttl)
             return await self._send(
-                content, message, ttl, manifest_stream, progress, UploadRecord(), due_ms, after
+                content, message, ttl, manifest_stream, progress, record, due_ms, after
             )
 
     async def _send(
@@ -296,7 +301,7 @@ class PayloadSender:
     ) -> str:
         now = now_ms()
         if not record.batch_id:
-            record.note_manifest(naming.batch_id(record.payload, 0, now))
+            record.note_manifest(self.manifest_id or naming.batch_id(record.payload, 0, now))
         keys = await self._sealer.keys(self._route.to, self._shared_timeout.seconds)
         answer: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         async with stream.reserve():

@@ -154,6 +154,8 @@ class Sender:
         self._closed = False
         self._key_refusal: Unavailable | None = None
         """Why the broker can't look up the receivers' keys, while messages wait for them."""
+        self._batch_id: bytes | None = None
+        """See `preset_id`."""
 
     # --- one by one -------------------------------------------------------------------------
 
@@ -298,7 +300,7 @@ class Sender:
             body = Body.of([item.message for item in group.items])
             batch = _SharedBatch(group.items)
             sealed = await self._sealer.seal_next(
-                body, self.route, keys, group.expires_ms, group.due_ms
+                body, self.route, keys, group.expires_ms, group.due_ms, batch_id=self._batch_id
             )
         except Exception as error:  # noqa: BLE001 - as above
             _fail(group, error)
@@ -647,6 +649,14 @@ class Sender:
             if not batch.waiting and batch.in_flight is not None:
                 self._publisher.abandon(batch.in_flight, asyncio.CancelledError())
         self._message_left.set()
+
+
+def preset_id(sender: Sender, batch_id: bytes) -> None:
+    """Choose the id for a new sender that will send just one message.
+
+    A payload that may not fit a batch needs the id of a manifest.
+    """
+    sender._batch_id = sender._payloads.manifest_id = batch_id  # noqa: SLF001 - no public API
 
 
 async def close_all(senders: Iterable[Sender], limit: float) -> None:

@@ -10,18 +10,20 @@ tell the requester of an effect that is then rolled back.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client import tracing
 from ciphermq.client.receiving.handling import names_of
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.settlements import Disposition, Settlement
+from ciphermq.client.replies import new_reply_id
 from ciphermq.client.sending.outgoing import as_bytes, as_headers
 from ciphermq.errors import CipherMQError, UsageError
+from ciphermq.protocol import ids
 from ciphermq.protocol.body import encode_properties
 from ciphermq.service.typed.encoding import encode
 
@@ -63,15 +65,17 @@ class HandlerMessage(Message):
         """Hold a reply. Its mistakes are raised now, while they can still roll the call back."""
         if not self.wants_reply:
             raise UsageError(f"{self!r} is not a request: its sender waits for no reply")
-        data, media_type = encode(payload)
+        data, media_type = _encode_reply(payload)
         content_type = media_type if content_type is None else content_type
         headers = as_headers(tracing.traced(as_headers(headers)))
         encode_properties(content_type, headers)
-        send = partial(super().reply, as_bytes(data), headers=headers, content_type=content_type)
+        batch_id = new_reply_id(len(data))
+        send = partial(self._reply, data, headers, content_type, batch_id)
         if self._sends_at_once:
             return send()
         self._replies.append(send)
-        return _HeldReply() if self._is_async else None
+        reply_id = ids.message_id(batch_id, 0)
+        return _HeldReply(reply_id) if self._is_async else reply_id
 
     def send_replies(self, outcome: Settlement) -> None:
         """Send the held replies, if they are true after this `outcome` of the call."""
@@ -99,8 +103,32 @@ class HandlerMessage(Message):
             _log.warning("a reply is lost", **names_of(self), code=error.code, reason=str(error))
 
 
-class _HeldReply:
-    """What an async handler may await in place of a reply's confirm."""
+def _encode_reply(payload: Any) -> tuple[bytes, str | None]:
+    """A reply takes what `Service.send` takes, and any buffer, as it does outside a service."""
+    try:
+        data, media_type = encode(payload)
+    except UsageError:
+        with suppress(TypeError):
+            return bytes(memoryview(payload)), None
+        raise
+    return as_bytes(data), media_type
 
-    def __await__(self) -> Generator[None, None, None]:
+
+class _HeldReply(Coroutine[None, None, str]):
+    """Gives an async handler a reply's id. It can be a task, but needn't be awaited."""
+
+    def __init__(self, reply_id: str) -> None:
+        self._id = reply_id
+
+    def __await__(self) -> Generator[None, None, str]:
         yield from ()
+        return self._id
+
+    def send(self, _: None) -> NoReturn:
+        raise StopIteration(self._id)
+
+    def throw(self, error: Any, *_: object) -> NoReturn:
+        raise error
+
+    def close(self) -> None:
+        """The reply stays held."""
