@@ -7,13 +7,26 @@ part of the text. A file without one is UTF-8.
 from __future__ import annotations
 
 import codecs
+import errno
 import io
 import os
 import re
 import unicodedata
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, BinaryIO, Final
+
+from ciphermq._common import limits
+
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
+
+MAX_CONFIG_FILE: Final = 64 * limits.MIB  # limit
+"""Size of a configuration file: enough for some 500,000 access rules or virtual hosts. A larger
+file is refused unread, since it is the wrong file and could fill the memory."""
+
+MAX_PASSPHRASE_FILE: Final = limits.MIB  # limit
+"""Size of a file with a passphrase or a password. A larger file is refused unread."""
 
 MARK: Final = "\ufeff"
 """The byte-order mark, decoded."""
@@ -38,10 +51,52 @@ def decode(data: bytes) -> str:
     return data.decode(encoding_of(data))
 
 
+class _BoundedReader(io.RawIOBase):
+    """Raises `OSError` for a file over `limit` bytes: before the first read if its size is known,
+    and for a pipe or a device once it has given that much."""
+
+    def __init__(self, file: io.FileIO, limit: int) -> None:
+        self._file = file
+        self._limit = limit
+        self._count = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: WriteableBuffer, /) -> int:
+        _check_size(max(self._count, os.fstat(self._file.fileno()).st_size), self._limit)
+        count = self._file.readinto(buffer) or 0
+        self._count += count
+        return count
+
+    def close(self) -> None:
+        self._file.close()
+        super().close()
+
+
+def _check_size(size: int, limit: int) -> None:
+    if size > limit:
+        reason = f"it is over {limit // limits.MIB} MiB, the limit for such a file; check the path"
+        raise OSError(errno.EFBIG, reason)
+
+
+def read_config(source: Path | BinaryIO) -> bytes:
+    """Read a configuration file. Raises `OSError`, also if it is over `MAX_CONFIG_FILE`."""
+    if isinstance(source, Path):
+        with source.open("rb") as file:
+            return read_config(file)
+    _check_size(os.fstat(source.fileno()).st_size, MAX_CONFIG_FILE)
+    data = bytearray()
+    while part := source.read(64 * limits.KIB):
+        data += part
+        _check_size(len(data), MAX_CONFIG_FILE)  # a pipe or a device states no size
+    return bytes(data)
+
+
 def open_text(path: Path) -> io.TextIOWrapper:
-    """Open the file `path` as text, without its BOM. Reading raises `UnicodeDecodeError` when it is
-    not text."""
-    file = path.open("rb")
+    """Open a file with a secret as text, without its BOM. Raises `OSError` if it is over
+    `MAX_PASSPHRASE_FILE`. Reading raises `UnicodeDecodeError` when it is not text."""
+    file = io.BufferedReader(_BoundedReader(path.open("rb", buffering=0), MAX_PASSPHRASE_FILE))
     try:
         return io.TextIOWrapper(file, encoding=encoding_of(file.peek(4)))
     except BaseException:

@@ -258,7 +258,7 @@ def load(path: Path, *, missing_ok: bool = False) -> Configuration:
     try:
         with path.open("rb") as file:
             _trust(os.fstat(file.fileno()))
-            return loads(textfile.decode(file.read()))
+            return loads(textfile.decode(textfile.read_config(file)))
     except FileNotFoundError:
         if missing_ok:
             return Configuration()

@@ -249,7 +249,7 @@ def load_client_file(path: Path, kind: type[FileT]) -> tuple[FileT, list[str]]:
 
 def _parse(path: Path) -> dict[str, Any]:
     try:
-        values = json.loads(textfile.decode(path.read_bytes()))
+        values = json.loads(textfile.decode(textfile.read_config(path)))
     except FileNotFoundError:
         raise ConfigError(f"{path}: no such file; name the client's with --config") from None
     except OSError as error:

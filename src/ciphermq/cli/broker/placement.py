@@ -127,7 +127,7 @@ class Placement:
         }
         if not moved:
             return []
-        text = textfile.decode(self._config.read_bytes())
+        text = textfile.decode(textfile.read_config(self._config))
         for name in moved:
             text = _with_value(text, *keys[name], name)
         disk.write_file(self._config, text.encode(), replace=True)

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from ciphermq._common import textfile
 from ciphermq.errors import UsageError
 
 _READ_BY_ASYNCPG: Final = (
@@ -42,7 +43,7 @@ def defaults(service: str | None, *, libpq: bool) -> dict[str, tuple[str, str]]:
 def _service(name: str) -> dict[str, tuple[str, str]]:
     for path, required in _service_files():
         try:
-            text = path.read_text("utf-8-sig", errors="replace")
+            text = textfile.read_config(path).decode("utf-8-sig", errors="replace")
         except OSError as error:
             if not required and not os.path.exists(path):  # noqa: PTH110 - this one never raises
                 continue

@@ -230,7 +230,7 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """
         path = directory / SETTINGS
         try:
-            return cls.parse(path.read_bytes(), str(path), schedule)
+            return cls.parse(textfile.read_config(path), str(path), schedule)
         except (FileNotFoundError, NotADirectoryError):
             raise IdentityNotFound(
                 f"there is no identity in {directory}: make one with `ciphermq identity add`, or "
@@ -292,7 +292,7 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         `settings_text` doesn't edit."""
         path, content = directory / SETTINGS, self.to_toml()
         with suppress(OSError, UnicodeDecodeError, ConfigError):
-            edited = self._edited(textfile.decode(path.read_bytes()))
+            edited = self._edited(textfile.decode(textfile.read_config(path)))
             if self.parse(edited, str(path)) == self:
                 content = edited
         disk.write_file(path, content, mode=disk.PUBLIC, replace=True)

@@ -43,7 +43,7 @@ class Enrolment(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Read that of the CA in this directory. Raises `AuthorityError` if that fails."""
         path = authority / ENROLMENT
         try:
-            return msgspec.json.decode(textfile.decode(path.read_bytes()), type=cls)
+            return msgspec.json.decode(textfile.decode(textfile.read_config(path)), type=cls)
         except FileNotFoundError:
             return cls()
         except (OSError, *UNDECODABLE) as error:

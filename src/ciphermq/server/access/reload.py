@@ -16,6 +16,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from ciphermq._common import textfile
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
 from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.errors import ConfigError
@@ -55,7 +56,7 @@ def describe(section: AccessSection) -> dict[str, object]:
 
 def _content(path: Path) -> bytes | None:
     try:
-        return path.read_bytes()
+        return textfile.read_config(path)
     except OSError:
         return None  # loading it gives the reason
 

@@ -114,7 +114,7 @@ def _check_commands(values: dict[str, Any], path: Path, text: str) -> None:
             found.st_uid in (0, os.geteuid())
             and not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
             # The directory's owner could have put a file of root's in place of the one just read.
-            and textfile.decode(file.read()) == text
+            and textfile.decode(textfile.read_config(file)) == text
         )
     if not trusted:
         raise ConfigError(
@@ -198,7 +198,7 @@ def check_files(settings: ServerSettings, path: Path) -> None:
 
 def _read(path: Path) -> str:
     try:
-        return textfile.decode(path.read_bytes())
+        return textfile.decode(textfile.read_config(path))
     except FileNotFoundError:
         remedy = "`ciphermq init DIR` makes one in DIR/server/config.toml"
         if (found := path.parent / "server" / path.name).is_file():
