@@ -603,6 +603,9 @@ class EngineConformance:
         assert [each.unacked for each in seen] == [True, False]
         assert [each.live for each in seen] == [0b1, 0b11]
         assert [each.size for each in seen] == [len(each.sealed) for each in sent[:2]]
+        for offset in (1, 2, 3):
+            later = await engine.peek("q", batches=1, offset=offset)
+            assert [each.header for each in later] == [each.header for each in sent[offset:][:1]]
         ready = 5 if engine.guarantees.counts else 2
         await counted(engine, lambda: engine.queue("q").messages_ready == ready)
 

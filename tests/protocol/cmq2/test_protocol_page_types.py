@@ -38,6 +38,7 @@ NAMES = {
     inspect.BoolType: "bool",
     inspect.DictType: "map",
     inspect.StructType: "map",
+    inspect.TupleType: "array",
     inspect.VarTupleType: "array",
     inspect.ListType: "array",
     inspect.AnyType: "any",

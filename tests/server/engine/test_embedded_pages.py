@@ -91,6 +91,15 @@ async def take(engine: EmbeddedEngine, batches: int, queue: str = "q") -> None:
     await asyncio.gather(*[engine.ack(owner, each.tag, None) for each in found])
 
 
+async def test_peek_reaches_every_batch_and_leaves_pages_on_the_disk(start: Start) -> None:
+    engine = await start()
+    sent = await fill(engine, 150)
+    pages = [await engine.peek("q", batches=7, offset=offset) for offset in range(0, 160, 7)]
+    assert [each.header for page in pages for each in page] == [each.header for each in sent]
+    assert in_memory(engine) <= IN_MEMORY
+    await expect(engine, sent)
+
+
 async def test_a_long_queue_is_on_the_disk_and_comes_back_in_order(start: Start) -> None:
     engine = await start()
     sent = await fill(engine, 500)

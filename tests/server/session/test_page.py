@@ -95,6 +95,16 @@ async def test_queues_say_what_holds_them_up(rig: Rig) -> None:
     assert [row["from"] for row in first] == ["alice", "alice"]
 
 
+async def test_the_pages_of_a_queue_have_all_its_batches(rig: Rig) -> None:
+    alice = await rig.client("alice")
+    await rig.registered("bob")
+    for _ in range(23):
+        assert await alice.send(batch(to="bob")) == ""
+    views = [await view(rig, "queue", name="bob", **{"page.batches": page}) for page in "12"]
+    listed = [row["batch"] for each in views for row in rows(each, "The oldest batches")]
+    assert len(set(listed)) == len(listed) == views[0]["tables"][-1]["total"] == 23
+
+
 async def test_an_old_unacked_message_is_reported(rig: Rig) -> None:
     alice, bob = await rig.client("alice"), await rig.registered("bob")
     assert await alice.send(batch(to="bob")) == ""

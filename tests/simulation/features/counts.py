@@ -62,6 +62,9 @@ class Counts(Feature):
         for info in engine.queues():
             rows = engine.peek_in_memory(info.spec.name, batches=100)
             if len(rows) < 100:
+                # The second half is read by its offset, so the checker covers paging too.
+                half = len(rows) // 2
+                rows[half:] = engine.peek_in_memory(info.spec.name, batches=100, offset=half)
                 held = [
                     HeldMessages(each.batch_id, each.live, each.size, each.header.sender)
                     for each in rows

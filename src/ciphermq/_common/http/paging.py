@@ -69,8 +69,7 @@ async def paged_table(
     if asked.removeprefix("-") in sortable:
         sort = asked
     size = _number(query.get("rows"), limits.HTTP_ROWS, most=limits.HTTP_ROWS)
-    pages = max(1, -(-len(items) // size))
-    page = _number(query.get(f"page.{name}"), 1, most=pages)
+    page = page_number(query, name, len(items), size)
     order = _order(sortable[sort.removeprefix("-")], fields[0], descending=sort.startswith("-"))
     shown = await _select(items, order, (page - 1) * size, size)
     return Table(
@@ -81,6 +80,11 @@ async def paged_table(
         total=len(items),
         paging=Paging(name, sort, page, size),
     )
+
+
+def page_number(query: Mapping[str, str], name: str, total: int, size: int) -> int:
+    """Return the page that `query` asks for, of the table `name` with `total` rows."""
+    return _number(query.get(f"page.{name}"), 1, most=max(1, -(-total // size)))
 
 
 def _number(text: str | None, default: int, *, most: int) -> int:

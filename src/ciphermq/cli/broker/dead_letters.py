@@ -8,7 +8,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ciphermq._common import limits
-from ciphermq.cli.broker.peek import has_no_dead_letters, peek_batches
+from ciphermq.cli.broker.peek import (
+    AllOption,
+    CountOption,
+    SkipOption,
+    has_no_dead_letters,
+    peek_batches,
+)
 from ciphermq.cli.broker.queues import QueueArgument
 from ciphermq.cli.common.connecting import administer, list_rows
 from ciphermq.cli.common.connection_options import ConnectionOptions, with_administration
@@ -19,6 +25,7 @@ from ciphermq.cli.common.output import (
     moment,
     print_fields,
     print_json,
+    print_note,
     print_table,
     report,
 )
@@ -49,20 +56,21 @@ def list_dead(
             show_default=False,
         ),
     ] = None,
-    count: Annotated[
-        int, typer.Option("--count", "-n", min=1, max=limits.MAX_PEEK, help="Batches to show.")
-    ] = 100,
+    count: CountOption = 100,
+    skip: SkipOption = 0,
+    show_all: AllOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """List dead letters and their reasons. `dead` alone does the same."""
     from ciphermq.protocol.ids import DEAD_PREFIX
 
     if queue is not None:
-        rows = peek_batches(access, dead_queue(queue), count)
+        rows, note = peek_batches(access, dead_queue(queue), None if show_all else count, skip)
         if as_json:
             print_json(rows)
         else:
             _print_dead_letters(rows)
+        print_note(note)
         return
     rows = list_rows(access, "queues", DEAD_PREFIX)
     if as_json:
@@ -96,15 +104,19 @@ def show(
     """
     dead = dead_queue(queue)
 
-    async def read(client: Client) -> list[dict[str, Any]]:
+    async def read(client: Client) -> tuple[list[dict[str, Any]], int]:
         try:
-            return await client.open_dead_letters(dead, broker_id, messages=count)
+            letters = await client.open_dead_letters(dead, broker_id, messages=count)
         except NotFound:
             if broker_id is not None or not await has_no_dead_letters(client, dead):
                 raise
-            return []
+            return [], 0
+        if broker_id is not None:
+            return letters, 1
+        rows = [row async for row in client.rows("queues", dead) if row["name"] == dead]
+        return letters, sum(row["messages_ready"] + row["messages_unacked"] for row in rows)
 
-    letters = administer(access, read)
+    letters, total = administer(access, read)
     if as_json:
         print_json(list(map(_described, letters)))
     elif not letters:
@@ -114,6 +126,11 @@ def show(
             letter["headers"] = json_text(letter["headers"]) if letter.get("headers") else None
             print_fields({name.replace("_", " "): value for name, value in letter.items() if value})
             print()
+    if total > len(letters):
+        print_note(
+            f"there are {total - len(letters):,} more: name one by its ID, from "
+            f"`ciphermq dead list {queue} --all`"
+        )
     if letters and all(letter["error"] for letter in letters):
         error = letters[0]["error"]
         if isinstance(error, NotForThisReceiver):

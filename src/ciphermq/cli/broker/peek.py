@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -11,28 +12,35 @@ from ciphermq.cli.broker.queues import QueueArgument
 from ciphermq.cli.common.connecting import administer
 from ciphermq.cli.common.connection_options import ConnectionOptions, with_administration
 from ciphermq.cli.common.options import JsonOption
-from ciphermq.cli.common.output import moment, print_json, print_table
-from ciphermq.errors import NotFound
+from ciphermq.cli.common.output import moment, print_json, print_note, print_table
+from ciphermq.errors import NotFound, Unavailable
 
 if TYPE_CHECKING:
     from ciphermq.client.client import Client
+
+CountOption = Annotated[int, typer.Option("--count", "-n", min=1, help="Batches to show.")]
+SkipOption = Annotated[
+    int, typer.Option("--skip", min=0, max=2**32, help="Leave out this many of the oldest batches.")
+]
+AllOption = Annotated[bool, typer.Option("--all", help="Show all batches, whatever --count says.")]
 
 
 @with_administration
 def peek(
     access: ConnectionOptions,
     queue: QueueArgument,
-    count: Annotated[
-        int, typer.Option("--count", "-n", min=1, max=limits.MAX_PEEK, help="Batches to show.")
-    ] = 10,
+    count: CountOption = 10,
+    skip: SkipOption = 0,
+    show_all: AllOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Show the headers of a queue's first batches. Only their receiver can see more."""
-    rows = peek_batches(access, queue, count)
+    rows, note = peek_batches(access, queue, None if show_all else count, skip)
     if as_json:
         print_json(rows)
     else:
         print_batches(rows)
+    print_note(note)
 
 
 async def has_no_dead_letters(client: Client, dead: str) -> bool:
@@ -45,21 +53,50 @@ async def has_no_dead_letters(client: Client, dead: str) -> bool:
     return await exists(dead.removeprefix(DEAD_PREFIX)) and not await exists(dead)
 
 
-def peek_batches(access: ConnectionOptions, queue: str, count: int) -> list[dict[str, Any]]:
-    """The first batches of a queue, with ids and times formatted for people."""
+async def _read_pages(
+    client: Client, queue: str, count: int | None, skip: int
+) -> tuple[list[dict[str, Any]], str]:
+    from ciphermq.protocol.cmq2.frames import Peek
+
+    most = sys.maxsize if count is None else count
+    rows: list[dict[str, Any]] = []
+    start = (skip, 0)
+    while len(rows) <= most:  # one further row shows whether there are more
+        wanted = min(most + 1 - len(rows), limits.MAX_PEEK)
+        page = await client.ask(Peek, again=True, queue=queue, batches=wanted, start=start)
+        if not page:
+            return rows, ""
+        rows += page
+        if "next" in page[-1]:
+            start = tuple(page[-1]["next"])
+            continue
+        too_old = f"this broker lists only a queue's first {limits.MAX_PEEK} batches: upgrade it"
+        if skip:
+            raise Unavailable(too_old)
+        if len(rows) <= most:
+            return rows, f"there may be more, but {too_old}" if len(page) == wanted else ""
+    return rows[:most], f"there are more batches than these {most}: use --all, --count or --skip"
+
+
+def peek_batches(
+    access: ConnectionOptions, queue: str, count: int | None, skip: int
+) -> tuple[list[dict[str, Any]], str]:
+    """Return `count` batches of a queue or all, with ids and times formatted for people, and a note
+    if there are more."""
     from ciphermq.client.dead_letters import broker_ids
     from ciphermq.protocol.ids import message_id
 
-    async def look(client: Client) -> list[dict[str, Any]]:
+    async def look(client: Client) -> tuple[list[dict[str, Any]], str]:
         try:
-            return await client.peek(queue, count)
+            return await _read_pages(client, queue, count, skip)
         except NotFound:
             if await has_no_dead_letters(client, queue):
-                return []
+                return [], ""
             raise
 
-    rows = administer(access, look)
+    rows, note = administer(access, look)
     for row in rows:
+        row.pop("next", None)
         if row["dead"]:
             row["broker_ids"] = broker_ids(row["batch_id"], row["bitmap"], row["count"])
         row["batch_id"] = message_id(row["batch_id"], 0)
@@ -68,7 +105,7 @@ def peek_batches(access: ConnectionOptions, queue: str, count: int) -> list[dict
         row["due"] = moment(row.pop("due_ms", None))
         if row["dead"]:
             row["dead"]["at"] = moment(row["dead"].pop("at_ms", None))
-    return list(rows)
+    return rows, note
 
 
 def print_batches(rows: list[dict[str, Any]]) -> None:

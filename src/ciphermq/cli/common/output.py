@@ -6,13 +6,19 @@ Names come from other clients, so control characters are escaped before they rea
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Final
 
 from ciphermq._common.escaping import printable as printable  # noqa: PLC0414 - commands take it from here
+
+_ID: Final = re.compile(r"[0-9a-f][0-9a-f:-]{15,}", re.IGNORECASE)
+"""A UUID, a serial number or a fingerprint: what users copy into the next command."""
+_NARROWEST: Final = 4
+"""The fewest characters of a wrapped column that can still be read."""
 
 
 def print_json(value: Any) -> None:
@@ -43,20 +49,44 @@ def _plain(value: Any) -> Any:
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Print a table, with numbers aligned to the right. Without rows only the header is printed."""
+    """Print a table, with numbers aligned to the right. Without rows only the header is printed.
+
+    The first column, which names a row, is not wrapped. If a table with ids is too wide for the
+    terminal, each row is printed as fields.
+    """
+    from rich.cells import cell_len
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
 
     body = [[_cell(value) for value in row] for row in rows]
+    # A pipe has no width at which to wrap lines.
+    console = Console(width=None if sys.stdout.isatty() else 10_000, highlight=False)
+    widths = [max(map(cell_len, cells)) for cells in zip(columns, *body, strict=False)]
+    gaps = 2 * (len(columns) - 1)
+    if body and sum(widths) + gaps > console.width:
+        has_ids = any(_ID.fullmatch(cell) for row in body for cell in row)
+        if has_ids or widths[0] + _NARROWEST * (len(columns) - 1) + gaps > console.width:
+            for row in body:
+                print_fields(dict(zip(columns, row, strict=False)))
+                print()
+            return
     table = Table(box=None, pad_edge=False, header_style="bold")
     for index, column in enumerate(columns):
         numeric = bool(body) and all(_is_number(row[index]) for row in body)
-        table.add_column(column, justify="right" if numeric else "left", overflow="fold")
+        table.add_column(
+            column, justify="right" if numeric else "left", overflow="fold", no_wrap=not index
+        )
     for row in body:
         table.add_row(*(Text(cell) for cell in row))
-    width = None if sys.stdout.isatty() else 10_000  # a pipe has no width at which to wrap lines
-    Console(width=width, highlight=False).print(table)
+    console.print(table)
+
+
+def print_note(note: str) -> None:
+    """Print a remark on a listing, if there is one, on standard error, which no script parses."""
+    if note:
+        sys.stdout.flush()
+        print(printable(f"ciphermq: {note}"), file=sys.stderr)
 
 
 def print_fields(fields: Mapping[str, object]) -> None:

@@ -15,7 +15,14 @@ import typer
 from ciphermq._common import limits
 from ciphermq.cli.common.connection_options import ConnectionOptions, with_access
 from ciphermq.cli.common.options import JsonOption, YesOption, confirm
-from ciphermq.cli.common.output import counted, print_json, print_table, printable, report
+from ciphermq.cli.common.output import (
+    counted,
+    print_json,
+    print_note,
+    print_table,
+    printable,
+    report,
+)
 from ciphermq.cli.common.values import DurationParser, TimeParser
 from ciphermq.errors import StoreError, Unfinished, UsageError
 
@@ -126,11 +133,15 @@ def relay(
 
 
 @group.command()
-def status(database: DatabaseArgument, as_json: JsonOption = False) -> None:
+def status(
+    database: DatabaseArgument,
+    most_keys: Annotated[int, typer.Option("--keys", min=1, max=2**32, help="Keys to list.")] = 10,
+    as_json: JsonOption = False,
+) -> None:
     """Count the messages that wait, that lack a receipt, and that have failed.
 
     It also lists each destination that has messages, with the oldest one's id, and each revoked
-    reader that was left out. For the ten keys that have waited longest, it names the message that
+    reader that was left out. For the keys that have waited longest, it names the message that
     the others are held behind.
     """
     import msgspec
@@ -141,7 +152,10 @@ def status(database: DatabaseArgument, as_json: JsonOption = False) -> None:
 
     with _open(database) as outbox:
         found, backlogs = outbox.status(), store_of(outbox).read(read_backlogs())
-        keys = store_of(outbox).read(read_key_backlogs()) if found.held else []
+        keys = store_of(outbox).read(read_key_backlogs(most_keys + 1)) if found.held else []
+        if len(keys) > most_keys:
+            keys.pop()
+            print_note(f"more than {most_keys} keys have held messages: --keys lists more")
         firsts = [store_of(outbox).read(outcomes.state(each.first_id)) for each in keys]
     said = f"{found.waiting:,} waiting, {found.owed:,} without a receipt, {found.failed:,} failed"
     if found.waiting or found.owed:

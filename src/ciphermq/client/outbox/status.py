@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final
 
 import msgspec
 
@@ -13,8 +12,6 @@ from ciphermq.errors import BatchError
 from ciphermq.protocol import bitmap, body, ids
 
 # ruff: noqa: S608 - only constants are put into statements
-
-_LISTED_KEYS: Final = 10
 
 
 class OutboxStatus(msgspec.Struct, frozen=True):
@@ -90,14 +87,14 @@ class KeyBacklog(msgspec.Struct, frozen=True):
     held: int
 
 
-def read_key_backlogs() -> Operation[list[KeyBacklog]]:
-    """The keys with held messages whose first messages are the oldest."""
+def read_key_backlogs(most: int) -> Operation[list[KeyBacklog]]:
+    """Up to `most` keys with held messages whose first messages are the oldest."""
     if not (yield from key_order.has_table()):
         return []
     rows = yield Sql(
         f"SELECT {key_order.of_head('h.id')}, held FROM (SELECT digest, count(*) - 1 AS held,"
         f" min(place) AS oldest FROM {key_order.TABLE} WHERE state = 1 GROUP BY digest"
-        f" HAVING count(*) > 1 ORDER BY oldest LIMIT {_LISTED_KEYS}) o ORDER BY oldest"
+        f" HAVING count(*) > 1 ORDER BY oldest LIMIT {most:d}) o ORDER BY oldest"
     )
     return [KeyBacklog(ids.message_id(base, 0), held) for base, held in rows if base]
 

@@ -91,16 +91,22 @@ class QueueAdministration:
         await self._declarations.recount(queue)
         return here + there
 
-    async def peek(self, queue: str, *, batches: int) -> list[Peeked]:
+    async def peek(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]:
         """Return the oldest batches: first those at this server, then those in RabbitMQ."""
         found = await self._repaired(queue)
+        held = [
+            entry
+            for reader in self._readers.of(queue)
+            for entry in reader.queue.oldest(offset + batches)
+        ]
         here = [
             peeked(entry, self._store.fresh(entry.batch.seq))
-            for reader in self._readers.of(queue)
-            for entry in reader.queue.oldest(batches)
+            for entry in held[offset : offset + batches]
         ]
         left = min(batches, MAX_PEEK) - len(here)
-        return here[:batches] + (await self._browser.peek(found, left) if left > 0 else [])
+        if left <= 0:
+            return here
+        return here + await self._browser.peek(found, left, max(0, offset - len(held)))
 
     async def redrive(
         self, queue: str, *, messages: int | None = None, check: RedriveCheck | None = None

@@ -45,7 +45,7 @@ _PURGE_PREFETCH: Final = 32
 _IDLE_TIMEOUT: Final = 1.0
 """Seconds of silence after which the queue counts as empty."""
 _SEARCH_TIMEOUT: Final = 20.0
-"""Seconds to find one dead letter. A search holds every batch that it has passed, and should end
+"""Seconds to reach one batch. A search holds every batch that it has passed, and should end
 before its client's request times out."""
 
 
@@ -87,21 +87,30 @@ class QueueBrowser:
             self.channels -= 1
             await close_channel(channel)
 
-    async def peek(self, queue: Queue, batches: int) -> list[Peeked]:
-        """Return the oldest batches that wait in RabbitMQ."""
-        return [peeked(*each) for each in await self.first(queue, batches)]
+    async def peek(self, queue: Queue, batches: int, offset: int = 0) -> list[Peeked]:
+        """Return the oldest batches that wait in RabbitMQ, after the first `offset`."""
+        return [peeked(*each) for each in await self.first(queue, batches, offset)]
 
-    async def first(self, queue: Queue, batches: int) -> list[tuple[QueueEntry, bytes]]:
+    async def first(
+        self, queue: Queue, batches: int, offset: int = 0
+    ) -> list[tuple[QueueEntry, bytes]]:
         """Return the oldest batches that wait in RabbitMQ, each as an entry and its bytes."""
         found, ready = [], 0
+        deadline = time.monotonic() + _SEARCH_TIMEOUT
         async with self._channel() as channel:
-            for _ in range(batches):
+            for at in range(offset + batches):
+                if at < offset and time.monotonic() > deadline:
+                    raise ResourceLimit(
+                        f"a cluster reads through a queue for only {_SEARCH_TIMEOUT:g} s, and has "
+                        f"reached batch {at} of {queue.spec.name!r}: list fewer batches, or "
+                        "redrive older ones first"
+                    )
                 message = await channel.basic_get(queue.spec.name)
                 if message.delivery_tag is None:
                     break
                 ready = ready or 1 + (message.message_count or 0)
                 state = messages.read(message.header.properties)
-                if state is not None:
+                if state is not None and at >= offset:
                     found.append((_entry(message, state, queue), message.body))
         if ready:
             await self._wait_for_return(queue.spec.name, ready)

@@ -725,9 +725,9 @@ class RabbitEngine:
         """Remove all messages that are not unacked; those in RabbitMQ count as one a batch."""
         return await self._admin.purge(queue)
 
-    async def peek(self, queue: str, *, batches: int) -> list[Peeked]:
+    async def peek(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]:
         """Return the oldest batches: first those at this server, then those in RabbitMQ."""
-        return await self._admin.peek(queue, batches=batches)
+        return await self._admin.peek(queue, batches=batches, offset=offset)
 
     async def redrive(
         self, queue: str, *, messages: int | None = None, check: RedriveCheck | None = None
@@ -749,7 +749,7 @@ class RabbitEngine:
         """Delete one dead letter; the rest of its batch goes to the dead letters' end."""
         await self._admin.drop_dead(queue, broker_id)
 
-    def peek_in_memory(self, queue: str, *, batches: int) -> list[Peeked]:
+    def peek_in_memory(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]:
         """Return nothing: the batches are in RabbitMQ."""
         return []
 

@@ -401,6 +401,9 @@ class Peek(Packed, frozen=True):
     request: int
     queue: str
     batches: int = 10
+    start: tuple[int, int] | None = None
+    """How many batches to skip, and then how many maps of the next batch, which has one for each
+    reason of its dead letters. If given, each map has the `start` after it as `next`."""
 
 
 class Redrive(Packed, frozen=True):

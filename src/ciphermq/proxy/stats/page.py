@@ -210,6 +210,7 @@ class ProxyPage:
             [Column("virtual host"), Column("progress"), Column("reported", "since")],
             [[each.vhost, each.progress, each.at_ms] for each in self._proxy.moves.latest()],
             "No virtual host was moved since the proxy's start.",
+            note=f"The proxy remembers the latest {limits.HTTP_ROWS} moves.",
         )
         return PageView("Moves", tables=[table])
 

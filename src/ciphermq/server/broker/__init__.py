@@ -7,6 +7,7 @@ replay.
 
 ================  ===============================================================================
 `broker`          publishes, consumers, acks and nacks, timeouts, purging and peeking
+`browsing`        peeking into the middle of a queue
 `topology`        declaring, binding and deleting queues and exchanges
 `exchanges`       which queues a routing key is routed to
 `queues`          queues, batches, entries and consumers

@@ -305,6 +305,16 @@ class Pager:
         queue.sealed.remove_page(page)
         return entries
 
+    def copies(self, page: QueuePage) -> list[QueueEntry]:
+        """Return entries that describe a page's batches, which stay in the page."""
+        entries = []
+        for at, row in enumerate(self._rows(page)):
+            seq, batch_id, packed, count, expires_ms, sender, key = row
+            if not page.gone >> at & 1:
+                batch = StoredBatch(seq, batch_id, sender, key, count, expires_ms, packed)
+                entries.append(QueueEntry(batch, page.queue, seq, FULL[count]))
+        return entries
+
     def sealing_span(self, page: QueuePage) -> tuple[int, int] | None:
         """Return a page's earliest and latest sealing time; None if it is not stored any more."""
         if not page.batches:

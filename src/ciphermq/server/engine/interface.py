@@ -340,10 +340,10 @@ class Engine(Protocol):
         """
 
     async def purge(self, queue: str) -> int: ...
-    def peek_in_memory(self, queue: str, *, batches: int) -> list[Peeked]:
+    def peek_in_memory(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]:
         """Peek without reading from disk; receivers and exchange are left out."""
 
-    async def peek(self, queue: str, *, batches: int) -> list[Peeked]: ...
+    async def peek(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]: ...
     async def redrive(
         self, queue: str, *, messages: int | None = None, check: RedriveCheck | None = None
     ) -> int:

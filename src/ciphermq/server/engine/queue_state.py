@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import Final
 
-from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.protocol.envelope import Header, read_header
 from ciphermq.protocol.ids import TIME_SHIFT
@@ -34,7 +32,7 @@ def state_of(queue: Queue, times: Times) -> QueueState:
             unacked_batches=len(each.held),
             settled_ms=each.heard_ms and times.of_day(each.heard_ms),
         )
-        for each in islice(queue.consumers, limits.HTTP_ROWS)
+        for each in queue.consumers
     ]
     retried = queue.parked_messages - queue.delayed if queue.retried else 0
     return QueueState(_held_up_by(queue), consumers, retried)

@@ -68,6 +68,7 @@ async def refusals(context: ServerContext, _: Mapping[str, str]) -> PageView:
             for each in context.refusals.recent()
         ],
         "Nobody was refused since the broker's start.",
+        note="These are the latest refusals. The audit trail has earlier ones.",
     )
     counts = sorted(context.refusals.by_code.items(), key=lambda each: -each[1])
     codes = Table(

@@ -143,11 +143,14 @@ class BrokerPage:
             for info in queues
             if not info.consumers and 0 < info.oldest_ms < now_ms - _ABANDONED_AFTER_MS
         ]
-        return warnings + [
+        warnings += [
             f"Messages in {info.spec.name} have waited for over 15 minutes, and no receiver is "
             "connected."
             for info in heapq.nlargest(_MAX_NAMED, abandoned, key=lambda info: info.messages_ready)
         ]
+        if more := sum(max(0, len(each) - _MAX_NAMED) for each in (paused, stuck, abandoned)):
+            warnings.append(f"Queues lists {more:,} more that are paused or have old messages.")
+        return warnings
 
     def _charts(self) -> list[Chart]:
         history = self.history

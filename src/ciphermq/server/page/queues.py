@@ -8,9 +8,18 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from ciphermq._common.http.paging import TableField, paged_table
+from ciphermq._common.http.paging import TableField, page_number, paged_table
 from ciphermq._common.http.site import History
-from ciphermq._common.http.views import Chart, Column, Figure, Kind, PageAction, PageView, Table
+from ciphermq._common.http.views import (
+    Chart,
+    Column,
+    Figure,
+    Kind,
+    PageAction,
+    PageView,
+    Paging,
+    Table,
+)
 from ciphermq.errors import CipherMQError, NotFound
 from ciphermq.protocol.cmq2.frames import Pause, Purge, Redrive, Request
 from ciphermq.protocol.ids import DEAD_PREFIX, message_id
@@ -27,7 +36,7 @@ from ciphermq.server.requests import messages, topology
 T = TypeVar("T")
 
 HTTP_FIRST: Final = 20  # limit
-"""How many of a queue's oldest batches the page shows."""
+"""How many of a queue's batches the page shows at a time."""
 
 
 _SEALED: Final = (
@@ -125,7 +134,7 @@ class QueueViews:
             Figure("consumers", info.consumers),
             Figure("owner", info.spec.owner or "administrators", "text"),
         ]
-        first = self._first(name)
+        first = self._batches(info, query)
         tables = [
             _consumers(info, state),
             await bindings_of(self._engine, name, query),
@@ -152,8 +161,10 @@ class QueueViews:
             self._history.chart("Messages in the queue", "", lengths),
         ]
 
-    def _first(self, name: str) -> Table:
-        """Return a table of a queue's oldest batches."""
+    def _batches(self, info: QueueInfo, query: Mapping[str, str]) -> Table:
+        """Return a page of a queue's batches, the oldest first."""
+        name = info.spec.name
+        page = page_number(query, "batches", info.batches, HTTP_FIRST)
         columns = [
             Column("batch"),
             Column("from"),
@@ -167,7 +178,9 @@ class QueueViews:
             columns += [Column("was in"), Column("reason"), Column("detail")]
             columns.append(Column("dead", "since"))
         rows: list[list[Any]] = []
-        for each in self._engine.peek_in_memory(name, batches=HTTP_FIRST):
+        for each in self._engine.peek_in_memory(
+            name, batches=HTTP_FIRST, offset=(page - 1) * HTTP_FIRST
+        ):
             row = [
                 message_id(each.batch_id, 0),
                 each.header.sender,
@@ -180,7 +193,16 @@ class QueueViews:
                 why = each.dead
                 row += [why.queue, why.reason, why.detail, why.at_ms] if why else [None] * 4
             rows.append(row)
-        return Table("The oldest batches", columns, rows, "It is empty.", note=_SEALED)
+        elsewhere = f"`ciphermq peek {name} --all` lists them."  # a cluster's are in RabbitMQ
+        return Table(
+            "The oldest batches",
+            [replace(column, sortable=False) for column in columns],
+            rows,
+            elsewhere if info.batches else "It is empty.",
+            note=_SEALED,
+            total=info.batches if rows else 0,
+            paging=Paging("batches", "", page, HTTP_FIRST),
+        )
 
     # --- dead letters -------------------------------------------------------------------------
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from itertools import chain, islice
+from collections.abc import Iterator
+from itertools import islice
 
 import msgspec
 
@@ -39,9 +40,23 @@ async def peek(context: ServerContext, client: str, frame: Peek) -> list[Row]:
     context.access.require(client, Action.PEEK, context.queue(frame.queue))
     if not 1 <= frame.batches <= limits.MAX_PEEK:
         raise BadRequest(f"can't peek {frame.batches} batches; 1 to {limits.MAX_PEEK} are allowed")
-    found = await context.engine.peek(frame.queue, batches=frame.batches)
-    parts = chain.from_iterable(map(_by_reason, found))
-    return [_peeked(each) for each in islice(parts, frame.batches)]
+    offset, skipped = frame.start or (0, 0)
+    if min(offset, skipped) < 0:
+        raise BadRequest(f"can't peek from {frame.start}: no number may be negative")
+    found = await context.engine.peek(frame.queue, batches=frame.batches, offset=offset)
+    return [
+        _peeked(part) if frame.start is None else {**_peeked(part), "next": after}
+        for part, after in islice(_parts(found, offset, skipped), frame.batches)
+    ]
+
+
+def _parts(found: list[Peeked], offset: int, skipped: int) -> Iterator[tuple[Peeked, list[int]]]:
+    """Yield the batches by reason, each part with the `Peek.start` of what follows it."""
+    for at, batch in enumerate(found, offset):
+        parts = _by_reason(batch)
+        for number, part in enumerate(parts, 1):
+            if at > offset or number > skipped:
+                yield part, [at, number] if number < len(parts) else [at + 1, 0]
 
 
 def _by_reason(found: Peeked) -> list[Peeked]:

@@ -8,7 +8,7 @@ import { WHOLE, formatValue } from "./values.js";
 export const PAGE_ROWS = 50;
 const SOON_MS = 30 * 86400000;
 const RATE_WINDOW = 6; // responses over which a rate is computed
-const LONG_WORD = /\S{33}/; // breaks anywhere, so that it doesn't squeeze the other columns
+const LONG_WORD = /\S{37}/; // longer than an id: breaks anywhere, so as not to squeeze other columns
 const NUMBERS = new Set(["count", "bytes", "seconds", "per_second", "rate", "byte_rate"]);
 const RATES = new Set(["rate", "byte_rate"]);
 const TIMES = new Set(["since", "until"]);

@@ -539,13 +539,13 @@ class EmbeddedEngine:
         await self._synced()
         return removed
 
-    def peek_in_memory(self, queue: str, *, batches: int) -> list[Peeked]:
+    def peek_in_memory(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]:
         """Return the oldest batches with what the broker knows without reading their bytes."""
-        return [peeked(entry, None) for entry in self._broker.peek(queue, batches)]
+        return [peeked(entry, None) for entry in self._broker.peek(queue, batches, offset)]
 
-    async def peek(self, queue: str, *, batches: int) -> list[Peeked]:
+    async def peek(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]:
         """Return the oldest batches, read from memory or disk."""
-        entries = self._broker.peek(queue, batches)
+        entries = self._broker.peek(queue, batches, offset)
         loading = [self._payloads.load(entry.batch) for entry in entries]
         await asyncio.gather(*loading, return_exceptions=True)
         return [

@@ -1,0 +1,85 @@
+"""A listing reaches all entries, says when there are more, and keeps ids on one line."""
+
+from __future__ import annotations
+
+import json
+import sys
+import uuid
+from typing import Any
+
+import pytest
+
+from ciphermq import sync
+from ciphermq._common import limits
+from ciphermq.cli.common.output import print_table
+from ciphermq.cli.main import run
+from ciphermq.client import Client
+from cli.live import broker, deployment
+from support.broker import Broker
+
+Capture = pytest.CaptureFixture[str]
+
+__all__ = ["broker", "deployment"]
+
+
+@pytest.fixture
+def dead_ids(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Nine dead letters with a reason each. One batch has more reasons than an answer has rows."""
+    with sync.connect(identity="bob") as bob:
+        ids = []
+        for size in (1, 5, 1, 2):
+            bob.sender("bob").send_many(["x"] * size)
+            with bob.receiver(limit=size) as messages:
+                for message in messages:
+                    message.reject(message.id)
+                    ids.append(message.id)
+    monkeypatch.setattr(limits, "MAX_PEEK", 3)
+    return ids
+
+
+def listed(capsys: Capture, *words: str) -> tuple[list[str], bool]:
+    """The ids, and whether the command says that there are more."""
+    capsys.readouterr()
+    assert run([*words, "--json", "-i", "bob"]) == 0
+    out, err = capsys.readouterr()
+    rows = json.loads(out)
+    return [each for row in rows for each in row.get("broker_ids") or [row["id"]]], "more" in err
+
+
+def test_every_dead_letter_is_reached(dead_ids: list[str], capsys: Capture) -> None:
+    for count in (1, 3, 4, 8, 9, 1000):
+        found = listed(capsys, "dead", "list", "bob", "-n", str(count))
+        assert found == (dead_ids[:count], count < 9)
+    assert listed(capsys, "peek", "dead.bob", "-n", "1", "--all") == (dead_ids, False)
+    assert listed(capsys, "dead", "list", "bob", "--skip", "1") == (dead_ids[1:], False)
+    assert listed(capsys, "dead", "show", "bob", "-n", "2") == (dead_ids[:2], True)
+
+
+def test_a_broker_that_ignores_the_start_is_reported(
+    dead_ids: list[str], capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask = Client.ask
+
+    def without_start(client: Client, kind: Any, start: object, **members: Any) -> Any:
+        return ask(client, kind, **members)
+
+    monkeypatch.setattr(Client, "ask", without_start)
+    assert listed(capsys, "dead", "list", "bob", "--all") == (dead_ids[:3], True)
+    assert run(["dead", "list", "bob", "--skip", "1"]) != 0
+
+
+@pytest.mark.parametrize("columns", [2, 5, 11])
+@pytest.mark.parametrize(
+    ("value", "at"),
+    [(str(uuid.uuid4()), 0), (str(uuid.uuid4()), -1), ("5E" * 20, 1), ("queue." * 7, 0)],
+    ids=["first id", "last id", "serial", "name"],
+)
+def test_an_id_stays_on_one_line_at_80_columns(
+    capsys: Capture, monkeypatch: pytest.MonkeyPatch, columns: int, value: str, at: int
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    row = ["some words of a reason"] * columns
+    row[at] = value
+    print_table([f"column {number}" for number in range(columns)], [row])
+    assert any(value in line[:80] for line in capsys.readouterr().out.splitlines())
