@@ -33,7 +33,7 @@ PEERS = ("pgqueuer",)  # it needs a newer uvloop than the lowest
 # Applications bring these themselves, so only the extra `dev` names their lowest versions.
 FRAMEWORKS = ("click", "django", "flask", "kombu", "psycopg-pool", "sqlalchemy")
 
-POSTGRES = (12, 18)  # docs/reference/postgresql.md names them
+POSTGRES = (14, 18)  # as docs/reference/postgresql.md says; Django refuses older ones
 DATABASE_TESTS = (
     "tests/client/database",
     "tests/client/test_postgres_inbox.py",

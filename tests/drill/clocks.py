@@ -9,6 +9,8 @@ import time
 from pathlib import Path
 from typing import Final
 
+from support.prometheus import program
+
 MINUTE: Final = 60
 HOUR: Final = 60 * MINUTE
 DAY: Final = 24 * HOUR
@@ -24,7 +26,8 @@ class Clocks:
         self._directory = directory
         self._library = directory / "clock_offsets.so"
         source = Path(__file__).with_name("clock_offsets.c")
-        subprocess.run(["cc", "-O1", "-fPIC", "-shared", source, "-o", self._library], check=True)
+        command = [program("cc"), "-O1", "-fPIC", "-shared", source, "-o", self._library]
+        subprocess.run(command, check=True)
         self._library.chmod(0o755)
         self._offsets: dict[str, memoryview] = {}
         self.reset()

@@ -7,11 +7,15 @@ from pathlib import Path
 
 import pytest
 
+from support.postgres import required_binaries
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.parametrize("example", ["pubsub", "django_celery", "django_service", "flask_service"])
 def test_the_demo_prints_what_its_readme_shows(example, tmp_path):
+    if example.startswith("django"):
+        required_binaries()
     readme = (ROOT / "examples" / example / "README.md").read_text()
     program, shown = re.search(r"\$ python (\S+demo\.py)\n(.+?)```", readme, re.DOTALL).groups()
     words = [sys.executable, ROOT / program]

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
-import tarfile
+import sysconfig
 import zipfile
 from pathlib import Path
 
@@ -19,6 +20,11 @@ STRICT = ("-Werror", "-Wconversion", "-Wshadow", "-pedantic")
 
 _ARCHIVE = "import sys; from hatchling.build import build_sdist; build_sdist(sys.argv[1])"
 _WHEEL = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
+
+pytestmark = pytest.mark.skipif(
+    not (shutil.which("cc") and Path(sysconfig.get_path("include"), "Python.h").exists()),
+    reason="needs a C compiler and Python's headers (on Debian: apt install gcc python3-dev)",
+)
 
 
 @pytest.mark.parametrize("source", SOURCES, ids=lambda path: path.name)
@@ -44,8 +50,7 @@ def build(code: str, source: Path, target: Path, compiler: str = "") -> Path:
 
 def test_a_source_archive_has_what_its_wheel_is_compiled_from(tmp_path: Path) -> None:
     archive = build(_ARCHIVE, ROOT, tmp_path / "archive")
-    with tarfile.open(archive) as packed:
-        packed.extractall(tmp_path, filter="data")
+    subprocess.run(["tar", "-xf", archive, "-C", tmp_path], check=True)
     unpacked = tmp_path / archive.name.removesuffix(".tar.gz")
 
     wheel = build(_WHEEL, unpacked, tmp_path / "compiled")

@@ -6,8 +6,11 @@ import json
 import subprocess
 import sys
 
+from support.rabbitmq import require_rabbitmq
+
 
 def test_the_demo() -> None:
+    require_rabbitmq()
     command = [sys.executable, "-m", "ciphermq.proxy.main", "demo", "--json"]
     made = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert made.returncode == 0, made.stdout + made.stderr
