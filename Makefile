@@ -22,6 +22,9 @@ INSTALL := $(PIP) install --require-hashes --no-deps --no-compile
 # uv can choose versions for the oldest Python that we support, whichever Python runs it.
 LOCK   := $(VENV)/lock/bin/uv pip compile --quiet --python-version 3.11.0 --generate-hashes --no-header $(ARGS)
 
+# Debian has NATS and HAProxy in /usr/sbin, which only root's PATH includes.
+export PATH := $(PATH):/usr/sbin
+
 SHELL       := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
