@@ -8,6 +8,9 @@ import sys
 import pytest
 
 from support.databases import django_settings
+from support.pages import programs
+
+(GUIDE,) = (each for each in programs("testing") if "django" in each)
 
 MANAGE = """
 import multiprocessing, os, sys
@@ -38,7 +41,6 @@ from asgiref.sync import sync_to_async
 from ciphermq.errors import UsageError
 from ciphermq.testing import InlineBroker
 from django.contrib.contenttypes.models import ContentType as Note
-from django.core.signals import request_finished
 from django.db import connection, transaction
 from django.http import HttpResponse
 from django.test import TestCase, TransactionTestCase
@@ -82,13 +84,6 @@ class Cases:
         assert events == ["first", "after first", "second", "after second", "fails"], events
         assert Note.objects.filter(app_label="note").count() == 2
 
-    def test_jobs_can_run_after_each_request(self):
-        inline = self.enterContext(InlineBroker())
-        request_finished.connect(run := lambda **_: inline.run_until_idle(service))
-        self.addCleanup(request_finished.disconnect, run)
-        self.client.get("/atomic")
-        assert Note.objects.filter(model="view").exists()
-
     async def test_async(self):
         with InlineBroker() as inline:
             await sync_to_async(self.client.get)("/atomic")
@@ -99,6 +94,11 @@ class RolledBack(Cases, TestCase):
     @classmethod
     def setUpTestData(cls):
         service.send(connection, "fixture", to="app")
+
+class AsInTheGuide(BaseTestCase):
+    def test_jobs_run_after_each_request(self):
+        self.client.get("/atomic")
+        assert Note.objects.filter(model="view").exists()
 
 class Committed(Cases, TransactionTestCase):
     pass
@@ -124,10 +124,10 @@ def test_a_projects_tests_pass(tmp_path, request, vendor, runner, processes, sta
         "SECRET_KEY": "test",
         "TEST_RUNNER": runner,
     }
-    files = {"manage": MANAGE, "runner": RUNNER, "tests": TESTS}
+    files = {"manage": MANAGE, "runner": RUNNER, "tests": GUIDE + TESTS}
     for name, source in (files | {"settings": f"globals().update({settings})"}).items():
         (tmp_path / f"{name}.py").write_text(source)
     command = [sys.executable, "manage.py", "test", f"--parallel={processes}", start_method]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (done.returncode, "Ran 10 tests" in done.stderr) == (0, True), done.stdout + done.stderr
+    assert (done.returncode, "Ran 9 tests" in done.stderr) == (0, True), done.stdout + done.stderr
     assert ("the project's runner" in done.stdout) == (runner == "runner.Own")

@@ -9,7 +9,10 @@ from pathlib import Path
 
 from support.pages import programs
 
-CONFTEST, *EXAMPLES = programs("testing") + programs("testing-failures")
+# tests/django runs the example for Django.
+CONFTEST, *EXAMPLES = (
+    each for each in programs("testing") + programs("testing-failures") if "django" not in each
+)
 
 
 def python(*arguments: str, **options: object) -> str:

@@ -69,7 +69,8 @@ class InlineDatabase:
         source = self._source()
         if not isinstance(source, AlchemySource) or source.sessions is None:
             return AlchemySource(connection).wrap(connection)
-        return replace(source, sessions=partial(source.sessions, bind=connection)).wrap(connection)
+        sessions: Callable[..., Any] = source.sessions
+        return replace(source, sessions=partial(sessions, bind=connection)).wrap(connection)
 
     def _enclosing(self, borrowed: object) -> AbstractContextManager[None]:
         return enclosing.EnclosingTransaction(self, borrowed, self._warned)

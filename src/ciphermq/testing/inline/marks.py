@@ -30,8 +30,9 @@ from ciphermq.client.database.operations import Operation, Sql
 # ruff: noqa: S608 - the statements contain only constants and numbers
 
 _TABLE: Final = "ciphermq_inline_marks"
-_USABLE: Final = (0, 2)
-"""libpq's numbers for an idle connection, and for one in a transaction that has not failed."""
+_IDLE: Final = 0
+_IN_TRANSACTION: Final = 2
+"""libpq's statuses of a connection. A failed transaction has another."""
 
 
 class CommitStatus(enum.Enum):
@@ -148,13 +149,19 @@ class PostgresMark(SendMark):
         return [CommitStatus(each) for each in answer.split(",")]
 
     def _ask_sender(self, query: str) -> str | None:
-        """Saves a login. libpq begins no transaction, so the connection may be in its pool."""
+        """Saves a login. This must begin no transaction: the connection may be in its pool."""
         used = self._connection()
         if self._library == "psycopg" and isinstance(used, import_module("psycopg").Connection):
             with used.lock:
-                if used.pgconn.transaction_status in _USABLE:
+                if used.pgconn.transaction_status in (_IDLE, _IN_TRANSACTION):
                     result = used.pgconn.exec_(query.encode())
                     return result.get_value(0, 0).decode() if result.ntuples else None
+        if self._library == "psycopg2" and used is not None:
+            status = used.info.transaction_status
+            if status == _IN_TRANSACTION or (status == _IDLE and used.autocommit):
+                with import_module("psycopg2.extensions").cursor(used) as cursor:
+                    cursor.execute(query)
+                    return str(cursor.fetchone()[0])
         return None
 
     def _ask_anew(self, query: str) -> str:
