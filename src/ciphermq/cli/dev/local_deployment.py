@@ -36,7 +36,7 @@ class LocalDeployment:
             port = port or _free_address(Address("127.0.0.1", DEFAULT_PORT)).port
             with redirect_stdout(io.StringIO()):
                 init(home, port=port, no_passphrase=True)
-            log.note(f"made a deployment in {home}")
+            log.note(f"made a deployment in {home}/")
         self._check_authority()
         self._settings = load_server_settings(self._paths.config)
         self.url, _ = self._paths.broker()
@@ -46,7 +46,7 @@ class LocalDeployment:
                 f"--port is for a new deployment, and the identities in {home} have the URL "
                 f"{self.url}: leave it out"
             )
-        log.note(f"the keys in {home} are not encrypted: use them only for development")
+        log.note(f"the keys in {home}/ are not encrypted: use them only for development")
         for name in filter(os.environ.get, _IGNORED_VARIABLES):
             log.note(f"{name} is ignored here: unset it for your other programs too")
 
