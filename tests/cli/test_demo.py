@@ -16,8 +16,9 @@ from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.crypto.keystore.files import is_elsewhere
 from ciphermq.testing import processes
 from support import softhsm
-from support.demo import processes_in, start, until
+from support.demo import processes_in, start
 from support.soak import sized
+from support.waiting import until
 
 pytestmark = pytest.mark.crash
 

@@ -20,7 +20,7 @@ from ciphermq.errors import AlreadyDone, BatchTooOld, InboxError, PartlyDone
 from support.arrivals import arrival, copy_of
 from support.databases import DRIVERS, application
 from support.failover import replicated
-from support.services import until
+from support.waiting import until
 
 ENTRY = "INSERT INTO ciphermq_inbox_done VALUES (%s, 'alice', 'bob', 0, %s)"
 

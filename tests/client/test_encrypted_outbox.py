@@ -36,10 +36,11 @@ from support.broker import TIMEOUT, Broker
 from support.clients import Join
 from support.databases import Database, url_of
 from support.deployment import Deployment
-from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox, until
+from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox
 from support.pages import DOCS, blocks
 from support.postgres import Standby, database_link, pgbouncer
 from support.softhsm import PIN, make_softhsm
+from support.waiting import until_async
 
 __all__ = ["make_outbox"]
 
@@ -364,13 +365,13 @@ async def test_relays_that_keep_deposing_each_other_send_each_message_once_and_i
             await first.drained(TIMEOUT)  # it has done its first writes
             for _ in range(4):
                 stored.sql("UPDATE @relay SET until_ms = 0")
-                await until(lambda: first.active and second.active)  # one doesn't know yet
+                await until_async(lambda: first.active and second.active)  # one doesn't know yet
                 # Both must see the rows before one takes them, or the deposed one never writes.
                 with psycopg.connect(database.url) as holder:
                     holder.execute("LOCK ciphermq_outbox_relay IN EXCLUSIVE MODE")
                     sent += stored.add_many([b"x"] * 10)
-                    await until(lambda: stored.sql(blocked)[0][0] == 2)
-                await until(lambda: not (first.active and second.active))
+                    await until_async(lambda: stored.sql(blocked)[0][0] == 2)
+                await until_async(lambda: not (first.active and second.active))
                 await first.drained(TIMEOUT)
             assert min(first.confirmed, second.confirmed) > 0
     await broker.holds("bob", len(sent), 0)
@@ -411,7 +412,7 @@ async def test_a_failover_that_loses_the_relays_commits_repeats_no_effect(
             async with alice.relay(outbox) as running:
                 await running.drained(TIMEOUT)
                 link.switch(None)
-                await until(lambda: not running.active)
+                await until_async(lambda: not running.active)
                 link.switch(standby.port)
                 moved = AnyOutbox(
                     stack, url_of(database.name, standby.port), alice.identity, receipts=policy

@@ -19,8 +19,8 @@ from ciphermq.server.metrics import client_alerts
 from ciphermq.server.settings import load_server_settings
 from support.broker import TIMEOUT, Broker
 from support.deployment import Deployment
-from support.self_renewal import until
 from support.server_rig import http_client
+from support.waiting import until_async
 
 COMMAND = "CIPHERMQ_PASSPHRASE_COMMAND"
 
@@ -52,12 +52,12 @@ async def test_a_client_alerts_for_as_long_as_its_command_fails(
     async with connect(broker.url, identity=carol) as client:
         await client.register_key()
         secret.unlink()
-        await until(lambda: alerts() == [(("key_service", "carol"), 1)])
+        await until_async(lambda: alerts() == [(("key_service", "carol"), 1)])
         await client.sender("carol").send(b"goes on")
         async with client.receiver(limit=1) as messages:
             assert [each.payload async for each in messages] == [b"goes on"]
         secret.write_text("open sesame")
-        await until(lambda: alerts() == [])
+        await until_async(lambda: alerts() == [])
     assert any(
         each.levelno == logging.ERROR and variable in str(vars(each)) for each in caplog.records
     )
@@ -129,11 +129,11 @@ async def test_a_broker_alerts_for_as_long_as_its_command_fails(
             sample = 'ciphermq_key_service_available{setting="storage.at_rest_key_command"}'
             assert await samples() == [f"{sample} 1.0"]
             away = key.rename(tmp_path / "away")
-            await until(warns)
+            await until_async(warns)
             assert await samples() == [f"{sample} 0.0"]
             assert (await page.get("/health/ready")).status_code == 200
             away.rename(key)
-            await until(lambda: not warns())
+            await until_async(lambda: not warns())
             assert await samples() == [f"{sample} 1.0"]
     finally:
         await server.stop()

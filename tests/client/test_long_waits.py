@@ -16,7 +16,7 @@ from ciphermq.client.receiving import unseal
 from ciphermq.errors import ClockWrong, WaitTimeout
 from support.broker import Broker
 from support.deployment import Deployment, now_ms
-from support.outboxes import until
+from support.waiting import until_async
 
 Join = Callable[..., Awaitable[Client]]
 DAY_MS = limits.DAY * 1000
@@ -121,7 +121,7 @@ async def test_a_clock_that_jumps_loses_nothing_from_an_outbox(
                 for module in ("sending.sealing", "connection.broker_connection"):
                     patch.setattr(f"ciphermq.client.{module}.now_ms", lambda: now_ms() + 3_600_000)
                 outbox.add(b"x", to="bob", ttl=600)
-                await until(lambda: relay._active.paused.errors)
+                await until_async(lambda: relay._active.paused.errors)
                 with pytest.raises(WaitTimeout, match="3600 s ahead"):
                     await relay.drained(0.3)
                 assert outbox.promised == 1

@@ -36,6 +36,7 @@ from ciphermq.server.metrics import client_alerts
 from support.broker import Broker, running_broker
 from support.deployment import Deployment, make_deployment, now_ms
 from support.mounts import DATA, Volume, project, secret_of, volume
+from support.waiting import until_async
 
 Mount = Callable[[str], Path]
 LATER_MS = 2000
@@ -72,12 +73,6 @@ async def passes(sender: Client, receiver: Client) -> bool:
     await sender.sender(receiver.name).send(b"hello")
     async with receiver.receiver(limit=1, timeout=120) as messages:
         return [each.payload async for each in messages] == [b"hello"]
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(120):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 def alerts(broker: Broker) -> list[Any]:
@@ -330,13 +325,15 @@ async def test_a_running_client_takes_up_swapped_files(
     async with connect(broker.url, identity=mount("bob")) as bob:
         await bob._context.be_registered()  # as a receiver does
         project(bob.identity.path, secret_of(path) | {files.CERTIFICATE: b"damaged"})
-        await until(lambda: alerts(broker) == [(("mount", "bob"), 1)])
+        await until_async(lambda: alerts(broker) == [(("mount", "bob"), 1)])
         enrol.renew_with_new_key(
             path, authority=deployment.authority, now_ms=now_ms(), passphrase=None
         )
         new = deployment.load("bob")
         mount("bob")
-        await until(lambda: bob.identity.certificate == new.certificate and not alerts(broker))
+        await until_async(
+            lambda: bob.identity.certificate == new.certificate and not alerts(broker)
+        )
         async with asyncio.timeout(120):
             while await registered_key(bob) != new.current_key.key_id:
                 await asyncio.sleep(0.01)
@@ -384,7 +381,7 @@ async def test_a_running_server_takes_up_swapped_files(
     async with running_broker(deployment, tls=tls) as broker:
         deployment.revoke("alice")
         assert (swap() / DATA).is_symlink()
-        await until(lambda: broker.server.context.keys.crl_number == 2)
+        await until_async(lambda: broker.server.context.keys.crl_number == 2)
 
 
 # --- a state directory that is full or read-only --------------------------------------------------
@@ -408,7 +405,7 @@ async def test_traffic_with_pinned_clients_goes_on_and_an_alert_fires(
         old = bob.identity.key_record(now_ms())
         newer = bob.identity.make_key_record(now_ms())
         filler = state_disk.fill() if fault == "full" else state_disk.remount("ro")
-        await until(lambda: (("state_directory", "alice"), 1) in alerts(broker))
+        await until_async(lambda: (("state_directory", "alice"), 1) in alerts(broker))
         assert any(STATE_VARIABLE in each for each in alice.identity.warnings(now_ms()))
 
         enrol.renew(deployment.identity("bob"), authority=deployment.authority, now_ms=now_ms() + 1)
@@ -427,7 +424,7 @@ async def test_traffic_with_pinned_clients_goes_on_and_an_alert_fires(
             await alice.key_record("carol")
 
         filler.unlink() if filler else state_disk.remount("rw")
-        await until(lambda: not alerts(broker))
+        await until_async(lambda: not alerts(broker))
         assert await passes(alice, carol)
         assert TrustFile(alice.identity.state / files.TRUST).known("bob").version >= version
 

@@ -37,7 +37,7 @@ from ciphermq.protocol.message import OutgoingMessage
 from support.broker import Broker
 from support.deployment import Deployment
 from support.lossy_proxy import LossyProxy
-from support.outboxes import until
+from support.waiting import until_async
 
 Join = Callable[..., Awaitable[Client]]
 
@@ -296,7 +296,7 @@ async def test_an_outbox_whose_receiver_is_unknown_is_not_drained(
     with Outbox(path) as outbox:
         async with alice.relay(outbox) as relay:
             outbox.add(b"x", to="carol")
-            await until(lambda: relay._active.paused.errors)
+            await until_async(lambda: relay._active.paused.errors)
             with pytest.raises(WaitTimeout, match=r"0\.4 s.*'carol'"):
                 await relay.drained(0.4)
         assert outbox.promised == 1

@@ -13,9 +13,10 @@ from ciphermq.errors import UnknownKey, Unroutable
 from support.adversary_kit import SECRET, opens, received
 from support.broker import TIMEOUT, Broker
 from support.deployment import Deployment
-from support.outboxes import MakeOutbox, Worker, make_outbox, until
+from support.outboxes import MakeOutbox, Worker, make_outbox
 from support.passing_days import Calendar, calendar
 from support.scheduled import schedule, stolen_keys
+from support.waiting import until_async
 
 __all__ = ["calendar", "make_outbox"]
 
@@ -74,7 +75,9 @@ async def test_with_receipts_a_message_outlasts_the_hard_limit(
             await alice.drain(stored.outbox)
 
     first = asyncio.create_task(relay())
-    await until(lambda: broker.queue("bob")[0] > 0 and not stored.sql("SELECT 1 FROM @sealed"))
+    await until_async(
+        lambda: broker.queue("bob")[0] > 0 and not stored.sql("SELECT 1 FROM @sealed")
+    )
     first.cancel()
     with suppress(asyncio.CancelledError):
         await first

@@ -11,7 +11,8 @@ import pytest
 from ciphermq import Client, Receipts
 from ciphermq.cli.main import run
 from support.broker import TIMEOUT
-from support.outboxes import AnyOutbox, MakeOutbox, make_outbox, until
+from support.outboxes import AnyOutbox, MakeOutbox, make_outbox
+from support.waiting import until_async
 
 __all__ = ["make_outbox"]
 
@@ -37,7 +38,7 @@ async def test_cancel_says_which_messages_the_broker_has(
     stored = make_outbox(receipts=True)
     sent = [stored.add(b"reminder", delay=3600) for _ in range(3)]
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed == 3)
+        await until_async(lambda: relay.confirmed == 3)
     unsent = [stored.add(b"reminder", delay=3600) for _ in range(2)]
     assert "broker" not in await command("cancel", stored, unsent[0])
     assert "broker" in await command("cancel", stored, sent[0])

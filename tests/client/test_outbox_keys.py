@@ -32,9 +32,10 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.receipt import ranges_of
 from support.broker import TIMEOUT
 from support.databases import url_of
-from support.outboxes import AnyOutbox, Worker, make_outbox, until
+from support.outboxes import AnyOutbox, Worker, make_outbox
 from support.postgres import PASSWORD
 from support.released import environment
+from support.waiting import until_async
 
 __all__ = ["make_outbox"]
 
@@ -180,10 +181,10 @@ async def test_a_missing_table_is_named_and_its_migration_needs_no_restart(
             with pytest.raises(StoreError, match=key_order.TABLE):
                 stored.add(b"x", key="a")
             stored.add(b"x")
-            await until(lambda: relay.confirmed == 1)
+            await until_async(lambda: relay.confirmed == 1)
             database.execute(stored.outbox.schema_sql(since=1))
             stored.add(b"x", key="a")
-            await until(lambda: relay.confirmed == 2)
+            await until_async(lambda: relay.confirmed == 2)
 
 
 def test_a_stuck_key_refuses_no_message_without_a_key(make_outbox):
@@ -252,7 +253,7 @@ async def test_an_absent_receiver_holds_only_its_own_copies(
     stored = make_outbox(receipts=ONCE)
     sent = [stored.add(b"x", ["bob", "carol"], key="a") for _ in range(3)]
     async with Worker(bob, inbox), alice.relay(stored.outbox):
-        await until(lambda: stored.outbox.state(sent[2]).owing == ("carol",))
+        await until_async(lambda: stored.outbox.state(sent[2]).owing == ("carol",))
     state, status = stored.outbox.state(sent[1]), stored.outbox.status()
     assert (state.status, "held" in state.detail) == ("waiting", True)
     assert (status.held, status.owed, status.oldest_held_age > 0) == (2, 1, True)
@@ -272,7 +273,7 @@ async def test_a_quiet_keys_lost_message_is_sent_again_behind_keys_without_recei
         stored.add(b"stuck", key=key)
     _, following = stored.add(b"lost", key="c"), stored.add(b"next", key="c")
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed >= 3)
+        await until_async(lambda: relay.confirmed >= 3)
     await bob.purge("bob")
     receiver = bob.receiver(inbox=inbox)
     running = asyncio.create_task(
@@ -310,7 +311,7 @@ async def test_a_resend_puts_messages_back_before_the_present_head(
         elif head == "being sealed":
             patch.setattr(ActiveRelay, "_commit", after_a_resend)
         async with alice.relay(stored.outbox):
-            await until(lambda: stored.outbox.state(sent[3]).attempts)
+            await until_async(lambda: stored.outbox.state(sent[3]).attempts)
     if head == "failed":
         stored.outbox._store.write(outcomes.fail_where("again_ms > 0", NoReceipt("late"), now_ms()))
     await bob.purge("bob")
@@ -360,7 +361,7 @@ async def test_held_messages_outlive_their_sealing_key(alice, bob, inbox, make_o
     await alice.rotate_key()
     sent.append(make_outbox(alice.identity, receipts=ONCE).add(b"x", key="a"))
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed)
+        await until_async(lambda: relay.confirmed)
     assert stored.outbox.status().held == 2
     assert alice.identity.keys.prune(2 * now_ms())
     async with Worker(bob, inbox) as worker, alice.relay(stored.outbox) as relay:
@@ -396,7 +397,7 @@ async def test_released_relays_and_receivers_keep_the_order(
     stored = make_outbox(receipts=ONCE)
     sent = [stored.add(b"0", key="a")]
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed)
+        await until_async(lambda: relay.confirmed)
     sent += [make_outbox(receipts=ONCE).add(b"%d" % number, key="a") for number in (1, 2, 3)]
     stored.sql("UPDATE @key SET made_ms = 0")  # only their rows keep these data keys
     old = await asyncio.create_subprocess_exec(

@@ -25,11 +25,12 @@ from support.broker import TIMEOUT, Broker
 from support.clients import Join
 from support.databases import Database, url_of
 from support.deployment import Deployment
-from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox, until
+from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox
 from support.passing_days import Calendar, calendar
 from support.postgres import PASSWORD
 from support.released import environment
 from support.scheduled import schedule
+from support.waiting import until_async
 
 __all__ = ["calendar", "make_outbox"]
 
@@ -134,13 +135,13 @@ async def test_a_late_done_keeps_its_payload_too(
         if first == "rejected":
             async with bob.receiver(inbox=inbox) as receiver:
                 (await receiver.next()).reject()
-        await until(lambda: stored.outbox.state(sent).status == first)
+        await until_async(lambda: stored.outbox.state(sent).status == first)
         if first == "rejected":  # a failed message's late receipt counts only without a `resend`
             assert resend(stored) == (0, 0, 0)
         async with AsyncExitStack() as workers:
             for queue in (None, "dead.bob") if first == "rejected" else (None,):
                 await workers.enter_async_context(Worker(bob, inbox, queue))
-            await until(lambda: stored.outbox.state(sent).status == "done")
+            await until_async(lambda: stored.outbox.state(sent).status == "done")
     assert resend(stored) == (1, 0, 0)
     again = await handled(alice, make_outbox(receipts=KEEP), bob, restored)
     assert again.handled == [(sent, b"x")]
@@ -156,10 +157,10 @@ async def test_a_replayed_receipt_doesnt_settle_a_resent_message(
     resend(stored)
     queue = ids.receipt_queue("alice", stored.sql("SELECT token FROM @relay")[0][0])
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed)
+        await until_async(lambda: relay.confirmed)
         for data in (receipt, b"no receipt"):
             await bob.sender("alice", queue=queue).send(data)
-        await until(lambda: relay.ignored_receipts)
+        await until_async(lambda: relay.ignored_receipts)
     assert stored.outbox.state(sent).status == "sent"
 
 
@@ -174,13 +175,13 @@ async def test_an_unread_receipt_from_before_the_restore_settles_nothing(
     stored = make_outbox(receipts=KEEP)
     sent = stored.add(b"x")
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed)
+        await until_async(lambda: relay.confirmed)
     async with Worker(bob, inbox):
         queue = ids.receipt_queue("alice", stored.sql("SELECT token FROM @relay")[0][0])
         await broker.reaches(queue, 1, 0)
     assert resend(stored) == (0, 0, 0)
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed)
+        await until_async(lambda: relay.confirmed)
         await broker.reaches(queue, 0, 0)
     assert stored.outbox.state(sent).status == "sent"
     assert (await handled(alice, stored, bob, restored)).handled == [(sent, b"x")]
@@ -192,7 +193,7 @@ async def test_an_unread_receipt_from_before_the_restore_settles_no_cancelled_me
     stored = make_outbox(receipts=KEEP)
     sent = stored.add(b"x")
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed)
+        await until_async(lambda: relay.confirmed)
     stored.outbox.cancel(sent)
     async with Worker(bob, inbox):
         await unread(broker, stored, 1)
@@ -213,7 +214,7 @@ async def test_a_redrive_counts_after_its_row_was_resent(
     async with alice.relay(stored.outbox), bob.receiver("dead.bob", inbox=inbox) as receiver:
         (await receiver.next()).ack()
         async with Worker(bob, inbox) as worker:  # it confirms the "done", and handles nothing
-            await until(lambda: stored.outbox.state(bad).status == "done")
+            await until_async(lambda: stored.outbox.state(bad).status == "done")
     assert worker.handled == []
     assert resend(stored) == (2, 0, 0)
 
@@ -237,17 +238,17 @@ async def test_an_unread_done_of_a_redrive_from_before_the_restore_is_not_believ
     sent = stored.add(b"x")
     async with alice.relay(stored.outbox), bob.receiver(inbox=inbox) as receiver:
         (await receiver.next()).reject()
-        await until(lambda: stored.outbox.state(sent).status == "rejected")
+        await until_async(lambda: stored.outbox.state(sent).status == "rejected")
     async with Worker(bob, inbox, "dead.bob"):
         await unread(broker, stored, 1)
     assert resend(stored) == (0, 0, 0)
     async with alice.relay(stored.outbox):
-        await until(lambda: stored.outbox.state(sent).status != "rejected")
+        await until_async(lambda: stored.outbox.state(sent).status != "rejected")
         state = stored.outbox.state(sent)
         if kept:
             assert state.status == "sent"
             async with Worker(bob, restored) as worker:
-                await until(lambda: stored.outbox.state(sent).status == "done")
+                await until_async(lambda: stored.outbox.state(sent).status == "done")
             assert worker.handled == [(sent, b"x")]
         else:
             assert (state.status, state.code) == ("failed", "no-receipt")
@@ -269,7 +270,7 @@ async def test_a_handled_message_that_expires_is_not_called_unsent(
     stored = make_outbox(receipts=KEEP)
     sent = stored.add(b"x", ttl=3600)
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed)
+        await until_async(lambda: relay.confirmed)
     if after_resend:
         resend(stored)
         calendar.wait(0.01)
@@ -280,7 +281,7 @@ async def test_a_handled_message_that_expires_is_not_called_unsent(
     calendar.wait(0.1)
     ending = "done" if after_resend else "failed"
     async with alice.relay(stored.outbox):
-        await until(lambda: stored.outbox.state(sent).status == ending)
+        await until_async(lambda: stored.outbox.state(sent).status == ending)
         await unread(broker, stored, 0)
     state = stored.outbox.state(sent)
     assert state.status == ending
@@ -308,8 +309,10 @@ async def test_the_command_shows_mistakes(
     assert len(repr(stored.outbox.state(done))) < 200
     stored.add_many([b"owed", b"owed"])
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed)
-        await until(lambda: stored.sql("SELECT 1 FROM @source WHERE source = ?", marks.PRUNED))
+        await until_async(lambda: relay.confirmed)
+        await until_async(
+            lambda: stored.sql("SELECT 1 FROM @source WHERE source = ?", marks.PRUNED)
+        )
     code, _, err = await command("bobb", "1h ago")
     assert (code != 0, "receivers: bob" in err) == (True, True)
     code, out, err = await command("bob", "1h ago")

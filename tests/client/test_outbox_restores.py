@@ -25,8 +25,9 @@ from support.clients import Join
 from support.databases import Database, url_of
 from support.deployment import Deployment
 from support.failover import Server, replicated
-from support.outboxes import AnyOutbox, Worker, until
+from support.outboxes import AnyOutbox, Worker
 from support.postgres import PASSWORD, pgbouncer
+from support.waiting import until_async
 
 
 @pytest.fixture(autouse=True)
@@ -54,7 +55,7 @@ async def test_what_was_sent_survives_a_crash_with_synchronous_commit_off(
     server.stop_flushing()
     stored.add(b"sent")
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed)
+        await until_async(lambda: relay.confirmed)
     stored.add(b"neither flushed nor sent")
     server.crash()
     server.start()
@@ -71,16 +72,16 @@ async def test_nothing_is_sent_that_the_synchronous_standby_lacks(
         stored.sql("SET synchronous_commit = off")
     async with alice.relay(stored.outbox) as relay:
         stored.add(b"first")
-        await until(lambda: relay.confirmed and not stored.sql("SELECT 1 FROM @sealed"))
+        await until_async(lambda: relay.confirmed and not stored.sql("SELECT 1 FROM @sealed"))
         pair.cut_off()
         adding = asyncio.create_task(asyncio.to_thread(stored.add, b"second"))
         for _ in range(4):  # the application's commit, and then those of the relay
-            await until(pair.waiting_commits)
+            await until_async(pair.waiting_commits)
             for pid in pair.waiting_commits():
                 pair.sql(f"SELECT pg_cancel_backend({pid})")
             await asyncio.sleep(0.05)
         await adding
-        await until(pair.waiting_commits)
+        await until_async(pair.waiting_commits)
         assert broker.queue("bob") == (1, 0)
         pair.reconnect()
         await broker.reaches("bob", 2, 0)
@@ -227,7 +228,7 @@ async def test_rows_that_are_added_after_a_move_go_behind_the_others(
         stored.add(b"%d" % number)
     async with Worker(bob, None) as worker:
         assert await alice.drain(stored.outbox, limit=TIMEOUT) == 9 - first_seq
-        await until(lambda: len(worker.handled) == 9 - first_seq)
+        await until_async(lambda: len(worker.handled) == 9 - first_seq)
     assert worker.payloads == [b"%d" % number for number in range(first_seq, 9)]
 
 

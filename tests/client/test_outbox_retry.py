@@ -24,11 +24,12 @@ from support.broker import TIMEOUT, Broker
 from support.clients import Join
 from support.databases import Database, url_of
 from support.deployment import Deployment
-from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox, until
+from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox
 from support.passing_days import Calendar, calendar
 from support.postgres import PASSWORD
 from support.released import environment
 from support.scheduled import schedule
+from support.waiting import until_async
 
 __all__ = ["calendar", "make_outbox"]
 
@@ -101,7 +102,7 @@ async def test_what_ends_a_failed_payload(
         await relay.drained(TIMEOUT)
         assert payloads_kept(stored) == 3
         async with Worker(bob, inbox):
-            await until(lambda: stored.outbox.state(late).status == "done")
+            await until_async(lambda: stored.outbox.state(late).status == "done")
     assert payloads_kept(stored) == 2
     calendar.wait(1)
     assert stored.outbox.retry(expiring) == 0
@@ -120,7 +121,7 @@ async def test_the_relays_clock_alone_ends_no_time_to_live(
     stored = make_outbox(receipts=NEVER_AGAIN)
     owed = stored.add(b"owed", ttl=3600)
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed)
+        await until_async(lambda: relay.confirmed)
     stored.add(b"shows that a whole round has run", ttl=3600)
     calendar.set_clocks(clients=1)
     with pytest.raises(ClockWrong):
@@ -174,7 +175,7 @@ async def test_attempts_can_be_unlimited(
     sent = stored.add(b"x")
     stored.sql("UPDATE @waiting SET attempts = 1000000")
     async with alice.relay(stored.outbox):
-        await until(lambda: stored.outbox.state(sent).attempts > 1_000_002)
+        await until_async(lambda: stored.outbox.state(sent).attempts > 1_000_002)
     assert stored.codes() == []
 
 
@@ -192,7 +193,7 @@ async def test_done_replaces_only_the_same_receivers_rejection(
     stored = make_outbox(receipts=NEVER_AGAIN)
     sent = stored.add(b"x", ["bob", "carol"])
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed == 2)
+        await until_async(lambda: relay.confirmed == 2)
         queue = ids.receipt_queue("alice", stored.sql("SELECT token FROM @relay")[0][0])
         for signer, done, status in (
             (bob, False, "sent"),
@@ -225,7 +226,7 @@ async def test_a_time_to_live_ends_for_an_unknown_receiver(
     stored.add(b"stays", "nobody")
     stored.add(b"behind it", "nobody", ttl=1)
     async with alice.relay(stored.outbox):
-        await until(lambda: stored.codes() == ["batch-expired"] * 2)
+        await until_async(lambda: stored.codes() == ["batch-expired"] * 2)
     assert (stored.outbox.promised, payloads_kept(stored)) == (1, 0)
 
 
@@ -358,7 +359,7 @@ async def test_a_row_that_was_sent_in_the_future_is_sent_again(
     stored = make_outbox(receipts=NEVER_AGAIN)
     sent = stored.add(b"x")
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed)
+        await until_async(lambda: relay.confirmed)
     await bob.purge("bob")
     stored.sql("UPDATE @waiting SET sent_ms = sent_ms * 2, again_ms = again_ms * 2")
     async with Worker(bob, inbox) as worker:

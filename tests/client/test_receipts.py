@@ -35,8 +35,9 @@ from support.broker import TIMEOUT, Broker, running_broker
 from support.clients import Join
 from support.deployment import Deployment
 from support.engines import client_only
-from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox, until
+from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox
 from support.released import TODAY, environment
+from support.waiting import until_async
 
 __all__ = ["make_outbox"]
 
@@ -85,7 +86,7 @@ async def test_a_message_stays_until_it_is_done_or_rejected(
     good, bad, last = stored.add_many([b"good", b"bad", b"last"])
     assert (outbox.state(first).status, outbox.state(first).owing) == ("waiting", ("bob",))
     async with alice.relay(outbox) as relay:
-        await until(lambda: relay.confirmed == 4)
+        await until_async(lambda: relay.confirmed == 4)
         assert (outbox.state(bad).status, outbox.state(bad).attempts) == ("sent", 1)
         assert outbox.promised == 4
         with pytest.raises(WaitTimeout, match=first):
@@ -135,7 +136,7 @@ async def test_each_named_receiver_owes_one(
     stored = make_outbox(receipts=EAGER)
     sent = stored.add(b"x", ["bob", "carol"])
     async with alice.relay(stored.outbox) as relay, Worker(bob, inbox) as first:
-        await until(lambda: stored.outbox.state(sent).owing == ("carol",))
+        await until_async(lambda: stored.outbox.state(sent).owing == ("carol",))
         async with Worker(carol, inbox) as second:
             await relay.drained(TIMEOUT)
     assert first.handled == second.handled == [(sent, b"x")]
@@ -211,7 +212,7 @@ async def test_a_message_at_the_limits_keeps_its_id(
             ]
             async with Worker(bob, inbox) as worker:
                 await alice.drain(outbox, limit=TIMEOUT)
-                await until(lambda: len(worker.handled) == 3)
+                await until_async(lambda: len(worker.handled) == 3)
         assert [message_id for message_id, _ in worker.handled] == sent
 
 
@@ -242,7 +243,7 @@ async def test_the_receive_command_answers_and_a_released_one_repeats_nothing(
                     await broker.until(lambda _: broker.queue("dead.bob")[0] > 0)
                 else:
                     await outbox.wait_async(sent, TIMEOUT)
-                await until(lambda: output.exists() and output.read_bytes())
+                await until_async(lambda: output.exists() and output.read_bytes())
         finally:
             receiver.terminate()
             await receiver.wait()
@@ -260,7 +261,7 @@ async def test_what_the_broker_loses_is_sent_again_under_its_id(
     patient, eager = make_outbox(receipts=NEVER_AGAIN), make_outbox(receipts=EAGER)
     sent = [patient.add(b"0"), *patient.add_many([b"1", b"2"]), patient.add(b"3")]
     async with alice.relay(patient.outbox) as relay:
-        await until(lambda: relay.confirmed == 4)
+        await until_async(lambda: relay.confirmed == 4)
     await broker.reaches("bob", 4, 0)
     await bob.purge("bob")
     numbers = patient.sql("SELECT next_number FROM @stream")
@@ -279,7 +280,7 @@ async def test_a_lost_receipt_is_repeated_for_the_duplicate(
     stored = make_outbox(receipts=EAGER)
     sent = stored.add(b"x")
     async with alice.relay(make_outbox(receipts=NEVER_AGAIN).outbox) as relay:
-        await until(lambda: relay.confirmed)
+        await until_async(lambda: relay.confirmed)
     async with Worker(bob, inbox) as worker:
         await broker.reaches(queue_of(stored), 1, 0)
         await alice.purge(queue_of(stored))
@@ -296,7 +297,7 @@ async def test_after_the_brokers_data_is_lost_all_goes_again_at_once(
     stored = make_outbox(receipts=NEVER_AGAIN)
     sent = stored.add_many([b"%d" % number for number in range(2500)])
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed == 2500)
+        await until_async(lambda: relay.confirmed == 2500)
         await broker.stop()
         shutil.rmtree(broker.settings.storage.directory)
         await broker.start()
@@ -321,12 +322,12 @@ async def test_what_is_added_while_the_broker_is_down_follows_what_it_has_lost(
     routes: list[dict[str, Any]] = [{}, {"queue": "bob"}]
     lost = [stored.add(b"lost", **route) for route in routes]
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed == 2)
+        await until_async(lambda: relay.confirmed == 2)
         await broker.stop()
-        await until(lambda: alice._context.connection.current is None)
+        await until_async(lambda: alice._context.connection.current is None)
         later = [stored.add(b"later", **route) for route in routes]
         rounds = relay._round
-        await until(lambda: relay._round > rounds + 5)
+        await until_async(lambda: relay._round > rounds + 5)
         shutil.rmtree(broker.settings.storage.directory)
         await broker.start()
         await bob.register_key()
@@ -350,7 +351,7 @@ async def test_a_long_queue_gets_only_probes_and_in_the_end_all_is_reported(
         assert {(each.code, each.receivers) for each in failed} == {("no-receipt", ("bob",))}
         assert stored.outbox.state(sent[5]).code == NoReceipt.code
         async with Worker(bob, inbox) as worker:  # late receipts correct the report
-            await until(lambda: not stored.outbox.failed())
+            await until_async(lambda: not stored.outbox.failed())
     assert [message_id for message_id, _ in worker.handled] == sent
     assert stored.outbox.state(sent[5]).status == "done"
 
@@ -398,7 +399,7 @@ async def test_a_message_to_a_deleted_key_is_sealed_again(
     stored = make_outbox(receipts=EAGER)
     sent = stored.add(b"x")
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed)
+        await until_async(lambda: relay.confirmed)
     await bob.rotate_key()
     assert bob.identity.keys.prune(now_ms() + 1000 * limits.DAY)
     async with Worker(bob, inbox) as worker:
@@ -421,7 +422,7 @@ async def test_a_full_outbox_says_why(
     with pytest.raises(OutboxFull, match=r"40 .*'bob'.*relay"):
         stored.add(b"one too many")
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed == 40)
+        await until_async(lambda: relay.confirmed == 40)
         with pytest.raises(OutboxFull, match=r"40 .*'bob'.*40 .*receiver"):
             stored.add(b"one too many")
         assert stored.outbox.cancel(stored.add(b"another destination", "carol")) == 1
@@ -491,11 +492,11 @@ async def test_forged_and_replayed_receipts_settle_nothing(
     ]
     useless = [*stored.outbox.state(earlier).receipts, receipt_by(bob, sent, queue="other")]
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed)
+        await until_async(lambda: relay.confirmed)
         sender = carol.sender("alice", queue=queue_of(stored))
         for each in (*useless, *invalid):
             await sender.send(each)
-        await until(lambda: relay.ignored_receipts == len(invalid))
+        await until_async(lambda: relay.ignored_receipts == len(invalid))
         await broker.reaches(queue_of(stored), 0, 0)
         assert stored.outbox.state(sent).status == "sent"
         await sender.send(genuine)
@@ -510,11 +511,11 @@ async def test_a_removed_members_receipt_is_ignored(
     stored = make_outbox(receipts=NEVER_AGAIN)
     sent = stored.add(b"x", GROUP)
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed)
+        await until_async(lambda: relay.confirmed)
         await alice.groups.remove(GROUP, "carol")
         late = receipt_by(carol, sent, receiver=GROUP, queue=GROUP)
         await carol.sender("alice", queue=queue_of(stored)).send(late)
-        await until(lambda: relay.ignored_receipts)
+        await until_async(lambda: relay.ignored_receipts)
         assert stored.outbox.state(sent).owing == (GROUP,)
         async with Worker(bob, inbox, GROUP) as worker:
             await relay.drained(TIMEOUT)

@@ -22,8 +22,9 @@ from ciphermq.errors import CertificateError, StoreError, UnknownReceiver, Usage
 from support.broker import TIMEOUT, Broker
 from support.databases import Database, url_of
 from support.deployment import Deployment, now_ms
-from support.outboxes import AnyOutbox, MakeOutbox, make_outbox, until
+from support.outboxes import AnyOutbox, MakeOutbox, make_outbox
 from support.postgres import database_link
+from support.waiting import until_async
 
 __all__ = ["make_outbox"]
 
@@ -65,7 +66,7 @@ async def test_run_waits_for_the_database_and_reports_what_waits(
             assert " 503 " in await page_with(free_port, "/health/ready", "database")
             await page_with(free_port, "/health/live", " 200 ")
             link.switch(database.server.port)
-            await until(lambda: relay.confirmed == 2)
+            await until_async(lambda: relay.confirmed == 2)
             page = await page_with(free_port, "/metrics", "waiting_messages 3.0")
             for line in ("owed_receipts 2.0", 'code="cancelled"} 1.0', "relay_ready 1.0"):
                 assert line in page
@@ -86,7 +87,7 @@ async def test_run_ends_with_an_error_that_waiting_does_not_fix(
         outbox.create_tables()
         relay = alice.relay(outbox)
         running = asyncio.create_task(relay.run())
-        await until(lambda: relay.active)
+        await until_async(lambda: relay.active)
         database.execute("DROP TABLE ciphermq_outbox_waiting")
         with pytest.raises(StoreError, match="create_tables"):
             await asyncio.wait_for(running, TIMEOUT)
@@ -99,7 +100,7 @@ async def test_run_ends_when_its_certificate_is_revoked(
     with Outbox(tmp_path / "outbox.db") as outbox:
         relay = alice.relay(outbox)
         running = asyncio.create_task(relay.run())
-        await until(lambda: relay.active)
+        await until_async(lambda: relay.active)
         own = [alice.identity.certificate.serial_number]
         alice.identity.install_crl(deployment.authority.issue_crl(now_ms=now_ms(), revoke=own).der)
         with pytest.raises(CertificateError, match="revoked"):
@@ -145,7 +146,7 @@ async def test_the_command_waits_for_the_broker_and_hands_over_on_sigterm(
             await page_with(free_port, "/health/ready", "broker is not connected")
             if broker_starts:
                 await broker.start()
-                await until(lambda: not stored.outbox.promised)
+                await until_async(lambda: not stored.outbox.promised)
         finally:
             process.send_signal(signal.SIGTERM)
             status = await process.wait()
@@ -192,7 +193,7 @@ async def assert_status_lists_a_refused_batch(
     alice: Client, outbox: Any, where: object, oldest_id: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with alice.relay(outbox) as relay:
-        await until(lambda: relay._active is not None and relay._active.paused.errors)
+        await until_async(lambda: relay._active is not None and relay._active.paused.errors)
     capsys.readouterr()
     assert run(["outbox", "status", str(where), "--json"]) == 0
     (listed,) = json.loads(capsys.readouterr().out)["destinations"]
@@ -240,13 +241,13 @@ async def test_only_overdue_routes_are_reviewed_and_a_new_message_does_not_wait_
         await bob.declare_queue(f"absent-{number}")
         stored.add(b"x", queue=f"absent-{number}")
     async with alice.relay(stored.outbox) as relay:
-        await until(lambda: relay.confirmed == 30)
+        await until_async(lambda: relay.confirmed == 30)
     stored.sql("UPDATE @waiting SET sent_ms = 0, again_ms = 1 WHERE seq <= 20")
     stored.add_many([b"healthy"] * 100)
     review, reviewed, totals = overdue.review, [], []
     monkeypatch.setattr(overdue, "review", lambda *it: reviewed.append(it) or review(*it))
     async with alice.relay(stored.outbox, progress=totals.append) as relay:
-        await until(lambda: relay.confirmed == 120)
+        await until_async(lambda: relay.confirmed == 120)
     assert len(reviewed) == 20
     assert totals[7] > 100
 
@@ -262,13 +263,13 @@ async def test_a_relay_that_is_behind_sends_new_messages_before_more_retries(
         for queue in queues[:20]:
             stored.add(b"absent", queue=queue)
         async with alice.relay(stored.outbox) as relay:
-            await until(lambda: relay.confirmed == 20)
+            await until_async(lambda: relay.confirmed == 20)
         stored.sql("UPDATE @waiting SET sent_ms = 0, again_ms = 1")
         for queue in queues[20:]:
             stored.outbox.add_many([b"healthy"] * 100, to="bob", queue=queue)
         totals: list[int] = []
         async with alice.relay(stored.outbox, progress=totals.append) as relay:
-            await until(lambda: relay.confirmed == 2420)
+            await until_async(lambda: relay.confirmed == 2420)
     assert totals[35] > 2400
 
 

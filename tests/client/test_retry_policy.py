@@ -13,7 +13,8 @@ from ciphermq.client.receiving.acks import AckFlusher
 from ciphermq.protocol.retry_policy import Reject, Retry, RetryPolicy, backoff
 from ciphermq.testing import TemporaryBroker
 from support.arrivals import arrival
-from support.services import Order, billing_service, until
+from support.services import Order, billing_service
+from support.waiting import until
 
 MAX_TRIES = 2
 

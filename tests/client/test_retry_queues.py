@@ -20,8 +20,9 @@ from ciphermq.errors import AlreadyDone
 from ciphermq.protocol.topology import DeadInfo
 from support.broker import TIMEOUT, Broker
 from support.deployment import Deployment
-from support.outboxes import Worker, until
+from support.outboxes import Worker
 from support.released import environment
+from support.waiting import until_async
 
 
 class AnyInbox:
@@ -114,7 +115,7 @@ async def test_a_stored_message_that_was_rejected_there_stays_rejected(
     (first := await next_of(bob, "bob")).reject()
     with Inbox(tmp_path / "inbox", store_payloads=True) as inbox:
         async with Worker(bob, inbox, "retry"):
-            await until(lambda: list(inbox.rejected()))
+            await until_async(lambda: list(inbox.rejected()))
         assert inbox._kept.rejected_among(first.origin, 1) == 1
 
 

@@ -42,9 +42,9 @@ from support.self_renewal import (
     logged,
     request_of,
     taking_crls,
-    until,
 )
 from support.softhsm import PIN, make_softhsm
+from support.waiting import until_async
 
 SERVER = "server localhost, 127.0.0.1, ::1"
 
@@ -95,7 +95,7 @@ async def test_running_clients_and_broker_are_renewed(tmp_path: Path, engine: En
     ):
         await bob.register_key()
         certificates = broker.server.web.client_certificates
-        await until(lambda: len(certificates.warnings()) == 2)
+        await until_async(lambda: len(certificates.warnings()) == 2)
         await timer_until(made, broker, alice, bob)
         async with asyncio.timeout(60):
             while certificates.warnings() or await record_end_ms(bob) < now_ms() + 29 * DAY_MS:

@@ -37,8 +37,8 @@ from support.self_renewal import (
     enrolled_deployment,
     request_of,
     taking_crls,
-    until,
 )
+from support.waiting import until_async
 
 __all__ = ["calendar"]
 
@@ -114,7 +114,7 @@ async def test_a_broker_with_a_postdated_crl_serves_all_but_the_revoked(tmp_path
         crl_file.write(made.server_dir / files.CRL, [made.authority.revocation_list()])
         tls = broker.server._tls
         tls.reload_soon()
-        await until(lambda: tls.verifier().revocation_lists[0].set_aside)
+        await until_async(lambda: tls.verifier().revocation_lists[0].set_aside)
         for then in (broker.restart, broker.stop):
             async with connect(broker.url, identity=made.load("alice")) as alice:
                 await alice.register_key()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import shutil
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
@@ -35,18 +35,13 @@ from support.deployment import Deployment, make_deployment
 from support.postgres import PASSWORD, USER, DatabaseLink, Postgres, database_link
 from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
+from support.waiting import until_async
 
 pytestmark = pytest.mark.timeout(500)  # the first test waits for RabbitMQ's start
 
 GROUP = "alice/team"
 LONG = 180.0
 """Seconds that nothing here takes."""
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(LONG):
-        while not condition():
-            await asyncio.sleep(0.02)
 
 
 class Site:
@@ -85,12 +80,12 @@ class Site:
         self.linked.engine.on_group_change(notices.append)
         for broker in (self.direct, self.linked):
             broker.engine.tell_servers(mark := f"crl mark {secrets.token_hex(4)}")
-            await until(lambda: mark in notices)
+            await until_async(lambda: mark in notices)
 
     async def settled(self) -> None:
         """Wait until `linked` has read every change so far."""
         await self.heard()
-        await until(lambda: not self.linked.server.context.keys._unread._unread)
+        await until_async(lambda: not self.linked.server.context.keys._unread._unread)
 
     def restore(self, port: int) -> None:
         self.link.target = port
@@ -187,10 +182,10 @@ async def test_what_needs_nothing_new_goes_on_and_the_rest_waits(
     assert await ask_and_answer(asker, bob) == "!"
     assert await asyncio.to_thread(kombu_round_trip, site) == 1
 
-    await until(lambda: site.linked.catalog.stats()["available"] == 0)
+    await until_async(lambda: site.linked.catalog.stats()["available"] == 0)
     sender = alice.sender("carol", timeout=LONG)
     to_carol = await sender.post("x")
-    await until(lambda: isinstance(sender.refusal, Unavailable))
+    await until_async(lambda: isinstance(sender.refusal, Unavailable))
     to_carol.cancel()
     assert not waiting.done()
     assert not to_nobody.done()
@@ -217,7 +212,7 @@ async def test_a_server_that_is_cut_off_uses_nothing_that_another_has_replaced(
     stays, removed = await site.join("bob"), await site.join("carol")
     staying = asyncio.create_task(texts(stays, GROUP, 1))
     leaving = asyncio.create_task(texts(removed, GROUP, 1))
-    await until(lambda: site.linked.server.status()["server"]["consumers"] == 2)
+    await until_async(lambda: site.linked.server.status()["server"]["consumers"] == 2)
     site.link.switch(None)
     for name in ("alice", "bob", "carol", GROUP):  # all were registered at the other server
         assert await keys.get(name)
@@ -225,7 +220,7 @@ async def test_a_server_that_is_cut_off_uses_nothing_that_another_has_replaced(
     await owner.groups.remove(GROUP, "carol")
     await bob.rotate_key()
     await site.heard()
-    await until(lambda: site.linked.server.status()["server"]["consumers"] == 0)
+    await until_async(lambda: site.linked.server.status()["server"]["consumers"] == 0)
     asker = await site.join("alice")
     for name in (GROUP, "bob"):
         with pytest.raises(Unavailable):
@@ -251,12 +246,12 @@ async def test_a_server_that_is_cut_off_does_not_hide_a_revocation(site: Site) -
     assert await alice.ask(KeyGet, client="carol")
     site.deployment.revoke("carol")
     site.copy_crl(site.direct)
-    await until(lambda: keys._missing_crl)
+    await until_async(lambda: keys._missing_crl)
     with pytest.raises(Unavailable):
         await alice.ask(KeyGet, client="carol")
 
     site.copy_crl(site.linked)
-    await until(lambda: not keys._missing_crl)
+    await until_async(lambda: not keys._missing_crl)
     alice = await site.join("alice")
     await alice.sender("bob").send("x")
     with pytest.raises(KeyRecordRevoked):
@@ -294,7 +289,7 @@ async def test_a_removal_counts_at_a_server_that_gets_no_notice(
     await owner.groups.create(GROUP, ["carol"])
     await site.settled()
     leaving = asyncio.create_task(texts(carol, GROUP, 1))
-    await until(lambda: site.linked.server.status()["server"]["consumers"] == 1)
+    await until_async(lambda: site.linked.server.status()["server"]["consumers"] == 1)
     monkeypatch.setattr(site.direct.engine, "tell_servers", lambda _: None)
     await owner.groups.remove(GROUP, "carol")
     with pytest.raises(AccessRefused):

@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 import pytest
 
-from support.failover import Server, _until, replicated
+from support.failover import Server, replicated
+from support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -52,13 +53,13 @@ def test_only_a_commit_that_the_standby_has_not_confirmed_is_lost():
 
         pair.cut_off()
         waiting = thread.submit(insert, pair.url(), 2)
-        _until(pair.waiting_commits, "a commit that waits")
+        until(pair.waiting_commits, "a commit that waits")
         pair.reconnect()
         waiting.result()
 
         pair.cut_off()
         waiting = thread.submit(insert, pair.url(), 3)
-        _until(pair.waiting_commits, "a commit that waits")
+        until(pair.waiting_commits, "a commit that waits")
         pair.sql(f"SELECT pg_cancel_backend({pair.waiting_commits()[0]})")
         waiting.result()
         assert (3,) in pair.sql(NUMBERS)

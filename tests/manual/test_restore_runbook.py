@@ -8,7 +8,6 @@ import shlex
 import shutil
 import sqlite3
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -28,18 +27,12 @@ from support.broker import TIMEOUT
 from support.failover import Server
 from support.pages import DOCS
 from support.postgres import required_binaries
+from support.waiting import until
 
 pytestmark = pytest.mark.slow
 
 PAGE = "restore-a-service-database"
 NAMES = ("shop", "billing", "stock")
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 3 * TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 class Services:
@@ -90,7 +83,9 @@ class Services:
             return [self.shop.send(db, order, to="billing", key=key) for order in orders]
 
     def done(self, sent: list[str]) -> None:
-        until(lambda: {self.shop.state(each).status for each in sent} == {"done"})
+        until(
+            lambda: {self.shop.state(each).status for each in sent} == {"done"}, seconds=3 * TIMEOUT
+        )
 
     def effects(self, name: str, arrange: Callable[..., list[str]] = sorted) -> str:
         connect = sqlite3.connect if self._server is None else psycopg.connect
@@ -142,7 +137,7 @@ def running(service: Service) -> Iterator[None]:
     with ThreadPoolExecutor(1) as thread:
         ended = thread.submit(asyncio.run, service.run())
         try:
-            until(lambda: service.why_not_ready() is None or ended.done())
+            until(lambda: service.why_not_ready() is None or ended.done(), seconds=3 * TIMEOUT)
             yield
         finally:
             service.stop()
@@ -175,7 +170,7 @@ def test_both_databases_are_restored(
     services.back_up("billing")
     sent += services.send("b", "c")
     services.done(sent)
-    until(lambda: services.effects("stock") == "abc")
+    until(lambda: services.effects("stock") == "abc", seconds=3 * TIMEOUT)
 
     services.stop("billing")
     services.restore("billing")
@@ -183,9 +178,11 @@ def test_both_databases_are_restored(
     assert services.effects("billing") == "a"
     services.do(resend)
     assert "3 messages" in capsys.readouterr().out
-    until(lambda: services.do(status) or "billing" not in capsys.readouterr().out)
+    until(
+        lambda: services.do(status) or "billing" not in capsys.readouterr().out, seconds=3 * TIMEOUT
+    )
     assert services.effects("billing") == "abc"
-    until(lambda: services.effects("stock") == "abbcc")  # as the page warns
+    until(lambda: services.effects("stock") == "abbcc", seconds=3 * TIMEOUT)  # as the page warns
 
     services.stop("shop")
     waiting = services.send("d")
@@ -207,7 +204,7 @@ def test_a_key_keeps_its_order(services: Services) -> None:
     services.done(sent := services.send(*"abc", key="k"))
     services.stop("billing")
     sent += services.send(*"de", key="k")
-    until(lambda: services.shop.state(sent[3]).status == "sent")
+    until(lambda: services.shop.state(sent[3]).status == "sent", seconds=3 * TIMEOUT)
     services.restore("billing")
     services.stop("shop")
     for command in steps:
@@ -232,14 +229,14 @@ def test_a_message_that_was_redriven_after_the_backup_is_redriven_again(
             return re.findall(r"[0-9a-f]{8}-[0-9a-f-]{27}", said[-1])
 
         said: list[str] = []
-        until(listed)
+        until(listed, seconds=3 * TIMEOUT)
         services.do(redrive.replace("ID", listed()[0]))
         services.done(sent)
         return said[-1]
 
     services.rejected.add("a")
     sent = services.send("a")
-    until(lambda: services.shop.state(sent[0]).status == "rejected")
+    until(lambda: services.shop.state(sent[0]).status == "rejected", seconds=3 * TIMEOUT)
     services.back_up("billing")
     services.rejected.clear()
     put_back()
@@ -248,7 +245,9 @@ def test_a_message_that_was_redriven_after_the_backup_is_redriven_again(
     services.start("billing")
     services.do(resend)
     capsys.readouterr()
-    until(lambda: services.do(status) or "billing" not in capsys.readouterr().out)
+    until(
+        lambda: services.do(status) or "billing" not in capsys.readouterr().out, seconds=3 * TIMEOUT
+    )
     assert services.effects("billing") == ""
     assert "rejected-before" in put_back()
     assert services.effects("billing") == "a"

@@ -4,20 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
 from pathlib import Path
 
 from support.amqp import Broker, Client, connect
 from support.proxy import Proxy
-
-TIMEOUT = 60.0
-
-
-async def until(holds: Callable[[], object]) -> None:
-    """Return as soon as `holds()` is true, without blocking the event loop."""
-    async with asyncio.timeout(TIMEOUT):
-        while not holds():
-            await asyncio.sleep(0.02)
 
 
 async def command(proxy: Proxy, *words: str) -> str:

@@ -8,10 +8,11 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from proxy_running import said, until
+from proxy_running import said
 
 from ciphermq.testing.processes import free_port
 from support.amqp import Broker, connect
+from support.waiting import until_async
 
 
 @pytest.mark.parametrize(("entry", "default"), [("amqpprox", 200), ("main", 320)])
@@ -27,7 +28,7 @@ async def test_the_code_of_a_graceful_disconnect(entry: str, default: int) -> No
                 cwd=folder,
             )
             try:
-                await until(control.with_name("control.handover").exists)
+                await until_async(control.with_name("control.handover").exists)
                 for number, (option, code) in enumerate(
                     [("", default), ("CODE 200", 200), ("CODE 320", 320)], 1
                 ):

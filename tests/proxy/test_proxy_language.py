@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
-from proxy_running import command, route, said, until
+from proxy_running import command, route, said
 
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.control.commands import RULES, help_text
@@ -26,6 +26,7 @@ from ciphermq.testing.processes import free_port
 from support.amqp import Broker, Closed, connect
 from support.certificates import Certificates
 from support.proxy import Proxy
+from support.waiting import until_async
 
 OLD, NEW = "amqpprox_ctl", "ciphermq-proxy-ctl"
 
@@ -184,7 +185,7 @@ async def test_a_session_is_shown_counted_and_ended_by_its_number(proxy: Proxy) 
         assert (closed.reply, closed.text) == (320, methods.COME_AGAIN)
         client = await connect(port)
         assert await said(proxy.socket, "VHOST FORCE_DISCONNECT /") == ""
-        await until(lambda: proxy.json("CONN") == [])
+        await until_async(lambda: proxy.json("CONN") == [])
         client.drop()
 
 
@@ -439,13 +440,13 @@ async def test_a_restart_keeps_what_was_never_saved(proxy: Proxy) -> None:
         assert await said(proxy.socket, "CONFIG PRINT") == before
         assert await client.echoed()
         await client.close()
-        await until(lambda: proxy.process.poll() is not None)
+        await until_async(lambda: proxy.process.poll() is not None)
         assert await _ctl(NEW, proxy, "EXIT", "WITHIN", "5") == (0, "")
-        await until(lambda: not proxy.socket.exists())
+        await until_async(lambda: not proxy.socket.exists())
 
 
 async def test_exit_is_answered_and_then_done(proxy: Proxy) -> None:
     assert await _ctl(NEW, proxy, "EXIT") == (0, "")
-    await until(lambda: proxy.process.poll() is not None)
+    await until_async(lambda: proxy.process.poll() is not None)
     assert proxy.process.returncode == 0
     assert (await _ctl(NEW, proxy, "CONN"))[0] == 2

@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 from pamqp import commands, frame
-from proxy_running import command, connected_to_both, route, said, until
+from proxy_running import command, connected_to_both, route, said
 
 from ciphermq.testing.processes import free_port
 from support.amqp import HEADER, Broker, Closed, body, connect, read_method
 from support.proxy import Proxies, Proxy
+from support.waiting import until_async
 
 
 async def test_one_of_two_backends_refuses_and_nobody_notices(proxy_pool: Proxies) -> None:
@@ -48,7 +49,7 @@ async def test_a_client_that_falls_silent_is_let_go(proxy_pool: Proxies, sent: b
             writer.write(sent)
             await reader.read()
             writer.close()
-            await until(lambda: proxy.json("CONN") == [])
+            await until_async(lambda: proxy.json("CONN") == [])
 
 
 async def test_a_backend_that_says_nothing_is_passed_over(proxy_pool: Proxies) -> None:
@@ -73,7 +74,7 @@ async def test_a_close_that_nobody_answers_ends_in_time() -> None:
             await command(proxy, "TIMEOUT", "SET", "close_ok", "0.2")
             client = await connect(port)
             await command(proxy, "SESSION", "1", "DISCONNECT_GRACEFUL")
-            await until(lambda: proxy.json("CONN") == [])
+            await until_async(lambda: proxy.json("CONN") == [])
             assert b"\x00\x0a\x00\x32" in await client.reader.read()
 
 
@@ -88,7 +89,7 @@ async def test_a_bad_statsd_host_does_no_harm() -> None:
             assert await said(proxy.socket, f"STAT SEND 127.0.0.1 {free_port()}") == ""
             # Loopback's broadcast address: sending fails at once, again and again.
             assert await said(proxy.socket, f"STAT SEND 127.255.255.255 {free_port()}") == ""
-            await until(lambda: "statistics can't be sent" in proxy.output)
+            await until_async(lambda: "statistics can't be sent" in proxy.output)
             assert await said(proxy.socket, "STAT STOP SEND") == ""
             assert await (await connect(port)).echoed()
 
@@ -196,9 +197,9 @@ async def test_how_sessions_ended_is_counted_rightly() -> None:
             await clients.pop().close()  # a clean close
             await command(proxy, "SESSION", str(proxy.json("CONN")[0]["id"]), "FORCE_DISCONNECT")
             clients[-1].drop()  # the client drops without a Close
-            await until(lambda: len(proxy.json("CONN")) == count)
+            await until_async(lambda: len(proxy.json("CONN")) == count)
             broker.drop_all()  # the broker drops without a Close
-            await until(lambda: proxy.json("CONN") == [])
+            await until_async(lambda: proxy.json("CONN") == [])
             after = await totals(proxy)
             assert after - before == Counter({"graceful": 2, "client": 1, "broker": count})
 
@@ -263,7 +264,7 @@ async def test_paused_clients_are_held_and_go_on(proxy_pool: Proxies) -> None:
             await command(proxy, "VHOST", "PAUSE", "/")
             held = [asyncio.ensure_future(connect(port)) for _ in range(8)]
             there = len(others) + len(held)
-            await until(lambda: sum(one["paused"] for one in proxy.json("CONN")) == there)
+            await until_async(lambda: sum(one["paused"] for one in proxy.json("CONN")) == there)
             await command(proxy, "VHOST", "UNPAUSE", "/")
             for client in await asyncio.gather(*held):
                 assert await client.echoed()

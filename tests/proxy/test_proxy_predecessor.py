@@ -11,13 +11,14 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from proxy_running import alive, children, command, route, said, until
+from proxy_running import alive, children, command, route, said
 
 from ciphermq.errors import ProxyError
 from ciphermq.proxy.messages import DoVhost
 from ciphermq.proxy.supervisor.takeover import Takeover
 from support.amqp import Broker, Client, connect
 from support.proxy import Proxy
+from support.waiting import until_async
 
 
 @asynccontextmanager
@@ -32,7 +33,7 @@ async def running(workers: int = 1) -> AsyncIterator[tuple[Proxy, Broker, int]]:
             finally:
                 with contextlib.suppress(OSError):
                     await said(proxy.socket, "EXIT")
-                await until(lambda: not proxy.socket.exists())
+                await until_async(lambda: not proxy.socket.exists())
 
 
 async def sessions(proxy: Proxy) -> list[dict[str, Any]]:
@@ -67,7 +68,7 @@ async def test_a_vhost_is_paused_remapped_and_unpaused_in_both() -> None:
     async with running(workers=2) as (proxy, _, port), Broker() as other:
         await command(proxy, "VHOST", "PAUSE", "/")
         held = asyncio.ensure_future(connect(port))
-        await until(lambda: [each["paused"] for each in proxy.json("CONN")] == [True])
+        await until_async(lambda: [each["paused"] for each in proxy.json("CONN")] == [True])
         await command(proxy, "RESTART")
         # A client that the old process holds follows the vhost's current mapping.
         await command(proxy, "BACKEND", "ADD", "other", "dc", "127.0.0.1", str(other.port))
@@ -107,7 +108,7 @@ async def test_a_restart_after_a_restart_leaves_all_of_them_in_reach() -> None:
         assert len({each["id"] for each in await sessions(proxy)}) == 3
         # The middle process has no session left, but stays because the oldest one needs it.
         await newer.close()
-        await until(lambda: len(proxy.json("CONN")) == 2)
+        await until_async(lambda: len(proxy.json("CONN")) == 2)
         await command(proxy, "SESSION", str(number), "DISCONNECT_GRACEFUL")
         assert (await oldest.closed()).reply == 320
         assert await newest.echoed()
@@ -119,11 +120,11 @@ async def test_a_predecessor_that_is_killed_is_no_hindrance() -> None:
         old, _, new, _ = await old_and_new(proxy, port)
         os.kill(proxy.process.pid, signal.SIGKILL)
         await asyncio.to_thread(proxy.process.wait, 60)
-        await until(lambda: len(proxy.json("CONN")) == 1)
+        await until_async(lambda: len(proxy.json("CONN")) == 1)
         await command(proxy, "DATACENTER", "SET", "elsewhere")
         assert await new.echoed()
         old.drop()
-        await until(lambda: not any(map(alive, workers)))
+        await until_async(lambda: not any(map(alive, workers)))
 
 
 async def test_a_service_manager_that_ends_all_processes_cuts_nobody_off() -> None:

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from proxy_running import alive, children, command, connected_to_both, route, said, until
+from proxy_running import alive, children, command, connected_to_both, route, said
 
 from ciphermq.errors import HandoverFailed, ProxyError
 from ciphermq.proxy.amqp import methods
@@ -22,6 +22,7 @@ from ciphermq.proxy.supervisor.takeover import Takeover, handover_path
 from support.amqp import Broker, Closed, connect
 from support.proxy import Proxies, Proxy
 from support.soak import soak_only
+from support.waiting import until_async
 
 
 async def test_two_workers_serve_under_one_control(proxy_pool: Proxies) -> None:
@@ -39,7 +40,7 @@ async def test_two_workers_serve_under_one_control(proxy_pool: Proxies) -> None:
                 await command(proxy, "SESSION", str(session["id"]), "DISCONNECT_GRACEFUL")
             reasons = await asyncio.gather(*(client.closed() for client in clients))
             assert {(one.reply, one.text) for one in reasons} == {(320, methods.COME_AGAIN)}
-            await until(lambda: proxy.json("CONN") == [])
+            await until_async(lambda: proxy.json("CONN") == [])
 
 
 async def test_a_worker_that_dies_takes_only_its_own_sessions_along() -> None:
@@ -50,11 +51,11 @@ async def test_a_worker_that_dies_takes_only_its_own_sessions_along() -> None:
             victim = children(proxy.process.pid)[0]
             before = len(clients)
             os.kill(victim, signal.SIGKILL)
-            await until(lambda: "worker died" in proxy.output)
-            await until(
+            await until_async(lambda: "worker died" in proxy.output)
+            await until_async(
                 lambda: len([one for one in children(proxy.process.pid) if alive(one)]) == 2
             )
-            await until(lambda: 0 < len(proxy.json("CONN")) < before)
+            await until_async(lambda: 0 < len(proxy.json("CONN")) < before)
             left = len(proxy.json("CONN"))
             echoes = await asyncio.gather(
                 *(client.echoed() for client in clients), return_exceptions=True
@@ -139,7 +140,7 @@ async def test_the_supervisor_killed_its_workers_end_by_themselves() -> None:
             proxy.process.kill()
             reason = await client.closed()
             assert "supervisor" in reason.text
-            await until(lambda: not any(map(alive, workers)))
+            await until_async(lambda: not any(map(alive, workers)))
 
 
 class Load:
@@ -196,13 +197,13 @@ async def test_a_restart_drops_nothing(workers: int) -> None:
             await command(proxy, "LIMIT", "DATA_RATE", "VHOST", "other", "12345")
             held = [await connect(port) for _ in range(10)]
             load = Load(port, 4)
-            await until(lambda: load.done > 20)
+            await until_async(lambda: load.done > 20)
             async with Successor(proxy, workers=workers) as successor:
                 assert successor.stdout is not None
                 ready = await successor.stdout.readline()
                 assert f"*:{port}" in ready.decode()
                 reached = load.done
-                await until(lambda: load.done > reached + 20)
+                await until_async(lambda: load.done > reached + 20)
                 # The new process has the configuration, saved or not, and the control socket.
                 assert "12345" in await said(proxy.socket, "LIMIT PRINT other")
                 assert proxy.process.poll() is None
@@ -246,7 +247,7 @@ async def test_a_successor_that_fails_changes_nothing() -> None:
             assert not waiting.done()
             succession.abandon()
             assert await waiting == ""
-            await until(lambda: "has failed" in proxy.output)
+            await until_async(lambda: "has failed" in proxy.output)
             assert await client.echoed()
             assert await (await connect(port)).echoed()
 
@@ -268,7 +269,7 @@ async def test_a_successor_that_is_refused_or_never_asks_changes_nothing() -> No
 
         for number, question in enumerate([TakeOver(version=0), Taken(), Taken()]):
             await ask(question)
-            await until(
+            await until_async(
                 lambda times=number + 1: proxy.output.count("has failed") == times  # type: ignore[misc]
             )
             assert await said(proxy.socket, f"DATACENTER SET number-{number}") == ""
@@ -292,7 +293,7 @@ async def test_signal_usr2_starts_the_successor() -> None:
             port = route(proxy, broker)
             client = await connect(port)
             proxy.process.send_signal(signal.SIGUSR2)
-            await until(lambda: proxy.output.count(" ready on ") == 2)
+            await until_async(lambda: proxy.output.count(" ready on ") == 2)
             assert await client.echoed()
             fresh = await connect(port)
             await client.close()
@@ -300,7 +301,7 @@ async def test_signal_usr2_starts_the_successor() -> None:
             assert await fresh.echoed()
             assert await said(proxy.socket, "EXIT") == ""
             assert (await fresh.closed()).reply == 320
-            await until(lambda: not proxy.socket.exists())
+            await until_async(lambda: not proxy.socket.exists())
 
 
 async def test_nothing_to_take_over_is_said() -> None:
@@ -335,12 +336,12 @@ async def test_out_of_descriptors_it_serves_whom_it_has() -> None:
             _, hard = resource.prlimit(worker, resource.RLIMIT_NOFILE)
             resource.prlimit(worker, resource.RLIMIT_NOFILE, (used + 8, hard))
             silent = [await asyncio.open_connection("127.0.0.1", port) for _ in range(20)]
-            await until(lambda: "LimitNOFILE" in proxy.output)
+            await until_async(lambda: "LimitNOFILE" in proxy.output)
             assert await client.echoed()
             assert proxy.json("CONN") != []
             for _, writer in silent:
                 writer.close()
-            await until(lambda: "accepted again" in proxy.output)
+            await until_async(lambda: "accepted again" in proxy.output)
             late = await connect(port)
             assert await late.echoed()
             assert alive(worker)

@@ -13,11 +13,12 @@ from contextlib import asynccontextmanager
 import aiormq
 import pytest
 from applications import at_work
-from proxy_running import alive, children, command, until
+from proxy_running import alive, children, command
 
 from support.proxy import Proxy
 from support.rabbitmq import Node
 from support.traffic import Consumer, Publisher
+from support.waiting import until_async
 
 COUNT = 1800
 
@@ -104,7 +105,7 @@ async def test_a_restart_goes_unnoticed_by_clients(blue: Node) -> None:
             assert await asyncio.to_thread(proxy.process.wait, 60) == 0
         finally:
             await command(proxy, "EXIT")
-        await until(lambda: not proxy.socket.exists())
+        await until_async(lambda: not proxy.socket.exists())
 
 
 async def test_a_restart_with_a_short_drain_loses_nothing(blue: Node) -> None:
@@ -121,7 +122,7 @@ async def test_a_restart_with_a_short_drain_loses_nothing(blue: Node) -> None:
                 assert set(running.books.connections.values()) == {2}
         finally:
             await command(proxy, "EXIT")
-        await until(lambda: not proxy.socket.exists())
+        await until_async(lambda: not proxy.socket.exists())
 
 
 @pytest.mark.crash
@@ -132,7 +133,9 @@ async def test_one_worker_killed_after_the_other_loses_nothing(blue: Node) -> No
         async with at_work(blue.url(vhost.name, port=proxy.listen()), "ledger") as running:
             for number, victim in enumerate(children(proxy.process.pid)):
                 os.kill(victim, signal.SIGKILL)
-                await until(lambda times=number + 1: proxy.output.count("worker started") == times)
+                await until_async(
+                    lambda times=number + 1: proxy.output.count("worker started") == times
+                )
                 assert sum(map(alive, children(proxy.process.pid))) == 2
                 await running.progress()
             await running.finish()

@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from proxy_running import command, connected_to_both, route, said, until
+from proxy_running import command, connected_to_both, route, said
 
 from ciphermq.proxy.stats.counts import MEMBERS
 from ciphermq.testing.processes import free_port
@@ -22,6 +22,7 @@ from support.amqp import Broker, Closed, body, connect
 from support.auth_service import decode_request, encode_answer
 from support.certificates import Certificates
 from support.proxy import Proxies, Proxy
+from support.waiting import until_async
 
 # --- the authentication service ------------------------------------------------------------------
 
@@ -177,7 +178,7 @@ async def test_a_certificate_stands_for_a_user(
             password.unlink()
             with pytest.raises(Closed, match=r"403 .*password.*'service'"):
                 await connect(port, mechanism="EXTERNAL", response="", ssl=app)
-            await until(lambda: 'connectionName="n" tlsEnabled=secure' in proxy.output)
+            await until_async(lambda: 'connectionName="n" tlsEnabled=secure' in proxy.output)
             assert "s3cret" not in proxy.output
 
 
@@ -247,7 +248,7 @@ async def test_a_rate_is_counted_over_all_workers() -> None:
             await command(proxy, "LIMIT", "DISABLE", "CONN_RATE", "DEFAULT")
             await command(proxy, "LIMIT", "CONN_RATE_ALARM", "DEFAULT", "0")
             await connect(port)
-            await until(lambda: "AMQPPROX_CONNECTION_LIMIT" in proxy.output)
+            await until_async(lambda: "AMQPPROX_CONNECTION_LIMIT" in proxy.output)
 
 
 async def test_a_data_rate_holds_for_sessions_that_are_open_already(proxy_pool: Proxies) -> None:
@@ -400,7 +401,7 @@ async def test_lines_go_to_the_file_and_levels_change(tmp_path: Path) -> None:
             def logged() -> str:
                 return "".join(path.read_text() for path in tmp_path.glob("*.log"))
 
-            await until(lambda: any(started % number in logged() for number in (1, 2)))
+            await until_async(lambda: any(started % number in logged() for number in (1, 2)))
             (line,) = [one for one in logged().splitlines() if "Starting" in one]
             assert re.match(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z \d+ INFO \[/\] ", line)
             assert line.endswith(" tlsEnabled=insecure")
@@ -408,7 +409,7 @@ async def test_lines_go_to_the_file_and_levels_change(tmp_path: Path) -> None:
             await command(proxy, "LOG", "CONSOLE", "3")
             await command(proxy, "LOG", "FILE", "0")
             await connect(port, name="second")
-            await until(lambda: "second" in proxy.output)
+            await until_async(lambda: "second" in proxy.output)
             assert "second" not in logged()
 
 
@@ -417,7 +418,7 @@ async def test_log_files_may_be_json(tmp_path: Path) -> None:
         with Proxy("--log-directory", str(tmp_path), "--log-json") as proxy:
             await connect(route(proxy, broker), name="app")
             (path,) = tmp_path.glob("ciphermq-proxy_*_00000.log")
-            await until(lambda: "Starting" in path.read_text())
+            await until_async(lambda: "Starting" in path.read_text())
             (text,) = [each for each in path.read_text().splitlines() if "Starting" in each]
             line = json.loads(text)
             assert line["vhost"] == "/"
@@ -467,7 +468,7 @@ async def test_amqpprox_is_started_as_its_scripts_do() -> None:
                     program="amqpprox",
                 )
             )
-            await until(lambda: _listens(control))
+            await until_async(lambda: _listens(control))
             # The control socket answers only after everything has started.
             assert await said(Path(control), "FARM PRINT") == "default: default-backend \n"
             for vhost in ("/", "any"):

@@ -9,7 +9,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from proxy_running import alive, children, command, connected_to_both, route, until
+from proxy_running import alive, children, command, connected_to_both, route
 
 from ciphermq.proxy.admission import shared
 from ciphermq.proxy.admission.shared import SharedRouter
@@ -17,6 +17,7 @@ from ciphermq.proxy.changes import AddBackend, AddFarm, Map
 from ciphermq.proxy.model import Backend, Configuration, Farm, Target
 from support.amqp import Broker, Client, Closed, connect
 from support.proxy import Proxies, Proxy
+from support.waiting import until_async
 
 
 def configuration(selector: str) -> Configuration:
@@ -131,9 +132,9 @@ async def test_a_limit_holds_over_all_workers_and_forgets_a_dead_one() -> None:
             entered = await asyncio.gather(*(enter() for _ in range(12)))
             assert len([client for client in entered if client is not None]) == 3
             os.kill(children(proxy.process.pid)[0], signal.SIGKILL)
-            await until(lambda: "worker died" in proxy.output)
-            await until(lambda: sum(map(alive, children(proxy.process.pid))) == 2)
-            await until(lambda: 0 < len(proxy.json("CONN")) < most)
+            await until_async(lambda: "worker died" in proxy.output)
+            await until_async(lambda: sum(map(alive, children(proxy.process.pid))) == 2)
+            await until_async(lambda: 0 < len(proxy.json("CONN")) < most)
             left = len(proxy.json("CONN"))
             entered = await asyncio.gather(*(enter() for _ in range(most - left + 5)))
             assert len([client for client in entered if client is not None]) == most - left

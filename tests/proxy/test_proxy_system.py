@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 import pytest
-from proxy_running import command, route, said, until
+from proxy_running import command, route, said
 
 from ciphermq._common.signals import SAME_REQUEST
 from ciphermq.errors import ListenFailed
@@ -22,6 +22,7 @@ from ciphermq.testing.rabbitmq import descendants
 from support.amqp import Broker, connect
 from support.proxy import Proxy
 from support.terminal import Terminal
+from support.waiting import until_async
 
 
 @pytest.fixture
@@ -114,12 +115,12 @@ async def test_hup_reloads_the_file(tmp_path: Path) -> None:
             await command(proxy, "CONFIG", "SAVE")
             config.write_text(config.read_text() + "\n[limits.conn_rate]\ndefault = 77\n")
             proxy.process.send_signal(signal.SIGHUP)
-            await until(lambda: "the configuration is reloaded" in proxy.output)
+            await until_async(lambda: "the configuration is reloaded" in proxy.output)
             assert "77" in await said(proxy.socket, "LIMIT PRINT")
             assert await client.echoed()
             config.write_text("nonsense")
             proxy.process.send_signal(signal.SIGHUP)
-            await until(lambda: "not reloaded" in proxy.output)
+            await until_async(lambda: "not reloaded" in proxy.output)
             assert "77" in await said(proxy.socket, "LIMIT PRINT")
 
 
@@ -127,7 +128,7 @@ async def test_hup_without_a_file_changes_nothing(tmp_path: Path) -> None:
     with Proxy("--config", str(tmp_path / "none.toml")) as proxy:
         port = proxy.listen()
         proxy.process.send_signal(signal.SIGHUP)
-        await until(lambda: "none.toml" in proxy.output)
+        await until_async(lambda: "none.toml" in proxy.output)
         assert [one["port"] for one in proxy.json("LISTEN", "PRINT")] == [port]
 
 
@@ -141,7 +142,7 @@ async def test_hup_while_it_starts_reloads_afterwards(tmp_path: Path) -> None:
         config.write_text("[limits.conn_rate]\ndefault = 77\n")
         proxy.process.send_signal(signal.SIGHUP)
     with proxy:
-        await until(lambda: "the configuration is reloaded" in proxy.output)
+        await until_async(lambda: "the configuration is reloaded" in proxy.output)
         assert "77" in await said(proxy.socket, "LIMIT PRINT")
 
 
@@ -184,7 +185,7 @@ async def test_asked_twice_it_ends_at_once() -> None:
             port = route(proxy, broker)
             client = await connect(port)  # this client doesn't answer the Close
             proxy.process.send_signal(signal.SIGTERM)
-            await until(lambda: "drained" in proxy.output)
+            await until_async(lambda: "drained" in proxy.output)
             assert "is ending" in await said(proxy.socket, "DATACENTER SET elsewhere")
             assert "is ending" in await said(proxy.socket, "RESTART")
             workers = descendants(proxy.process.pid)
@@ -196,14 +197,14 @@ async def test_asked_twice_it_ends_at_once() -> None:
             assert await asyncio.to_thread(proxy.process.wait, 60) == 1
             assert "ended at once" in proxy.output
             assert "continues" not in proxy.output
-            await until(lambda: all(map(has_ended, workers)))
+            await until_async(lambda: all(map(has_ended, workers)))
             client.drop()
 
 
 async def test_a_configuration_that_is_not_there_yet_is_begun(tmp_path: Path) -> None:
     config = tmp_path / "proxy.toml"
     with Proxy("--config", str(config)) as proxy:
-        await until(lambda: "no configuration" in proxy.output)
+        await until_async(lambda: "no configuration" in proxy.output)
         await command(proxy, "DATACENTER", "SET", "here")
         await command(proxy, "CONFIG", "SAVE")
         assert 'datacenter = "here"' in config.read_text()

@@ -10,11 +10,12 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from proxy_running import children, command, route, said, until
+from proxy_running import children, command, route, said
 
 from support.amqp import Broker, connect
 from support.proxy import Proxy
 from support.released import TODAY
+from support.waiting import until_async
 
 
 class Installation:
@@ -43,7 +44,7 @@ async def proxy(installation: Installation) -> AsyncIterator[Proxy]:
         finally:
             with contextlib.suppress(OSError):
                 await said(proxy.socket, "EXIT")
-            await until(lambda: not proxy.socket.exists())
+            await until_async(lambda: not proxy.socket.exists())
 
 
 async def test_a_client_stays_connected(proxy: Proxy, installation: Installation) -> None:
@@ -77,7 +78,7 @@ async def test_a_worker_that_dies_is_replaced_by_one_of_today(
         workers = children(proxy.process.pid)
         for worker in workers:
             os.kill(worker, signal.SIGKILL)
-        await until(lambda: len(set(children(proxy.process.pid)) - set(workers)) == 2)
+        await until_async(lambda: len(set(children(proxy.process.pid)) - set(workers)) == 2)
         client = await connect(port)
         assert await client.echoed()
         assert len(await asyncio.to_thread(proxy.json, "CONN")) == 1

@@ -14,7 +14,8 @@ from ciphermq.client.receiving.acks import AckFlusher
 from ciphermq.client.receiving.seen_numbers import SeenStreams, Sighting
 from support.arrivals import arrival
 from support.failover import Server
-from support.services import bill, billing_service, count_of, invoices, place, until
+from support.services import bill, billing_service, count_of, invoices, place
+from support.waiting import until
 
 
 @pytest.fixture(params=["sqlite", "postgres"])

@@ -15,6 +15,7 @@ from ciphermq.testing.services import ServiceThread, wait_while
 from support.background import background_broker
 from support.deployment import make_deployment
 from support.pages import DOCS
+from support.waiting import until
 
 PRINTED = {
     page.name: block
@@ -29,10 +30,6 @@ actions = ["publish"]
 objects = ["queue:billing", "queue:work"]
 keep_ownership = true
 """
-
-
-def until(holds, what):
-    wait_while(lambda: None if holds() else f"still waiting for {what}", 60)
 
 
 class Pair:

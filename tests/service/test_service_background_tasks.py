@@ -9,7 +9,8 @@ import pytest
 
 from ciphermq.client.connection.reconnect import ReconnectingConnection
 from ciphermq.client.receiving.consumer import QueueSubscription
-from support.services import Order, bill, billing_service, invoices, place, until
+from support.services import Order, bill, billing_service, invoices, place
+from support.waiting import until
 
 TASKS = (
     "client.connection.reconnect:ReconnectingConnection._keep_connected",

@@ -22,7 +22,8 @@ from ciphermq.service.calls import worker
 from ciphermq.service.postgres import uncommitted_sends
 from support.handler_stacks import STACKS, Stack
 from support.service_processes import started
-from support.services import Order, bill, billing_service, dead_letters, invoices, place, until
+from support.services import Order, bill, billing_service, dead_letters, invoices, place
+from support.waiting import until
 
 MAIN = ("sqlite", "url", "url async")
 SHARING = [each for each in STACKS if "psycopg2" not in each]

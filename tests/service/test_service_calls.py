@@ -19,16 +19,8 @@ from ciphermq import Message, PostgresInbox, Requeue
 from ciphermq.client.receiving import conflicts, handling
 from ciphermq.errors import UsageError
 from ciphermq.service.postgres.database import PostgresDatabase
-from support.services import (
-    Order,
-    bill,
-    billing_service,
-    count_of,
-    dead_letters,
-    invoices,
-    place,
-    until,
-)
+from support.services import Order, bill, billing_service, count_of, dead_letters, invoices, place
+from support.waiting import until
 
 FAILED = 'failed_attempts_total{queue="billing"}'
 

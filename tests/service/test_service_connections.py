@@ -21,7 +21,8 @@ from ciphermq.protocol import ids
 from support.databases import url_of
 from support.handler_stacks import Stack, result_of
 from support.postgres import PASSWORD, USER, pgbouncer
-from support.services import Order, bill, billing_service, invoices, place, until
+from support.services import Order, bill, billing_service, invoices, place
+from support.waiting import until
 
 OWN_POOLS = ("url", "url async", "url pgbouncer", "url pgbouncer async")
 

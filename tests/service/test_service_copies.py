@@ -11,7 +11,8 @@ from ciphermq import Message, Receipts, Service
 from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.receipts import ReceiptSender
 from ciphermq.service.attempt_counts import FURTHER_COPY, CrashIsolation, MessageHistory
-from support.services import Order, bill, billing_service, invoices, place, until
+from support.services import Order, bill, billing_service, invoices, place
+from support.waiting import until
 
 
 def test_a_redrive_survives_a_copy_that_waits_for_its_key(file, broker, monkeypatch):

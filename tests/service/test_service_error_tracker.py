@@ -11,7 +11,8 @@ import sys
 from pathlib import Path
 
 from ciphermq import Service
-from support.services import Order, place, until
+from support.services import Order, place
+from support.waiting import until
 
 PROGRAM = """
 import functools, logging, os, threading

@@ -21,7 +21,8 @@ from ciphermq.service.postgres import own_pool
 from support.databases import DRIVERS, application
 from support.failover import replicated
 from support.handler_stacks import Stack
-from support.services import place, until
+from support.services import place
+from support.waiting import until
 
 TABLES = TableSet("notes", ["CREATE TABLE ciphermq_notes (n text)"], failure=StoreError)
 

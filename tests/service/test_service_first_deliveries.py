@@ -11,7 +11,8 @@ from ciphermq import Inbox, PostgresInbox
 from ciphermq.client.receiving.acks import AckFlusher
 from ciphermq.errors import DuplicateConflict
 from support.arrivals import arrival
-from support.services import Order, bill, billing_service, dead_letters, invoices, place, until
+from support.services import Order, bill, billing_service, dead_letters, invoices, place
+from support.waiting import until
 
 EARLIER = {"duplicate": (1, 0), "reused": (2, 0), "reused at another index": (2, 1)}
 """The size of the batch that has had the id, and its done message."""

@@ -12,7 +12,8 @@ from ciphermq import Receipts, Service
 from ciphermq.client.database.operations import query
 from ciphermq.errors import UsageError
 from ciphermq.testing import TemporaryBroker
-from support.services import place, until
+from support.services import place
+from support.waiting import until
 
 
 def count(service, table):

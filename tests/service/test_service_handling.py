@@ -13,16 +13,8 @@ import pytest
 import ciphermq
 from ciphermq import Message, Receipts, Service
 from ciphermq.errors import UsageError, WaitTimeout
-from support.services import (
-    Order,
-    bill,
-    billing_service,
-    count_of,
-    dead_letters,
-    invoices,
-    place,
-    until,
-)
+from support.services import Order, bill, billing_service, count_of, dead_letters, invoices, place
+from support.waiting import until
 
 
 def test_effect_and_answer_commit_together_or_not_at_all(where, broker, shop):

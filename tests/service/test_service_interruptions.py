@@ -10,7 +10,8 @@ import sys
 
 import pytest
 
-from support.services import Order, billing_service, dead_letters, place, until
+from support.services import Order, billing_service, dead_letters, place
+from support.waiting import until
 
 MODULE = """
 import os, time

@@ -7,7 +7,8 @@ import pytest
 from ciphermq import Service
 from ciphermq.client.receiving.acks import AckFlusher
 from ciphermq.errors import UsageError
-from support.services import Order, bill, billing_service, invoices, place, until
+from support.services import Order, bill, billing_service, invoices, place
+from support.waiting import until
 
 
 @pytest.mark.parametrize("batch", [1, 8])

@@ -14,7 +14,8 @@ from ciphermq.errors import AccessRefused, NotFound
 from ciphermq.protocol import grouprecord
 from ciphermq.server.key_directory import KeyDirectory
 from support import runbooks
-from support.services import Order, bill, billing_service, place, until
+from support.services import Order, bill, billing_service, place
+from support.waiting import until
 
 
 def stop(service):

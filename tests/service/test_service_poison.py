@@ -8,7 +8,8 @@ import pytest
 
 from ciphermq import Message, Receipts, Service
 from ciphermq.errors import UsageError
-from support.services import Order, bill, billing_service, dead_letters, invoices, place, until
+from support.services import Order, bill, billing_service, dead_letters, invoices, place
+from support.waiting import until
 
 
 def fail(message: Message) -> None:

@@ -21,16 +21,8 @@ from ciphermq.service.calls import worker
 from ciphermq.service.postgres import database as postgres
 from support.databases import url_of
 from support.postgres import PASSWORD, database_link
-from support.services import (
-    Order,
-    bill,
-    billing_service,
-    count_of,
-    dead_letters,
-    invoices,
-    place,
-    until,
-)
+from support.services import Order, bill, billing_service, count_of, dead_letters, invoices, place
+from support.waiting import until
 
 PATH = {"options": "-csearch_path=own"}
 SETTINGS = {"server_settings": {"search_path": "own"}}

@@ -14,7 +14,8 @@ import pytest
 from ciphermq import Service
 from ciphermq.client.receiving import backlog_sharing
 from ciphermq.client.receiving.queue_evidence import QueueEvidence
-from support.services import Order, bill, place, until
+from support.services import Order, bill, place
+from support.waiting import until
 
 GUIDE = Path(__file__).resolve().parents[2] / "docs" / "guides" / "background-job.md"
 

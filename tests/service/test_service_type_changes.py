@@ -15,7 +15,7 @@ import pytest
 from ciphermq import Service
 from ciphermq.service.typed.decoding import decoder_for
 from ciphermq.service.typed.encoding import encode
-from support.services import until
+from support.waiting import until
 
 GUIDE = (Path(__file__).resolve().parents[2] / "docs/guides/change-message-type.md").read_text()
 

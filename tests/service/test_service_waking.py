@@ -17,7 +17,8 @@ from ciphermq.client.outbox.relay_receipts import ReceiptTracker
 from support.databases import url_of
 from support.handler_stacks import Stack
 from support.postgres import pgbouncer
-from support.services import Order, bill, billing_service, place, until
+from support.services import Order, bill, billing_service, place
+from support.waiting import until
 
 FOREVER = 1e5
 

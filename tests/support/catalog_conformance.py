@@ -13,7 +13,8 @@ import pytest
 from ciphermq._common import limits
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
 from ciphermq.protocol.ids import new_batch_id
-from support.catalog_kit import NOW_MS, Opener, publication, until
+from support.catalog_kit import NOW_MS, Opener, publication
+from support.waiting import until_async
 
 DAY_MS = 86_400_000
 
@@ -192,7 +193,7 @@ class CatalogConformance:
     async def test_metadata_is_written_without_being_asked_for(self, open_catalog: Opener) -> None:
         async with open_catalog() as catalog:
             catalog.note_published(publication(new_batch_id(NOW_MS)))
-            await until(lambda: catalog.stats()["metadata_rows_written"] == 1)
+            await until_async(lambda: catalog.stats()["metadata_rows_written"] == 1)
             assert catalog.stats()["metadata_rows_waiting"] == 0
 
     async def test_invalid_metadata_harms_nothing_else(self, open_catalog: Opener) -> None:
@@ -211,7 +212,7 @@ class CatalogConformance:
             catalog.note_event("delivered", fresh, 10, NOW_MS + DAY_MS)
         later = (NOW_MS + 1.5 * DAY_MS) / 1000
         async with open_catalog(metadata_days=1, clock=lambda: later) as catalog:
-            await until(lambda: catalog.stats()["metadata_rows_pruned"])
+            await until_async(lambda: catalog.stats()["metadata_rows_pruned"])
             assert await catalog.trace(old) is None
             assert await catalog.trace(fresh) is not None
             assert catalog.stats()["metadata_rows_pruned"] == 1
@@ -228,7 +229,7 @@ class CatalogConformance:
             now_ms[0] += 365 * DAY_MS
             catalog.note_published(publication(fresh))
             catalog.note_published(publication(old, at_ms=NOW_MS - 2 * DAY_MS))
-            await until(lambda: bool(catalog.stats()["metadata_rows_pruned"]))
+            await until_async(lambda: bool(catalog.stats()["metadata_rows_pruned"]))
             assert await catalog.trace(old) is None
             assert await catalog.trace(fresh) is not None
 

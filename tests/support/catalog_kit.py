@@ -22,6 +22,7 @@ from ciphermq.server.catalog import (
 )
 from ciphermq.server.settings import DatabaseSection
 from support.postgres import PASSWORD, USER, Postgres, required_binaries, shared_postgres
+from support.waiting import until_async
 
 NOW_MS = 1_800_000_000_000
 AES_KEY = bytes(range(32))
@@ -89,19 +90,13 @@ async def start_error(catalog: PostgresCatalog) -> str:
     return str(caught.value)
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(TIMEOUT):
-        while not condition():
-            await asyncio.sleep(0.005)
-
-
 async def all_written(catalog: Catalog) -> None:
-    await until(lambda: catalog.stats()["metadata_rows_waiting"] == 0)
+    await until_async(lambda: catalog.stats()["metadata_rows_waiting"] == 0)
 
 
 async def availability(catalog: Catalog, wanted: int, reason: str = "") -> None:
     """Wait until the status shows this value of ``available``, with `reason` in its explanation."""
-    await until(
+    await until_async(
         lambda: (stats := catalog.stats())["available"] == wanted and reason in stats["database"]
     )
 

@@ -8,16 +8,8 @@ import pytest
 
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.interface import Engine
-from support.engine_kit import (
-    Payload,
-    SetClocks,
-    batch,
-    consume,
-    fetch,
-    fetch_soon,
-    publish,
-    until,
-)
+from support.engine_kit import Payload, SetClocks, batch, consume, fetch, fetch_soon, publish
+from support.waiting import until_async
 
 MINUTE = 60_000
 HOUR = 60 * MINUTE
@@ -62,7 +54,7 @@ class Jumps:
         lives, soon = batch(expires_ms=now + 10 * MINUTE), batch(due_ms=now + 200)
         await publish(engine, batch(due_ms=now + 30 * MINUTE), batch(expires_ms=now), lives, soon)
         _, consumer = await consume(engine)
-        await until(lambda: len(consumer.got) >= 2, "two deliveries")
+        await until_async(lambda: len(consumer.got) >= 2, "two deliveries")
         assert consumer.ids() == [lives.header.batch_id, soon.header.batch_id]
         assert now <= consumer.got[0].published_ms <= clocks.true()
         dead = (await fetch_soon(engine, "dead.q")).dead
@@ -77,7 +69,7 @@ class Jumps:
         await publish(engine, first, batch("short"), batch("held"))
         await payload.store(engine, 2)
         _, holder = await consume(engine, "held")
-        await until(lambda: len(holder.got) == 1, "a delivery")
+        await until_async(lambda: len(holder.got) == 1, "a delivery")
         clocks.set(YEAR)
         clocks.broker.hear(clocks.true())  # time from a client with a correct clock
         await timers_have_run(engine, clocks)
@@ -97,7 +89,7 @@ class Jumps:
         first = batch(expires_ms=clocks.true() + HOUR)
         await publish(engine, first, batch("held"))
         _, holder = await consume(engine, "held")
-        await until(lambda: len(holder.got) == 1, "a delivery")
+        await until_async(lambda: len(holder.got) == 1, "a delivery")
         clocks.set(2 * HOUR)
         clocks.broker.hear(clocks.true() + 2 * HOUR)
         assert await fetch(engine) == []

@@ -34,9 +34,9 @@ from support.engine_kit import (
     fetch,
     fetch_soon,
     publish,
-    until,
     v1_message,
 )
+from support.waiting import until_async
 
 Make = Callable[[], Engine]
 
@@ -87,7 +87,7 @@ class EngineConformance:
         )
         await publish(engine, batch("p"))
         _, consumer = await consume(engine, "p")
-        await until(lambda: len(consumer.got) == 1, "a delivery")
+        await until_async(lambda: len(consumer.got) == 1, "a delivery")
         await engine.nack(consumer, consumer.got[0].tag, None, requeue=False)
         assert await fetch(engine, "q") == []
         with pytest.raises(AccessRefused):
@@ -114,7 +114,7 @@ class EngineConformance:
             await engine.update_queue("r", {name: 2 * most for name, most in limit.items()})
             await publish(engine, batch("r", size=10_000))
             _, consumer = await consume(engine, "r")
-            await until(lambda: len(consumer.got) == 3, "all three")
+            await until_async(lambda: len(consumer.got) == 3, "all three")
             await engine.update_queue("r", {"max_tries": 1})
             await engine.nack(consumer, consumer.got[0].tag, None, requeue=True)
             assert (await fetch_soon(engine, "dead.r")).batch_id == consumer.got[0].batch_id
@@ -132,7 +132,7 @@ class EngineConformance:
     async def test_dead_letters_of_a_batch_stay_one_batch(self, engine: Engine) -> None:
         await publish(engine, batch(count=100))
         _, consumer = await consume(engine)
-        await until(lambda: len(consumer.got) == 1, "the batch")
+        await until_async(lambda: len(consumer.got) == 1, "the batch")
         tag = consumer.got[0].tag
         await asyncio.gather(
             *(
@@ -148,7 +148,7 @@ class EngineConformance:
         }
         engine.release(reader)
         assert await engine.redrive("dead.q") == 100
-        await until(lambda: len(consumer.got) == 2, "the redriven batch")
+        await until_async(lambda: len(consumer.got) == 2, "the redriven batch")
         assert consumer.got[1].live.bit_count() == 100
 
     async def test_a_dead_letter_waits_neither_for_its_batch_nor_over_a_stop(
@@ -159,7 +159,7 @@ class EngineConformance:
             await engine.declare_queue(QueueSpec("q"))
             await publish(engine, batch(count=3))
             _, consumer = await consume(engine)
-            await until(lambda: len(consumer.got) == 1, "the batch")
+            await until_async(lambda: len(consumer.got) == 1, "the batch")
             await engine.nack(consumer, consumer.got[0].tag, 0b001, requeue=False)
             assert (await fetch_soon(engine, "dead.q")).live == 0b001
             await engine.nack(consumer, consumer.got[0].tag, 0b010, requeue=False)
@@ -190,7 +190,7 @@ class EngineConformance:
         sent = batch(count=3, size=5000)
         (confirmed,) = await publish(engine, sent)
         assert (confirmed.duplicate, confirmed.queues) == (False, 1)
-        await until(lambda: bool(consumer.got), "a delivery")
+        await until_async(lambda: bool(consumer.got), "a delivery")
         (got,) = consumer.got
         assert bytes(got.sealed) == bytes(sent.sealed)
         assert (got.queue, got.live, got.count) == ("q", 0b111, 3)
@@ -278,15 +278,15 @@ class EngineConformance:
         await publish(engine, *sent[:30])
         _, consumer = await consume(engine)
         await publish(engine, *sent[30:])
-        await until(lambda: len(consumer.got) == 60, "all of them")
+        await until_async(lambda: len(consumer.got) == 60, "all of them")
         assert consumer.ids() == [each.header.batch_id for each in sent]
 
     async def test_credit_and_cancel(self, engine: Engine) -> None:
         number, consumer = await consume(engine, credit=2)
         await publish(engine, *[batch(count=2) for _ in range(3)])
-        await until(lambda: len(consumer.got) == 1, "one batch")
+        await until_async(lambda: len(consumer.got) == 1, "one batch")
         engine.add_credit(number, 1)
-        await until(lambda: len(consumer.got) == 2, "another")
+        await until_async(lambda: len(consumer.got) == 2, "another")
         await engine.cancel(number)
         engine.add_credit(number, 100)
         assert engine.queue("q").consumers == 0
@@ -300,7 +300,7 @@ class EngineConformance:
     async def test_cancel_can_let_go(self, engine: Engine) -> None:
         number, consumer = await consume(engine)
         await publish(engine, batch())
-        await until(lambda: bool(consumer.got), "a delivery")
+        await until_async(lambda: bool(consumer.got), "a delivery")
         await engine.cancel(number, release=True)
         (again,) = await fetch(engine)
         assert again.batch_id == consumer.got[0].batch_id
@@ -311,7 +311,7 @@ class EngineConformance:
         _, second = await consume(engine)
         sent = [batch() for _ in range(10)]
         await publish(engine, *sent)
-        await until(lambda: len(first.got) + len(second.got) == 10, "all of them")
+        await until_async(lambda: len(first.got) + len(second.got) == 10, "all of them")
         assert len(first.got) == len(second.got) == 5
         assert set(first.ids()) | set(second.ids()) == {each.header.batch_id for each in sent}
 
@@ -319,19 +319,19 @@ class EngineConformance:
         _, consumer = await consume(engine)
         consumer.on_delivery = lambda _: setattr(consumer, "writable", False)
         await publish(engine, batch(), batch())
-        await until(lambda: len(consumer.got) == 1, "one")
+        await until_async(lambda: len(consumer.got) == 1, "one")
         await publish(engine, batch())
         assert len(consumer.got) == 1
         consumer.writable = True
         engine.resume(consumer)
-        await until(lambda: len(consumer.got) == 2, "another")
+        await until_async(lambda: len(consumer.got) == 2, "another")
 
     async def test_the_same_name_supersedes_an_older_consumer(self, engine: Engine) -> None:
         number, older = await consume(engine, name="printer")
         await publish(engine, batch())
-        await until(lambda: bool(older.got), "a delivery")
+        await until_async(lambda: bool(older.got), "a delivery")
         _, consumer = await consume(engine, name="printer")
-        await until(lambda: bool(consumer.got and older.ended), "both told")
+        await until_async(lambda: bool(consumer.got and older.ended), "both told")
         assert consumer.ids() == older.ids()
         assert consumer.got[0].redelivered
         ((ended, reason, code),) = older.ended
@@ -341,7 +341,7 @@ class EngineConformance:
     async def test_a_lost_connection_requeues_its_unacked_messages(self, engine: Engine) -> None:
         _, consumer = await consume(engine, credit=1)
         await publish(engine, batch(), batch())
-        await until(lambda: bool(consumer.got), "a delivery")
+        await until_async(lambda: bool(consumer.got), "a delivery")
         engine.release(consumer)
         both = await fetch(engine, messages=2)
         assert [each.redelivered for each in both] == [True, False]
@@ -360,11 +360,11 @@ class EngineConformance:
     async def test_deleting_a_queue_ends_its_consumers(self, engine: Engine) -> None:
         number, consumer = await consume(engine)
         await publish(engine, batch(count=3))
-        await until(lambda: bool(consumer.got), "a delivery")
+        await until_async(lambda: bool(consumer.got), "a delivery")
         lost = await engine.delete_queue("q")
         # Counts that lag may include the delivered batch twice.
         assert 3 <= lost <= (3 if engine.guarantees.counts else 4)
-        await until(lambda: bool(consumer.ended), "the end")
+        await until_async(lambda: bool(consumer.ended), "the end")
         assert [(ended, code) for ended, _, code in consumer.ended] == [(number, "not-found")]
         await engine.ack(consumer, consumer.got[0].tag, None)
 
@@ -389,9 +389,9 @@ class EngineConformance:
     async def test_a_nack_comes_back_later(self, engine: Engine) -> None:
         _, consumer = await consume(engine)
         await publish(engine, batch())
-        await until(lambda: bool(consumer.got), "a delivery")
+        await until_async(lambda: bool(consumer.got), "a delivery")
         await engine.nack(consumer, consumer.got[0].tag, None, requeue=True)
-        await until(lambda: len(consumer.got) == 2, "it again")
+        await until_async(lambda: len(consumer.got) == 2, "it again")
         assert consumer.got[1].redeliveries == 1
         assert consumer.got[1].tag != consumer.got[0].tag
 
@@ -400,7 +400,7 @@ class EngineConformance:
         sent = [batch() for _ in range(4)]
         await publish(engine, *sent)
         for count in range(1, 5):
-            await until(lambda count=count: len(consumer.got) == count, "the next one")
+            await until_async(lambda count=count: len(consumer.got) == count, "the next one")
             await engine.nack(consumer, consumer.got[-1].tag, None, requeue=True, delay_ms=60_000)
             engine.add_credit(number, 1)
         assert consumer.ids() == [each.header.batch_id for each in sent]
@@ -414,7 +414,7 @@ class EngineConformance:
         later, sooner = batch("", exchange="e", count=2, due_ms=due_ms), batch()
         assert (await publish(engine, later, sooner))[0].queues == 2
         _, consumer = await consume(engine)
-        await until(lambda: len(consumer.got) == 2, "both")
+        await until_async(lambda: len(consumer.got) == 2, "both")
         assert now_ms() >= due_ms
         assert consumer.ids() == [sooner.header.batch_id, later.header.batch_id]
         assert (consumer.got[1].live, consumer.got[1].redelivered) == (0b11, False)
@@ -450,7 +450,7 @@ class EngineConformance:
         await engine.declare_queue(QueueSpec("hasty", ack_timeout_ms=100, max_tries=2))
         _, consumer = await consume(engine, "hasty")
         await publish(engine, batch("hasty"))
-        await until(lambda: len(consumer.got) == 2, "it again")
+        await until_async(lambda: len(consumer.got) == 2, "it again")
         assert consumer.got[1].redelivered
         dead = await fetch_soon(engine, "dead.hasty")
         assert dead.dead is not None
@@ -507,7 +507,7 @@ class EngineConformance:
         sent = [batch(), payload.part(0, "q"), batch(), batch()]
         await publish(engine, *sent)
         _, consumer = await consume(engine)
-        await until(lambda: len(consumer.got) == 4, "all of them")
+        await until_async(lambda: len(consumer.got) == 4, "all of them")
         assert consumer.ids() == [each.header.batch_id for each in sent]
 
     async def test_dead_letters_keep_their_payload(self, engine: Engine) -> None:
@@ -566,20 +566,22 @@ class EngineConformance:
         old, sealed = [v1_message(f"m-{number}") for number in range(2)], batch()
         await publish(engine, sealed, *old)
         _, consumer = await consume(engine, v1=True)
-        await until(lambda: len(consumer.got) == 2, "both")
+        await until_async(lambda: len(consumer.got) == 2, "both")
         assert consumer.ids() == [each.header.batch_id for each in old]
         assert [each.sealed for each in consumer.got] == [each.sealed for each in old]
         _, other = await consume(engine, client="s")
-        await until(lambda: other.ids() == [sealed.header.batch_id], "the rest, at a newer client")
+        await until_async(
+            lambda: other.ids() == [sealed.header.batch_id], "the rest, at a newer client"
+        )
 
     @pytest.mark.needs("v1")
     async def test_a_message_of_1x_comes_again_on_request(self, engine: Engine) -> None:
         sent = v1_message("m")
         await publish(engine, sent)
         _, consumer = await consume(engine, v1=True)
-        await until(lambda: len(consumer.got) == 1, "a delivery")
+        await until_async(lambda: len(consumer.got) == 1, "a delivery")
         assert await engine.requeue(sent.header.batch_id, client="old")
-        await until(lambda: len(consumer.got) == 2, "it again")
+        await until_async(lambda: len(consumer.got) == 2, "it again")
         with pytest.raises(AccessRefused):
             await engine.requeue(sent.header.batch_id, client="other")
 
@@ -634,10 +636,10 @@ class EngineConformance:
         pending = engine.pending_bytes
         engine.on_low_water(lambda: told.append(engine.pending_bytes))
         await asyncio.gather(*waiting)
-        await until(lambda: bool(told), "the low-water mark")
+        await until_async(lambda: bool(told), "the low-water mark")
         assert told[0] <= pending // 2
         engine.on_low_water(lambda: told.append(-1))
-        await until(lambda: told[-1] == -1, "the low-water mark at once")
+        await until_async(lambda: told[-1] == -1, "the low-water mark at once")
         assert engine.pending_bytes == 0
 
     async def test_stats_are_flat(self, engine: Engine) -> None:
@@ -662,7 +664,7 @@ class EngineConformance:
             with pytest.raises(ConflictingDuplicate):
                 await again.publish(v1_message("m-1", nonce="BBBB"))
             _, consumer = await consume(again, v1=True)
-            await until(lambda: len(consumer.got) == 3, "three messages")
+            await until_async(lambda: len(consumer.got) == 3, "three messages")
         finally:
             await again.stop()
 

@@ -21,6 +21,7 @@ from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.embedded import EmbeddedOptions, StoreOptions
 from ciphermq.server.engine.interface import Delivery, Engine, Published, PublishRequest
+from support.waiting import until_async
 
 SMALL = EmbeddedOptions(
     store=StoreOptions(reserve=2**20), paging=PagingOptions(resident=64, page=32), checkpoint=500
@@ -130,18 +131,10 @@ class Consumer:
     __hash__ = object.__hash__
 
 
-async def until(condition: Callable[[], bool], what: str) -> None:
-    """Wait for something that other tasks bring about."""
-    async with asyncio.timeout(WAIT):
-        while not condition():
-            await asyncio.sleep(0.002)
-    assert condition(), what
-
-
 async def counted(engine: Engine, condition: Callable[[], bool]) -> None:
     """Assert a condition on counts: at once, or eventually where the engine's counts lag."""
     if not engine.guarantees.counts:
-        await until(condition, "exact counts")
+        await until_async(condition, "exact counts")
     assert condition()
 
 
@@ -221,7 +214,7 @@ async def receive(engine: Engine, batches: int, queue: str = "q") -> Consumer:
     for each in consumer.got:
         acknowledge(each)
     consumer.on_delivery = acknowledge
-    await until(lambda: len(consumer.got) >= batches, "all that wait")
+    await until_async(lambda: len(consumer.got) >= batches, "all that wait")
     return consumer
 
 

@@ -12,7 +12,6 @@ import shutil
 import signal
 import subprocess
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -22,6 +21,7 @@ import psycopg
 
 from ciphermq.testing.processes import descendants
 from support.postgres import PASSWORD, USER, Postgres, required_binaries
+from support.waiting import until
 
 _TIMEOUT: Final = 120.0
 _WAL_WRITERS: Final = {
@@ -60,7 +60,7 @@ class Server(Postgres):
             self.sql(f"ALTER SYSTEM SET {name} = '{quoted}'")
         loaded = self.sql("SELECT pg_conf_load_time()")
         self.sql("SELECT pg_reload_conf()")
-        _until(lambda: self.sql("SELECT pg_conf_load_time()") != loaded, "the new settings")
+        until(lambda: self.sql("SELECT pg_conf_load_time()") != loaded, "the new settings")
 
     # --- crashes --------------------------------------------------------------------------------
 
@@ -77,14 +77,14 @@ class Server(Postgres):
             def stops_while_idle(query: str = query, idle: set[str] = idle) -> bool:
                 ((pid, _),) = self.sql(query)
                 os.kill(pid, signal.SIGSTOP)
-                _until(lambda: _state(pid) == "T", "the process to stop")
+                until(lambda: _state(pid) == "T", "the process to stop")
                 if self.sql(query)[0][1] in idle:
                     self._stopped_writers.append(pid)
                     return True
                 os.kill(pid, signal.SIGCONT)
                 return False
 
-            _until(stops_while_idle, f"an idle {kind}")
+            until(stops_while_idle, f"an idle {kind}")
 
     def crash(self) -> None:
         """Kill all its processes at once, which loses the WAL in memory. `start` recovers."""
@@ -100,7 +100,7 @@ class Server(Postgres):
                     os.kill(pid, number)
         self._stopped_writers.clear()
         self.kill()
-        _until(lambda: all(_state(pid) in "ZX" for pid in children), "the server's end")
+        until(lambda: all(_state(pid) in "ZX" for pid in children), "the server's end")
 
     def shut_down(self) -> None:
         """Shut down in order. A connected standby gets all WAL first."""
@@ -183,13 +183,13 @@ class Pair:
         """Wait until the standby has replayed all that the primary has flushed."""
         ((position,),) = self.sql("SELECT pg_current_wal_flush_lsn()::text")
         replayed = f"SELECT 1 WHERE pg_last_wal_replay_lsn() >= '{position}'"
-        _until(lambda: self.standby.sql(replayed), "the standby to catch up")
+        until(lambda: self.standby.sql(replayed), "the standby to catch up")
 
     def cut_off(self) -> None:
         """Let the standby catch up, and end its stream. If it is synchronous, commits now wait."""
         self.catch_up()
         self.standby.set(primary_conninfo="")
-        _until(lambda: not self.sql("SELECT 1 FROM pg_stat_replication"), "the stream's end")
+        until(lambda: not self.sql("SELECT 1 FROM pg_stat_replication"), "the stream's end")
 
     def reconnect(self) -> None:
         """Undo `cut_off`."""
@@ -211,7 +211,7 @@ class Pair:
             self.primary.set(default_transaction_read_only="on")
             begun = "SELECT virtualxid FROM pg_locks WHERE locktype = 'virtualxid'"
             older = set(self.sql(begun))
-            _until(lambda: older.isdisjoint(self.sql(begun)), "the end of the open transactions")
+            until(lambda: older.isdisjoint(self.sql(begun)), "the end of the open transactions")
             self.catch_up()
         else:
             self.primary.shut_down()
@@ -236,7 +236,7 @@ class Pair:
     def _wait_for_stream(self) -> None:
         streaming = "SELECT sync_state FROM pg_stat_replication WHERE state = 'streaming'"
         wanted = [("sync" if self._synchronous else "async",)]
-        _until(lambda: self.sql(streaming) == wanted, "the standby's stream")
+        until(lambda: self.sql(streaming) == wanted, "the standby's stream")
 
 
 @contextlib.contextmanager
@@ -261,10 +261,3 @@ def _state(pid: int) -> str:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except (FileNotFoundError, ProcessLookupError):
         return "X"
-
-
-def _until(condition: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + _TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline, f"waited {_TIMEOUT:g} s for {what}"
-        time.sleep(0.02)

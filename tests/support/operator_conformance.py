@@ -12,7 +12,8 @@ from ciphermq.protocol.ids import new_batch_id
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.interface import Engine, OldestSealed, PublishRequest
 from support.engine_conformance import Make
-from support.engine_kit import Payload, batch, consume, fetch, fetch_soon, publish, until
+from support.engine_kit import Payload, batch, consume, fetch, fetch_soon, publish
+from support.waiting import until_async
 
 HOUR = 3_600_000
 
@@ -37,30 +38,30 @@ class OperatorConformance:
         await publish(engine, batch(due_ms=now_ms() + HOUR))
         assert engine.oldest_message_ms("q") == 0
         await publish(engine, batch())
-        await until(lambda: bool(consumer.got), "a delivery")
+        await until_async(lambda: bool(consumer.got), "a delivery")
         (got,) = consumer.got
-        await until(lambda: engine.oldest_message_ms("q") == got.published_ms, "its age")
+        await until_async(lambda: engine.oldest_message_ms("q") == got.published_ms, "its age")
         await engine.nack(consumer, got.tag, None, requeue=True, tried=False, delay_ms=HOUR)
         assert engine.oldest_message_ms("q") == got.published_ms
         # A cluster publishes the batch again at a pause, with the rest of its back-off.
         await engine.set_paused("q", paused=True)
         await engine.set_paused("q", paused=False)
-        await until(lambda: engine.queue_state("q").retried == 1, "a retry")
+        await until_async(lambda: engine.queue_state("q").retried == 1, "a retry")
         assert 0 < engine.oldest_message_ms("q") <= got.published_ms
         assert "another delivery attempt" in engine.queue_state("q").held_up_by
 
     async def test_a_delay_is_no_part_of_the_age(self, engine: Engine) -> None:
         _, consumer = await consume(engine)
         await publish(engine, batch(due_ms=(due_ms := now_ms() + 100)))
-        await until(lambda: bool(consumer.got), "a delivery")
-        await until(lambda: engine.oldest_message_ms("q") >= due_ms, "its age")
+        await until_async(lambda: bool(consumer.got), "a delivery")
+        await until_async(lambda: engine.oldest_message_ms("q") >= due_ms, "its age")
 
     async def test_the_oldest_sealing_time_is_found_anywhere(self, engine: Engine) -> None:
         assert await engine.oldest_sealed(["q"], 0) == [OldestSealed(0, True)]
         await publish(engine, sealed_at(3000), sealed_at(1000), sealed_at(2000))
         assert await engine.oldest_sealed(["q"], 1001) == [OldestSealed(2000, True)]
         _, consumer = await consume(engine)
-        await until(lambda: len(consumer.got) == 3, "the deliveries")
+        await until_async(lambda: len(consumer.got) == 3, "the deliveries")
         assert await engine.oldest_sealed(["q"], 0) == [OldestSealed(1000, True)]
         for got, reason in zip(consumer.got[1:], (SenderNotAllowed.code, "tries"), strict=True):
             await engine.nack(consumer, got.tag, None, requeue=False, reason=reason)
@@ -76,7 +77,7 @@ class OperatorConformance:
         payload = Payload()
         (chunk,) = await payload.store(engine, 1)
         sealed_ms = int.from_bytes(chunk.header.batch_id[:6], "big")
-        await until(lambda: now_ms() > sealed_ms, "a later time")
+        await until_async(lambda: now_ms() > sealed_ms, "a later time")
         await publish(engine, payload.part(0, "q"))
         (found,) = await engine.oldest_sealed(["q"], 0)
         assert found.at_ms == sealed_ms if engine.guarantees.counts else not found.complete
@@ -87,7 +88,7 @@ class OperatorConformance:
             await engine.declare_queue(QueueSpec("q"))
             _, consumer = await consume(engine, credit=1)
             await publish(engine, *(sent := [batch(), batch()]))
-            await until(lambda: bool(consumer.got), "a delivery")
+            await until_async(lambda: bool(consumer.got), "a delivery")
             await engine.set_paused("q", paused=True)
             await engine.ack(consumer, consumer.got[0].tag, None)
             await engine.declare_queue(QueueSpec("q"))
@@ -101,7 +102,7 @@ class OperatorConformance:
             assert await fetch(engine) == consumer.got == []
             assert "paused" in engine.queue_state("q").held_up_by
             await engine.set_paused("q", paused=False)
-            await until(lambda: len(consumer.got) == 2, "the rest")
+            await until_async(lambda: len(consumer.got) == 2, "the rest")
             assert consumer.ids() == [sent[1].header.batch_id, last.header.batch_id]
         finally:
             await engine.stop()

@@ -13,7 +13,6 @@ import pytest
 
 import ciphermq
 from ciphermq import Client, Identity, Inbox
-from support.broker import TIMEOUT
 from support.deployment import Deployment
 
 
@@ -84,13 +83,6 @@ def make_outbox(
         yield lambda identity=None, **options: AnyOutbox(
             stack, where, identity or deployment.load("alice"), **options
         )
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Wait until `condition` is true. Fail the test on a timeout."""
-    async with asyncio.timeout(TIMEOUT):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 class Worker:

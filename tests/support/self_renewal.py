@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -15,7 +14,7 @@ from ciphermq import deployment as real
 from ciphermq.client.identity import files
 from ciphermq.crypto.pki import dates, renewal_request, renewing
 from ciphermq.crypto.pki.enrolment import Enrolment
-from support.broker import TIMEOUT, Broker
+from support.broker import Broker
 from support.deployment import Deployment, make_deployment, now_ms
 
 DAY_MS = dates.DAY_MS
@@ -77,10 +76,3 @@ def logged(deployment: Deployment) -> list[tuple[str, str]]:
     path = deployment.ca_dir / renewing.LOG
     lines = map(json.loads, path.read_text().splitlines() if path.exists() else ())
     return [(each["result"], each["name"]) for each in lines]
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Wait for what a background task does."""
-    async with asyncio.timeout(TIMEOUT):
-        while not condition():
-            await asyncio.sleep(0.02)

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 from ciphermq import Service
 from ciphermq.testing import TemporaryBroker
-from ciphermq.testing.services import wait_while
 
 
 @dataclass
@@ -50,7 +48,3 @@ def count_of(service: Service, series: str) -> float:
     """The value of a running service's metric, named without its prefix and with its labels."""
     lines = service._runner.metrics.page(ready=True).decode().splitlines()
     return float(dict(line.rsplit(" ", 1) for line in lines)[f"ciphermq_service_{series}"])
-
-
-def until(condition: Callable[[], object]) -> None:
-    wait_while(lambda: None if condition() else "the condition doesn't hold", 120)

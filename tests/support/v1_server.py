@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from unittest import mock
@@ -14,6 +14,7 @@ from ciphermq.server.assembly import assemble
 from ciphermq.server.server import Server
 from ciphermq.server.settings import load_server_settings
 from support.v1_clients import Receiver
+from support.waiting import until_async
 
 TIMEOUT = 200.0
 
@@ -64,18 +65,12 @@ aes_key = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="
     return config
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(TIMEOUT):
-        while not condition():
-            await asyncio.sleep(0.005)
-
-
 @asynccontextmanager
 async def receiving(receiver: Receiver) -> AsyncIterator[None]:
     """Run `receiver` during the block, which begins when it has subscribed."""
     task = asyncio.create_task(receiver.run())
     try:
-        await until(lambda: task.done() or "Subscribed to queue" in receiver.heard)
+        await until_async(lambda: task.done() or "Subscribed to queue" in receiver.heard)
         assert not task.done(), task.exception()
         yield
     finally:

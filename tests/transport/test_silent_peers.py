@@ -21,6 +21,7 @@ from ciphermq.transport import handshakes
 from ciphermq.transport.client_hello import MAX_HELLO, is_incomplete
 from ciphermq.transport.options import LinkOptions
 from ciphermq.transport.tls_pump import TlsPump
+from support.waiting import until_async
 
 NO_TIMEOUT = LinkOptions(handshake_timeout=600, linger=600)
 """No peer is timed out during a test, so a client that connects has not waited for that."""
@@ -38,12 +39,6 @@ def record(body: bytes) -> bytes:
 
 HELLO = client_hello()
 STARTS = (b"", HELLO[:1], HELLO[:5], HELLO[: len(HELLO) // 2], HELLO[:-1], record(HELLO[5:50]))
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 @pytest.fixture
@@ -127,7 +122,9 @@ async def test_the_oldest_silent_peer_is_displaced_at_the_limit_on_connections(
     await server.dial("bob")
     assert server.listener.connections == 10
     assert server.listener.counters["displaced"] == 22
-    await until(lambda: [is_closed(each) for each in silent] == [True] * 22 + [False] * 8)
+    await until_async(
+        lambda: [is_closed(each) for each in silent] == [True] * 22 + [False] * 8, seconds=30
+    )
     assert first.link.open
     assert server.listener.acceptor.why_all_refused() is None
     assert not server.listener.acceptor.full("zmq:1"), "other listeners displace them too"
@@ -140,7 +137,7 @@ async def test_a_new_connection_is_not_displaced_before_it_could_speak(
     monkeypatch.setattr(handshakes, "GRACE_PER_PEER", 600)
     server = start(options=NO_TIMEOUT, max_connections=2)
     slow, *_ = (peer(server.port) for _ in range(10))
-    await until(lambda: server.listener.counters["accepted"] >= 2)
+    await until_async(lambda: server.listener.counters["accepted"] >= 2, seconds=30)
     slow.sendall(HELLO)
     assert await asyncio.get_running_loop().sock_recv(slow, 1) == HELLO[:1], "a ServerHello"
     assert server.listener.counters["refused"] == 0
@@ -153,10 +150,12 @@ async def test_peers_that_stall_after_their_client_hello_are_displaced(
     monkeypatch.setattr(limits, "MAX_HANDSHAKES", 3)
     server = start(options=NO_TIMEOUT)
     stalled = [peer(server.port, HELLO) for _ in range(3)]
-    await until(lambda: len(server.listener._handshakes._active) == 3)
+    await until_async(lambda: len(server.listener._handshakes._active) == 3, seconds=30)
     monkeypatch.setattr(handshakes, "STALL", 0.05)
     await server.dial("alice")
-    await until(lambda: [is_closed(each) for each in stalled] == [True, False, False])
+    await until_async(
+        lambda: [is_closed(each) for each in stalled] == [True, False, False], seconds=30
+    )
     counters = server.listener.counters
     assert (counters["displaced"], counters["refused"], counters["tls_failed"]) == (1, 1, 0)
 
@@ -169,12 +168,12 @@ async def test_one_host_with_many_handshakes_does_not_keep_another_waiting(
     server = start(options=NO_TIMEOUT)
     pending = server.listener._handshakes
     stalled = [peer(server.port, HELLO, "127.0.0.2") for _ in range(20)]
-    await until(lambda: len(list(pending._queued)) == 19)
+    await until_async(lambda: len(list(pending._queued)) == 19, seconds=30)
     alice = asyncio.create_task(server.dial("alice", options=NO_TIMEOUT))
-    await until(lambda: len(list(pending._queued)) == 20)
+    await until_async(lambda: len(list(pending._queued)) == 20, seconds=30)
     for each in stalled[:2]:
         each.close()
-    await until(alice.done)
+    await until_async(alice.done, seconds=30)
     assert alice.result().link.open
 
 
@@ -209,7 +208,7 @@ async def test_no_handshake_is_displaced_while_others_succeed(
     assert server.listener.acceptor.full("192.0.2.1:1")
     server.listener._handshakes._succeeded_at -= 601
     await server.dial("bob")
-    await until(lambda: is_closed(slow))
+    await until_async(lambda: is_closed(slow), seconds=30)
 
 
 async def test_every_stage_ends_with_the_timeout(
@@ -219,8 +218,8 @@ async def test_every_stage_ends_with_the_timeout(
     monkeypatch.setattr(limits, "MAX_HANDSHAKES", 1)
     server = start(options=LinkOptions(handshake_timeout=0.1))
     peers = [peer(server.port, data) for data in (*STARTS, HELLO, HELLO)]
-    await until(lambda: server.listener.counters["tls_failed"] == len(peers))
-    await until(lambda: all(map(is_closed, peers)))
+    await until_async(lambda: server.listener.counters["tls_failed"] == len(peers), seconds=30)
+    await until_async(lambda: all(map(is_closed, peers)), seconds=30)
     assert server.listener.connections == 0
 
 
@@ -237,7 +236,7 @@ async def test_a_timeout_just_as_the_handshake_begins_counts_as_a_failure(
     server = start(options=NO_TIMEOUT)
     peer(server.port, HELLO)
     counters = server.listener.counters
-    await until(lambda: counters["tls_failed"] + counters["probes"])
+    await until_async(lambda: counters["tls_failed"] + counters["probes"], seconds=30)
     assert counters["probes"] == 0
 
 
@@ -251,12 +250,15 @@ async def test_a_peer_that_resets_while_it_is_queued_leaves_nothing(
     monkeypatch.setattr(limits, "MAX_HANDSHAKES", 1)
     server = start(options=NO_TIMEOUT)
     active, queued = peer(server.port, HELLO), peer(server.port, HELLO)
-    await until(lambda: server.listener._handshakes._active and server.listener._handshakes._queued)
+    await until_async(
+        lambda: server.listener._handshakes._active and server.listener._handshakes._queued,
+        seconds=30,
+    )
     queued.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     queued.close()
     active.close()
     server.listener._handshakes._context = begun = Mock(return_value=server.certificates.server())
-    await until(lambda: server.listener.connections == 0)
+    await until_async(lambda: server.listener.connections == 0, seconds=30)
     await server.dial("alice")
     assert begun.call_count == 1, "only alice's handshake was begun"
     assert [each for each in caplog.records if each.name == "asyncio"] == []
@@ -282,7 +284,10 @@ async def test_silent_peers_do_not_cut_an_http_answer(peer: Callable[..., socket
         await asked.wait()
         silent = [peer(server.port, b"GET /" * (number % 2)) for number in range(300)]
         assert await get("/health") == b"HTTP/1.1 200"
-        await until(lambda: sum(not is_closed(each) for each in silent) < limits.HTTP_CONNECTIONS)
+        await until_async(
+            lambda: sum(not is_closed(each) for each in silent) < limits.HTTP_CONNECTIONS,
+            seconds=30,
+        )
         go_on.set()
         assert await slow == b"HTTP/1.1 200"
     finally:

@@ -7,7 +7,6 @@ import json
 import os
 import re
 import signal
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -19,7 +18,7 @@ from support.classic import EXCHANGE, KEY, QUEUE, ClassicDeployment
 from support.soak import soak_only
 from support.v1_clients import TLS_1_2, Binding, PipelinedSender, Place, Receiver, Sender
 from support.v1_server import confirmed_acks, receiving, threaded_server, write_config
-from support.v1_server import until as eventually
+from support.waiting import until, until_async
 
 pytestmark = pytest.mark.crash
 
@@ -72,17 +71,10 @@ def receive_independently(deployment: ClassicDeployment, generation: str, count:
 
     async def receive() -> None:
         async with receiving(receiver):
-            await eventually(lambda: len(set(confirmed_acks(receiver))) == count)
+            await until_async(lambda: len(set(confirmed_acks(receiver))) == count)
 
     asyncio.run(receive())
     assert len(receiver.received) == count
-
-
-def until(condition: Callable[[], bool], limit: float = 120.0) -> None:
-    deadline = time.monotonic() + limit
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 @pytest.mark.parametrize("generation", ["1.4.0", "1.4", "1.5"])

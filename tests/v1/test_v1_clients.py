@@ -32,7 +32,8 @@ from support.v1_clients import (
     open_message,
 )
 from support.v1_little_server import LittleServer
-from support.v1_server import receiving, until
+from support.v1_server import receiving
+from support.waiting import until_async
 
 BINDING = Binding("receiver_1_queue", "CipherMQ_exchange", "receiver_1_key")
 PRIVATE = bytes(range(32))
@@ -98,8 +99,8 @@ async def test_messages_go_from_one_to_the_other(
     async with receiving(receiver):
         sender = new_sender(place, version)
         await sender.run(TEXTS)
-        await until(lambda: len(receiver.received) == len(TEXTS))
-        await until(lambda: not server.queues[BINDING.queue])
+        await until_async(lambda: len(receiver.received) == len(TEXTS))
+        await until_async(lambda: not server.queues[BINDING.queue])
     assert [text for _, text in receiver.received] == TEXTS
     assert sender.sent == dict(receiver.received)
     assert sender.failed == sender.replies == receiver.duplicates == []
@@ -118,17 +119,17 @@ async def test_no_message_is_lost_or_duplicated_by_faults(
         sender = new_sender(place, version)
         sender.attempts = 5000
         sending = asyncio.create_task(sender.run(TEXTS))
-        await until(lambda: len(receiver.received) > 20)
+        await until_async(lambda: len(receiver.received) > 20)
         for _ in range(2):
             # A connection that is still in its handshake would survive the stop.
-            await until(lambda: receiver._lines is not None)
+            await until_async(lambda: receiver._lines is not None)
             before = receiver.connections
             await server.stop()
             await asyncio.sleep(0.02)
             await server.start()
-            await until(lambda before=before: receiver.connections > before)  # type: ignore[misc]
+            await until_async(lambda before=before: receiver.connections > before)  # type: ignore[misc]
         await sending
-        await until(lambda: len(receiver.received) == len(TEXTS))
+        await until_async(lambda: len(receiver.received) == len(TEXTS))
     assert sorted(text for _, text in receiver.received) == sorted(TEXTS)
     assert sender.failed == []
     assert receiver.connections > 3
@@ -173,7 +174,7 @@ async def test_older_spellings(server: LittleServer, place: Places) -> None:
         sender = new_sender(place, "1.4")
         sender.ask_for_key = "get_key"
         await sender.run(["a"])
-        await until(lambda: len(receiver.received) == 1)
+        await until_async(lambda: len(receiver.received) == 1)
 
 
 async def test_a_receiver_neither_delivers_nor_acks_a_duplicate(
@@ -184,9 +185,9 @@ async def test_a_receiver_neither_delivers_nor_acks_a_duplicate(
         server.deaf_acks = 1
         sender = new_sender(place, "1.4")
         await sender.run(["a"])
-        await until(lambda: bool(receiver.duplicates))
+        await until_async(lambda: bool(receiver.duplicates))
         await receiver.say("nonsense")  # its reply follows any ack of the duplicate
-        await until(lambda: "Unknown command" in receiver.heard)
+        await until_async(lambda: "Unknown command" in receiver.heard)
     assert [text for _, text in receiver.received] == ["a"]
     assert receiver.duplicates == list(sender.sent)
     assert server.commands.count("V1Ack") == 1

@@ -9,9 +9,8 @@ import contextlib
 import hashlib
 import json
 import threading
-import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -26,6 +25,7 @@ from support.deployment import Deployment, make_deployment
 from support.postgres import PASSWORD, USER, shared_postgres
 from support.v1_clients import Binding, Place, Receiver, connect, make_message
 from support.v1_server import threaded_server
+from support.waiting import until
 
 Capture = pytest.CaptureFixture[str]
 PRIVATE = bytes(range(32))
@@ -70,13 +70,6 @@ def place(deployment: Deployment, name: str) -> Place:
     _, port = deployment.made.broker()[0].rsplit(":", 1)
     files = (directory / part for part in ("ca.crt", "cert.pem", "key.pem"))
     return Place(int(port), *files)
-
-
-def until(condition: Callable[[], bool], limit: float = 120.0) -> None:
-    deadline = time.monotonic() + limit
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 @contextmanager

@@ -19,7 +19,8 @@ from ciphermq.testing.processes import CommandProcess, free_port
 from support.postgres import PASSWORD, USER, shared_postgres
 from support.v1_certificates import make_certificates
 from support.v1_clients import Binding, Place, Receiver, Sender
-from support.v1_server import confirmed_acks, receiving, threaded_server, until
+from support.v1_server import confirmed_acks, receiving, threaded_server
+from support.waiting import until_async
 
 pytestmark = pytest.mark.crash
 
@@ -173,7 +174,7 @@ def test_the_events_of_1x_are_in_its_log_files(deployment: Path, start: Start) -
         sender = Sender(place, "sender_1", "sender_1", binding)
         async with receiving(receiver):
             await sender.run([marker])
-            await until(lambda: confirmed_acks(receiver))
+            await until_async(lambda: confirmed_acks(receiver))
         assert [text for _, text in receiver.received] == [marker]
         return receiver.received[0][0]
 

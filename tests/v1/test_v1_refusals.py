@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from support.demo import until
 from support.v1_certificates import make_certificates
 from support.v1_server import TIMEOUT, threaded_server, write_config
+from support.waiting import until
 
 
 def is_served(certs: Path, port: int, version: ssl.TLSVersion) -> bool:

@@ -28,13 +28,8 @@ from support.v1_clients import (
     Receiver,
     Sender,
 )
-from support.v1_server import (
-    TIMEOUT,
-    confirmed_acks,
-    receiving,
-    until,
-    write_config,
-)
+from support.v1_server import TIMEOUT, confirmed_acks, receiving, write_config
+from support.waiting import until_async
 
 pytestmark = [pytest.mark.long, pytest.mark.crash, pytest.mark.timeout(500)]
 
@@ -107,14 +102,14 @@ class Pair:
     async def receives_more(self, count: int) -> None:
         """Wait until `count` of the messages that are sent from now on have arrived."""
         wanted = len(self.texts) + count
-        await until(lambda: len(self.receiver.received) >= wanted)
+        await until_async(lambda: len(self.receiver.received) >= wanted)
 
     async def check_received(self, kills: int) -> None:
         sender, receiver = self.sender, self.receiver
-        await until(lambda: len(receiver.received) >= len(self.texts))
+        await until_async(lambda: len(receiver.received) >= len(self.texts))
         # Replies come in order, so this one follows those to all earlier acks.
         await receiver.say("ack the-last-of-all")
-        await until(lambda: "ACK_CONFIRMED the-last-of-all" in receiver.heard)
+        await until_async(lambda: "ACK_CONFIRMED the-last-of-all" in receiver.heard)
         assert sender.failed == sender.replies == []
         assert dict(receiver.received) == sender.sent
         assert sorted(text for _, text in receiver.received) == sorted(self.texts)
@@ -125,10 +120,10 @@ class Pair:
         fresh = self.new_receiver()
         async with receiving(fresh):
             await self.sender.run(["the end"])
-            await until(lambda: "the end" in [text for _, text in fresh.received])
+            await until_async(lambda: "the end" in [text for _, text in fresh.received])
             left = {message_id for message_id, text in fresh.received if text != "the end"}
             assert left <= set(self.receiver.duplicates)
-            await until(lambda: len(confirmed_acks(fresh)) == len(left) + 1)
+            await until_async(lambda: len(confirmed_acks(fresh)) == len(left) + 1)
         assert fresh.duplicates == []
 
 

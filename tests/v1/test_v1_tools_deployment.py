@@ -12,7 +12,8 @@ from ciphermq.cli.main import run
 from ciphermq.testing.processes import free_port
 from ciphermq.v1.keys import V1Key
 from support.v1_clients import TLS_1_2, TLS_1_3, Binding, Place, Receiver, Sender
-from support.v1_server import receiving, threaded_server, until, write_config
+from support.v1_server import receiving, threaded_server, write_config
+from support.waiting import until_async
 
 Capture = pytest.CaptureFixture[str]
 BINDING = Binding("receiver_1_queue", "CipherMQ_exchange", "receiver_1_key")
@@ -37,7 +38,7 @@ async def test_a_deployment_of_what_the_tools_made(tmp_path: Path, capsys: Captu
         async with receiving(receiver):
             sender = Sender(place("sender_1"), "sender_1", "receiver_1", BINDING)
             await sender.run(["one", "two"])
-            await until(lambda: len(receiver.received) == 2)
+            await until_async(lambda: len(receiver.received) == 2)
             assert [text for _, text in receiver.received] == ["one", "two"]
             await asyncio.to_thread(administer, tmp_path, port, receiver.received[0][0], capsys)
 

@@ -25,6 +25,7 @@ from ciphermq.zmq.protocol.blocks import ALPN
 from ciphermq.zmq.protocol.dealer import ZMQ_IDLE
 from ciphermq.zmq.sockets import socket_io
 from support.certificates import Certificates
+from support.waiting import until_async
 
 SOON = 30.0
 
@@ -58,12 +59,6 @@ def to_nobody(dealer: looped.TlsDealer) -> None:
     """What it sends will never go."""
     dealer.socket.linger = 0
     dealer.connect(nobody())
-
-
-async def until(done: Any) -> None:
-    async with asyncio.timeout(SOON):
-        while not done():
-            await asyncio.sleep(0.01)
 
 
 async def test_a_sender_that_is_too_fast_lets_other_tasks_run(
@@ -143,7 +138,7 @@ async def test_a_terminated_context_ends_waiting_calls(
     dealer = looped.TlsDealer(client(certificates), server_name="localhost", context=context)
     dealer.connect(listening(router))
     waiting = [asyncio.create_task(router.recv()), asyncio.create_task(dealer.recv())]
-    await until(lambda: router.peers)
+    await until_async(lambda: router.peers)
     thread = threading.Thread(target=getattr(context, how), daemon=True)
     thread.start()
     try:
@@ -155,7 +150,7 @@ async def test_a_terminated_context_ends_waiting_calls(
             await dealer.send(b"x")
         with pytest.raises(zmq.ZMQError):
             await router.recv()
-        await until(lambda: not thread.is_alive())  # all its sockets are closed
+        await until_async(lambda: not thread.is_alive())  # all its sockets are closed
     finally:
         router.close()
         dealer.close()
@@ -174,7 +169,7 @@ async def test_exit_raises_for_a_terminated_context(
             to_nobody(dealer)
             await dealer.send(b"x")
             thread.start()
-    await until(lambda: not thread.is_alive())
+    await until_async(lambda: not thread.is_alive())
 
 
 # --- the end of an ``async with`` ---------------------------------------------------------------
@@ -201,7 +196,7 @@ async def test_the_end_of_a_with_raises_nothing_twice(certificates: Certificates
             await dealer.send(b"x")
             peer, _ = await router.recv()
             router.end(peer)
-            await until(lambda: dealer._machine.error is not None)
+            await until_async(lambda: dealer._machine.error is not None)
 
         with pytest.raises(ConnectionLost, match="ended"):
             async with looped.TlsDealer(client(certificates), server_name="localhost") as dealer:
@@ -231,7 +226,7 @@ async def test_close_ends_the_drain_at_exit(
             to_nobody(dealer)
             await dealer.send(b"x")
             waiting = asyncio.create_task(dealer.drain())
-            await until(lambda: dealer._waiters)
+            await until_async(lambda: dealer._waiters)
             asyncio.get_running_loop().call_later(0.01, dealer.close)
         await waiting
 
@@ -250,7 +245,7 @@ async def test_a_cancelled_exit_closes_the_socket(
             made.append(dealer)
 
     working = asyncio.create_task(work())
-    await until(lambda: made and made[0]._waiters)
+    await until_async(lambda: made and made[0]._waiters)
     working.cancel()
     with pytest.raises(asyncio.CancelledError):
         await working

@@ -21,14 +21,7 @@ from ciphermq.zmq import Timeouts, TlsDealer, TlsReq, TlsRouter, client_context
 from ciphermq.zmq.protocol import limits as zmq_limits
 from ciphermq.zmq.protocol.session import ZMQ_WINDOW
 from support.certificates import Certificates
-
-
-def until(done: Callable[[], Any], what: str) -> None:
-    """Wait for a condition."""
-    deadline = time.monotonic() + SOON
-    while not done():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.01)
+from support.waiting import until
 
 
 def bound(router: TlsRouter) -> str:

@@ -13,7 +13,6 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from test_zmq_blocking import until
 from zmq_kit import SOON, client, nobody, server
 
 import zmq
@@ -21,6 +20,7 @@ from ciphermq.errors import TlsFailed
 from ciphermq.testing.processes import free_port
 from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq import asyncio as aio
+from support.waiting import until
 
 
 def has_ipv6():

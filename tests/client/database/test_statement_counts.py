@@ -30,8 +30,9 @@ from ciphermq.protocol import body, ids
 from ciphermq.protocol.receipt import ranges_of
 from support.databases import DRIVERS, Database, application, url_of
 from support.deployment import Deployment
-from support.outboxes import AnyOutbox, until
+from support.outboxes import AnyOutbox
 from support.postgres import pgbouncer
+from support.waiting import until_async
 
 
 class Wire:
@@ -219,7 +220,7 @@ async def test_a_confirm_shares_the_next_messages_commit(
         box.add(b"first")
         async with alice.relay(box.outbox) as relay:
             for count in range(1, 5):
-                await until(lambda count=count: relay.confirmed == count)
+                await until_async(lambda count=count: relay.confirmed == count)
                 fences += box.sql("SELECT fence FROM @relay")[0]
                 box.add(b"next")
             await relay.drained(120)

@@ -13,9 +13,10 @@ from ciphermq.cluster.engine import RabbitEngine, delays, messages
 from ciphermq.errors import QueueFull, Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.interface import PublishRequest
-from support.engine_kit import batch, consume, publish, receive, until
+from support.engine_kit import batch, consume, publish, receive
 from support.rabbitmq import Vhost
 from support.servers_kit import running
+from support.waiting import until_async
 
 pytestmark = pytest.mark.long
 
@@ -35,17 +36,17 @@ async def test_a_batch_is_delayed_though_the_queue_for_that_was_deleted(
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
         await publish(found, batch(due_ms=now_ms() + 1500))
-        await until(lambda: len(consumer.got) == 1, "a delayed batch")
+        await until_async(lambda: len(consumer.got) == 1, "a delayed batch")
         vhost.node.api("DELETE", f"queues/{vhost.quoted}/ciphermq.delay.1")
         second = batch(due_ms=now_ms() + 1900)
         with pytest.raises(Unavailable, match="delayed"):
             await found.publish(second)
         await publish(found, second)
-        await until(lambda: len(consumer.got) == 2, "the one that was sent again")
+        await until_async(lambda: len(consumer.got) == 2, "the one that was sent again")
         vhost.node.api("DELETE", f"queues/{vhost.quoted}/ciphermq.delay.1")
         third = batch()
         await put_due(found, third, now_ms() + 1500)
-        await until(lambda: len(consumer.got) == 3, "the one that was on its way")
+        await until_async(lambda: len(consumer.got) == 3, "the one that was on its way")
         assert consumer.ids()[1:] == [second.header.batch_id, third.header.batch_id]
 
 
@@ -67,9 +68,9 @@ async def test_a_delayed_batch_comes_once_though_its_channel_is_lost(
         first, later = batch(), batch()
         await put_due(found, first, now_ms())
         _, consumer = await consume(found)
-        await until(lambda: len(consumer.got) == 1, "the delayed batch")
+        await until_async(lambda: len(consumer.got) == 1, "the delayed batch")
         await put_due(found, later, now_ms())  # RabbitMQ puts the first one back before this
-        await until(lambda: later.header.batch_id in consumer.ids(), "the later batch")
+        await until_async(lambda: later.header.batch_id in consumer.ids(), "the later batch")
         assert consumer.ids() == [first.header.batch_id, later.header.batch_id]
 
 
@@ -90,6 +91,6 @@ async def test_a_delayed_batch_is_kept_when_all_queues_refuse_it(
                 await publish(found, batch(due_ms=now_ms() + 1900))
         late, before = batch(), found._delayed._sent
         await put_due(found, late, now_ms() + 100)
-        await until(lambda: found._delayed._sent >= before + 3, "another attempt")
+        await until_async(lambda: found._delayed._sent >= before + 3, "another attempt")
         consumer = await receive(found, waiting + 1)
         assert consumer.ids()[-1] == late.header.batch_id

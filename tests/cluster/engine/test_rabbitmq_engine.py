@@ -33,12 +33,12 @@ from support.engine_kit import (
     fetch_soon,
     publish,
     receive,
-    until,
     v1_message,
 )
 from support.lossy_proxy import LossyProxy
 from support.rabbitmq import RabbitMQ, Vhost
 from support.servers_kit import running
+from support.waiting import until_async
 
 pytestmark = pytest.mark.long
 
@@ -69,9 +69,9 @@ async def test_servers_share_queues_exchanges_and_owners(
         with pytest.raises(PreconditionFailed, match="max_tries"):
             await second.declare_queue(QueueSpec("q"))
         _, consumer = await consume(first)
-        await until(lambda: bool(consumer.got), "a delivery")
+        await until_async(lambda: bool(consumer.got), "a delivery")
         assert await second.delete_queue("q") == 0
-        await until(lambda: bool(consumer.ended), "the end of the consumer")
+        await until_async(lambda: bool(consumer.ended), "the end of the consumer")
         with pytest.raises(NotFound):
             await fetch(first)
 
@@ -88,7 +88,9 @@ async def test_another_client_gets_what_one_refuses(
         )
         sent = [batch() for _ in range(6)]
         await publish(found, *sent)
-        await until(lambda: len(set(working.ids())) == 6, "all of them, at the one that works")
+        await until_async(
+            lambda: len(set(working.ids())) == 6, "all of them, at the one that works"
+        )
         assert broken.got
 
 
@@ -98,7 +100,7 @@ async def test_a_server_that_dies_loses_nothing(vhost: Vhost, topology: Postgres
         sent = [batch(count=2) for _ in range(5)]
         await publish(first, *sent)
         _, consumer = await consume(first)
-        await until(lambda: len(consumer.got) == 5, "all of them")
+        await until_async(lambda: len(consumer.got) == 5, "all of them")
         await first.ack(consumer, consumer.got[0].tag, None)
         await first.nack(consumer, consumer.got[1].tag, 0b01, requeue=False)
         assert len(await first.peek("dead.q", batches=9)) == 1
@@ -113,7 +115,7 @@ async def test_a_server_that_dies_loses_nothing(vhost: Vhost, topology: Postgres
         await first._reading.close()
         await first._writing.close()
         _, other = await consume(second)
-        await until(lambda: len(other.got) == 4, "what was not acknowledged")
+        await until_async(lambda: len(other.got) == 4, "what was not acknowledged")
         assert [each.live for each in other.got] == [0b11] * 4
         assert set(other.ids()) == {each.header.batch_id for each in sent[1:]}
         assert all(each.redelivered for each in other.got)
@@ -131,9 +133,11 @@ async def test_messages_of_1x_are_known_to_all_servers(
         await publish(first, *sent)
         assert all(each.duplicate for each in await publish(second, *sent))
         _, consumer = await consume(first, v1=True)
-        await until(lambda: len(consumer.got) == 3, "all of them")
+        await until_async(lambda: len(consumer.got) == 3, "all of them")
         assert not await second.requeue(sent[0].header.batch_id, client="old")
-        await until(lambda: len(consumer.got) == 4, "the first again, by the server that has it")
+        await until_async(
+            lambda: len(consumer.got) == 4, "the first again, by the server that has it"
+        )
         for each in consumer.got[1:3]:
             await first.ack(consumer, each.tag, None)
         # As if it was killed: nothing that it wanted to send goes any more.
@@ -142,7 +146,7 @@ async def test_messages_of_1x_are_known_to_all_servers(
             await connection.close()
         await first._pool.close()
         _, other = await consume(second, v1=True)
-        await until(lambda: bool(other.got), "what was not acknowledged")
+        await until_async(lambda: bool(other.got), "what was not acknowledged")
         assert other.ids() == [sent[0].header.batch_id]
 
 
@@ -235,12 +239,12 @@ async def test_many_returned_batches_keep_their_order(
         await publish(found, *sent)
         for _ in range(2):
             _, consumer = await consume(found, credit=200)
-            await until(lambda: len(consumer.got) == 200, "as many as it takes")  # noqa: B023
+            await until_async(lambda: len(consumer.got) == 200, "as many as it takes")  # noqa: B023
             assert consumer.ids() == [each.header.batch_id for each in sent[:200]]
             found.release(consumer)
-            await until(lambda: not found._readers.of("q"), "the end of its reader")
+            await until_async(lambda: not found._readers.of("q"), "the end of its reader")
         _, consumer = await consume(found, credit=200)
-        await until(lambda: len(consumer.got) == 200, "as many as it takes")
+        await until_async(lambda: len(consumer.got) == 200, "as many as it takes")
     async with running(vhost, topology) as found:
         consumer = await receive(found, len(sent))
         assert consumer.ids() == [each.header.batch_id for each in sent]
@@ -255,7 +259,7 @@ async def test_an_ack_settles_nothing_that_is_on_its_way_back(
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
         await publish(found, *sent)
-        await until(lambda: len(consumer.got) == 40, "all of them")
+        await until_async(lambda: len(consumer.got) == 40, "all of them")
         (reader,) = found._readers.of("q")
         *others, _ = reader._unacked
         returning = asyncio.ensure_future(reader.requeue(others, reader.channel))
@@ -276,7 +280,7 @@ async def test_an_ack_settles_nothing_that_the_same_client_fetches(
         await found.declare_queue(QueueSpec("q"))
         number, consumer = await consume(found, credit=1)
         await publish(found, *sent)
-        await until(lambda: len(consumer.got) == 1, "as many as it may have")
+        await until_async(lambda: len(consumer.got) == 1, "as many as it may have")
         (reader,) = found._readers.of("q")
         get = reader.channel.basic_get
 
@@ -284,7 +288,7 @@ async def test_an_ack_settles_nothing_that_the_same_client_fetches(
             answer = await get(queue)
             await found.ack(consumer, consumer.got[0].tag, None)
             found.add_credit(number, 1)
-            await until(lambda: len(consumer.got) == 2, "the one behind it")
+            await until_async(lambda: len(consumer.got) == 2, "the one behind it")
             await found.ack(consumer, consumer.got[1].tag, None)
             await asyncio.sleep(0.1)
             return answer
@@ -312,7 +316,7 @@ async def test_a_client_that_wants_more_gets_it_in_order(
         consumer.on_delivery = acknowledge
         for at in range(0, len(sent), 50):
             await publish(found, *sent[at : at + 50])
-        await until(lambda: len(consumer.got) >= len(sent), "all of them")
+        await until_async(lambda: len(consumer.got) >= len(sent), "all of them")
         assert consumer.ids() == [each.header.batch_id for each in sent]
 
 
@@ -324,7 +328,7 @@ async def test_what_comes_back_keeps_its_order_for_a_client_that_is_back(
         await found.declare_queue(QueueSpec("q"))
         await publish(found, *sent)
         _, consumer = await consume(found, credit=100)
-        await until(lambda: len(consumer.got) == 100, "as many as it takes")
+        await until_async(lambda: len(consumer.got) == 100, "as many as it takes")
         (reader,) = found._readers.of("q")
         back, requeue = asyncio.Event(), reader.requeue
 
@@ -344,19 +348,19 @@ async def test_lost_connections_are_made_again(vhost: Vhost, topology: PostgresT
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
         await publish(found, batch())
-        await until(lambda: len(consumer.got) == 1, "a delivery")
+        await until_async(lambda: len(consumer.got) == 1, "a delivery")
         vhost.node.evaluate(
             '[rabbit_networking:close_connection(element(6, Each), <<"test">>) || Each <- '
             f'rabbit_connection_tracking:list(<<"{vhost.name}">>)]'
         )
-        await until(lambda: len(consumer.got) == 2, "it again")
+        await until_async(lambda: len(consumer.got) == 2, "it again")
         assert consumer.ids()[0] == consumer.ids()[1]
         (reader,) = found._readers.of("q")
         assert reader.order is not None  # should its node come back, and take it for alive
         await found.ack(consumer, consumer.got[0].tag, None)  # late, and no error
         await found.ack(consumer, consumer.got[1].tag, None)
         await publish(found, batch())
-        await until(lambda: len(consumer.got) == 3, "the next")
+        await until_async(lambda: len(consumer.got) == 3, "the next")
 
 
 async def test_a_batch_that_comes_while_its_node_is_checked_is_acknowledged_alone(
@@ -367,7 +371,7 @@ async def test_a_batch_that_comes_while_its_node_is_checked_is_acknowledged_alon
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
         await publish(found, *[batch() for _ in range(5)])
-        await until(lambda: len(consumer.got) == 5, "all of them")
+        await until_async(lambda: len(consumer.got) == 5, "all of them")
         for each in consumer.got:
             await found.ack(consumer, each.tag, None)
         (reader,) = found._readers.of("q")
@@ -378,7 +382,7 @@ async def test_a_batch_that_comes_while_its_node_is_checked_is_acknowledged_alon
         async def look_long(*args: object, **named: object) -> object:
             answer = await look(*args, **named)
             await publish(found, late)
-            await until(lambda: len(consumer.got) == 6, "the late one")
+            await until_async(lambda: len(consumer.got) == 6, "the late one")
             return answer
 
         monkeypatch.setattr(reader.channel, "queue_declare", look_long)
@@ -387,11 +391,11 @@ async def test_a_batch_that_comes_while_its_node_is_checked_is_acknowledged_alon
         assert await reader.delivers()
         await publish(found, *others)
         sent = {each.header.batch_id for each in others}
-        await until(lambda: sent <= set(consumer.ids()), "the others")
+        await until_async(lambda: sent <= set(consumer.ids()), "the others")
         await found.ack(consumer, consumer.got[5].tag, None)
     async with running(vhost, topology) as found:
         _, consumer = await consume(found)
-        await until(lambda: sent <= set(consumer.ids()), "what was not acknowledged")
+        await until_async(lambda: sent <= set(consumer.ids()), "what was not acknowledged")
         assert set(consumer.ids()) == sent
 
 
@@ -402,7 +406,7 @@ async def test_work_on_a_message_of_a_lost_channel_acknowledges_no_other(
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
         await publish(found, batch())
-        await until(lambda: len(consumer.got) == 1, "a delivery")
+        await until_async(lambda: len(consumer.got) == 1, "a delivery")
         await found.ack(consumer, consumer.got[0].tag, None)
         (reader,) = found._readers.of("q")
         await reader.flush()
@@ -418,17 +422,19 @@ async def test_work_on_a_message_of_a_lost_channel_acknowledges_no_other(
         channel = await connection.channel()
         await channel.basic_publish(b"not a batch", routing_key="q")
         await connection.close()
-        await until(lambda: len(held) == 1, "the message that is set aside")
+        await until_async(lambda: len(held) == 1, "the message that is set aside")
         sent = batch()
         await publish(found, sent)  # the third on this channel, and the second on the next
-        await until(lambda: len(consumer.got) == 2, "the batch behind it")
+        await until_async(lambda: len(consumer.got) == 2, "the batch behind it")
         reader.connection.leave()
-        await until(lambda: len(consumer.got) == 3 and len(held) == 2, "both again")
+        await until_async(lambda: len(consumer.got) == 3 and len(held) == 2, "both again")
         may_go_on.set()
-        await until(lambda: vhost.counts().get("ciphermq.foreign") == 2, "the end of that work")
+        await until_async(
+            lambda: vhost.counts().get("ciphermq.foreign") == 2, "the end of that work"
+        )
     async with running(vhost, topology) as found:
         _, consumer = await consume(found)
-        await until(lambda: bool(consumer.got), "what was not acknowledged")
+        await until_async(lambda: bool(consumer.got), "what was not acknowledged")
         assert consumer.ids() == [sent.header.batch_id]
 
 
@@ -445,7 +451,7 @@ async def test_a_lost_connection_changes_no_order(vhost: Vhost, topology: Postgr
         await asyncio.gather(*publishing)
         _, consumer = await consume(found)
         consumer.on_delivery = lambda each: found.ack(consumer, each.tag, None)
-        await until(lambda: len(set(consumer.ids())) == len(sent), "all of them")
+        await until_async(lambda: len(set(consumer.ids())) == len(sent), "all of them")
         assert list(dict.fromkeys(consumer.ids())) == [each.header.batch_id for each in sent]
 
 
@@ -458,18 +464,18 @@ async def test_a_reader_remembers_what_clients_had_before_a_lost_channel(
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
         await publish(found, *sent[:3])
-        await until(lambda: len(consumer.got) == 3, "the first ones")
+        await until_async(lambda: len(consumer.got) == 3, "the first ones")
         await found.ack(consumer, consumer.got[0].tag, None)
         consumer.writable = False
         await publish(found, *sent[3:])
         (reader,) = found._readers.of("q")
-        await until(lambda: reader.queue.messages == 5, "those behind them")
+        await until_async(lambda: reader.queue.messages == 5, "those behind them")
         reader.connection.leave()
-        await until(lambda: bool(reader._before), "the loss")
+        await until_async(lambda: bool(reader._before), "the loss")
         assert set(reader._before) == {each.header.batch_id.hex() for each in sent[:3]}
         consumer.writable = True
         found.resume(consumer)
-        await until(lambda: len(consumer.got) == 8, "all but the first, two of them again")
+        await until_async(lambda: len(consumer.got) == 8, "all but the first, two of them again")
         assert consumer.ids()[3:] == [each.header.batch_id for each in sent[1:]]
 
 
@@ -490,7 +496,7 @@ async def test_batches_that_are_sent_again_do_not_wait_for_each_other(
         reader.order = ArrivalOrder()
         reader.order.add(None, "earlier", sender="sender", after="", now=0)
         await publish(found, *sent)
-        await until(lambda: len(consumer.got) == 3, "all of them, at once")
+        await until_async(lambda: len(consumer.got) == 3, "all of them, at once")
         assert consumer.ids() == [each.header.batch_id for each in sent]
 
 
@@ -508,7 +514,7 @@ async def test_a_batch_is_held_back_for_its_time_and_only_for_an_open_reader(
             order.add(None, "earlier", sender="sender", after="", now=0)
             found._ingress._last["sender", "q"] = "one that never comes"
             await publish(found, batch())
-            await until(lambda: len(order) == 1, "a batch that is held back")
+            await until_async(lambda: len(order) == 1, "a batch that is held back")
             return order
 
         order = await hold()
@@ -516,7 +522,7 @@ async def test_a_batch_is_held_back_for_its_time_and_only_for_an_open_reader(
         assert len(order) == 1
         monkeypatch.setattr("ciphermq.cluster.engine.deliveries.intake._REORDER_TIMEOUT", 0.0)
         found._intake._check_held(reader, order)
-        await until(lambda: len(consumer.got) == 1, "the batch")
+        await until_async(lambda: len(consumer.got) == 1, "the batch")
         await found.ack(consumer, consumer.got[0].tag, None)
 
         monkeypatch.setattr("ciphermq.cluster.engine.deliveries.intake._REORDER_TIMEOUT", 3600.0)
@@ -546,7 +552,7 @@ async def test_large_batches_come_whole_though_connections_are_lost(
         consumer.on_delivery = taken
         sent = [batch(size=1 << 20, filler=number) for number in range(30)]
         await asyncio.gather(*map(found.publish, sent))
-        await until(lambda: len(set(consumer.ids())) == len(sent), "all of them")
+        await until_async(lambda: len(set(consumer.ids())) == len(sent), "all of them")
         bodies = {each.header.batch_id: each.sealed for each in sent}
         assert all(bodies[each.batch_id] == each.sealed for each in consumer.got)
 
@@ -589,16 +595,16 @@ async def test_what_waits_long_comes_again_in_its_time(
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
         await publish(found, batch(), batch())
-        await until(lambda: len(consumer.got) == 2, "both")
+        await until_async(lambda: len(consumer.got) == 2, "both")
         await found.nack(consumer, consumer.got[0].tag, None, requeue=True, delay_ms=1500)
         (reader,) = found._readers.of("q")
         (before,) = reader.queue.parked
         await found._manager.requeue_ready(reader)
-        await until(lambda: len(reader.queue.parked) == 1, "it again, delayed as before")
+        await until_async(lambda: len(reader.queue.parked) == 1, "it again, delayed as before")
         (after,) = reader.queue.parked
         assert after is not before
         assert len(consumer.got) == 2
-        await until(lambda: len(consumer.got) == 3, "its time")
+        await until_async(lambda: len(consumer.got) == 3, "its time")
         assert consumer.got[2].batch_id == consumer.got[0].batch_id
         assert consumer.got[2].redeliveries == 1
         assert found.queue("q").messages_unacked == 2
@@ -622,7 +628,7 @@ async def test_many_clients_have_several_connections(
         await found.declare_queue(QueueSpec("q"))
         consumers = [(await consume(found, client=f"client {n}", credit=1))[1] for n in range(5)]
         await publish(found, *[batch() for _ in consumers])
-        await until(lambda: all(each.got for each in consumers), "one for each")
+        await until_async(lambda: all(each.got for each in consumers), "one for each")
         assert len(found._pool) == 4  # for five clients, and two queues of the servers' own
 
 
@@ -638,7 +644,7 @@ async def test_a_connection_has_fewer_channels_where_rabbitmq_allows_fewer(
                 clients = [f"client {number}" for number in range(12)]
                 consumers = [(await consume(found, client=name, credit=1))[1] for name in clients]
                 await publish(found, *[batch() for _ in consumers])
-                await until(lambda: all(each.got for each in consumers), "one for each")
+                await until_async(lambda: all(each.got for each in consumers), "one for each")
                 assert not any(each.got[0].redelivered for each in consumers)
     finally:
         node.evaluate("application:set_env(rabbit, channel_max, 2047)")

@@ -13,8 +13,9 @@ from ciphermq.cluster.engine import ClusterOptions, RabbitEngine, connections
 from ciphermq.errors import Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.testing.rabbitmq import USER, RabbitNode
-from support.engine_kit import batch, consume, publish, until
+from support.engine_kit import batch, consume, publish
 from support.rabbitmq import disable_republishing, require_rabbitmq
+from support.waiting import until_async
 
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.crash, pytest.mark.timeout(400)]
 
@@ -99,7 +100,7 @@ async def test_nothing_is_confirmed_without_a_majority_and_nothing_is_lost(
                 else:
                     break
         _, consumer = await consume(engine)
-        await until(lambda: after.header.batch_id in consumer.ids(), "the last batch")
+        await until_async(lambda: after.header.batch_id in consumer.ids(), "the last batch")
     # What was not confirmed may be stored all the same, also several times.
     got = [each for each in dict.fromkeys(consumer.ids()) if each != doubtful.header.batch_id]
     assert got == [each.header.batch_id for each in [*before, after]]
@@ -115,7 +116,7 @@ async def test_what_stopped_receivers_have_comes_again_when_their_node_is_killed
         await engine.declare_queue(QueueSpec(name))
         await publish(engine, *batches)
         stopped[name] = await consume(engine, name)
-        await until(lambda: len(stopped[name][1].got) == 5, "all of them")  # noqa: B023
+        await until_async(lambda: len(stopped[name][1].got) == 5, "all of them")  # noqa: B023
         await engine.ack(stopped[name][1], stopped[name][1].got[0].tag, None)
     (working,), (gone,) = map(engine._readers.of, sent)
     assert working.connection.node == gone.connection.node == ("127.0.0.1", nodes[1].port)
@@ -128,7 +129,7 @@ async def test_what_stopped_receivers_have_comes_again_when_their_node_is_killed
         await requeue(tags, channel)
 
     await engine.cancel(stopped["working"][0])
-    await until(lambda: not working.consumers, "the end of RabbitMQ's consumer")
+    await until_async(lambda: not working.consumers, "the end of RabbitMQ's consumer")
     await working.flush()
     monkeypatch.setattr(gone, "requeue", kill_first)
     engine.release(stopped["gone"][1])
@@ -136,6 +137,6 @@ async def test_what_stopped_receivers_have_comes_again_when_their_node_is_killed
 
     for name, batches in sent.items():
         _, other = await consume(engine, name, client="other")
-        await until(lambda: len(other.got) >= 4, "what was not acknowledged")  # noqa: B023
+        await until_async(lambda: len(other.got) >= 4, "what was not acknowledged")  # noqa: B023
         assert other.ids() == [each.header.batch_id for each in batches[1:]]
         assert all(each.redelivered for each in other.got)

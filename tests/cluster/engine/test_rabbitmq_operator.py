@@ -12,10 +12,11 @@ from ciphermq.cluster.engine import RabbitEngine, ages, browser, pausing, roll_c
 from ciphermq.errors import PreconditionFailed, ResourceLimit
 from ciphermq.server.engine.interface import Engine, OldestSealed
 from support.engine_conformance import Make
-from support.engine_kit import batch, consume, fetch, publish, until
+from support.engine_kit import batch, consume, fetch, publish
 from support.operator_conformance import HOUR, OperatorConformance, sealed_at
 from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
+from support.waiting import until_async
 
 
 class TestRabbitMQOperator(OperatorConformance):
@@ -36,12 +37,12 @@ class TestRabbitMQOperator(OperatorConformance):
     async def test_what_another_server_holds_counts(self, engine: Engine, other: Engine) -> None:
         _, consumer = await consume(other)
         await publish(engine, sealed_at(1000))
-        await until(lambda: bool(consumer.got), "a delivery")
+        await until_async(lambda: bool(consumer.got), "a delivery")
         (got,) = consumer.got
         assert await engine.oldest_sealed(["q"], 0) == [OldestSealed(1000, True)]
-        await until(lambda: engine.oldest_message_ms("q") == got.published_ms, "its age")
+        await until_async(lambda: engine.oldest_message_ms("q") == got.published_ms, "its age")
         await other.ack(consumer, got.tag, None)
-        await until(lambda: engine.oldest_message_ms("q") == 0, "no age")
+        await until_async(lambda: engine.oldest_message_ms("q") == 0, "no age")
 
     async def test_a_long_queue_has_no_complete_sealing_time(self, engine: Engine) -> None:
         await publish(engine, *(batch() for _ in range(101)))
@@ -52,15 +53,15 @@ class TestRabbitMQOperator(OperatorConformance):
     ) -> None:
         number, consumer = await consume(other, credit=8)
         await publish(engine, *(sent := [batch(count=8) for _ in range(20)]))
-        await until(lambda: bool(consumer.got), "a delivery")
+        await until_async(lambda: bool(consumer.got), "a delivery")
         await engine.set_paused("q", paused=True)
         other.add_credit(number, 1000)
         assert await fetch(other) == []
-        await until(lambda: engine.queue("q").batches == 19, "the prefetched batches' return")
+        await until_async(lambda: engine.queue("q").batches == 19, "the prefetched batches' return")
         assert len(consumer.got) == 1
         monkeypatch.setattr(engine._notices, "send", lambda _: None)  # as during an alarm
         await engine.set_paused("q", paused=False)
-        await until(lambda: len(consumer.got) == 20, "the rest")
+        await until_async(lambda: len(consumer.got) == 20, "the rest")
         assert consumer.ids() == [each.header.batch_id for each in sent]
 
     async def test_a_silent_server_prevents_a_pause_and_a_complete_answer(

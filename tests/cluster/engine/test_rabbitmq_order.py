@@ -16,9 +16,10 @@ from ciphermq.cluster.engine.deliveries import intake
 from ciphermq.cluster.engine.reader import QueueReader
 from ciphermq.errors import AfterRefusal, CatalogError, QueueFull, Unavailable
 from ciphermq.protocol.topology import QueueSpec
-from support.engine_kit import Consumer, batch, consume, publish, receive, until
+from support.engine_kit import Consumer, batch, consume, publish, receive
 from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
+from support.waiting import until_async
 
 pytestmark = pytest.mark.long
 
@@ -56,7 +57,7 @@ async def test_no_batch_overtakes_one_for_which_a_queue_was_full(engine: RabbitE
                 await engine.publish(each)
                 break
             await asyncio.sleep(0.01)
-    await until(lambda: len(consumer.got) == len(sent), "all of them")
+    await until_async(lambda: len(consumer.got) == len(sent), "all of them")
     assert consumer.ids() == [each.header.batch_id for each in sent]
     assert not engine._ingress._refused
 
@@ -114,7 +115,7 @@ async def test_credit_that_comes_before_the_acks_brings_more(engine: RabbitEngin
         engine.add_credit, number, 1
     )
     await publish(engine, *(sent := [batch() for _ in range(6)]))
-    await until(lambda: len(consumer.got) == 6, "all of them, though none is acknowledged")
+    await until_async(lambda: len(consumer.got) == 6, "all of them, though none is acknowledged")
     assert consumer.ids() == [each.header.batch_id for each in sent]
 
 
@@ -123,7 +124,7 @@ async def test_credit_that_comes_before_the_acks_brings_more(engine: RabbitEngin
 
 async def leave(engine: RabbitEngine, consumer: Consumer) -> None:
     engine.release(consumer)
-    await until(lambda: not engine._readers.of("q"), "the end of its reader")
+    await until_async(lambda: not engine._readers.of("q"), "the end of its reader")
 
 
 async def test_a_requeue_goes_before_what_is_left_of_an_earlier_one(engine: RabbitEngine) -> None:
@@ -131,7 +132,7 @@ async def test_a_requeue_goes_before_what_is_left_of_an_earlier_one(engine: Rabb
     await publish(engine, *(sent := [batch() for _ in range(30)]))
     for credit in (20, 2):
         _, consumer = await consume(engine, credit=credit)
-        await until(lambda: len(consumer.got) == credit, "as many as it takes")  # noqa: B023
+        await until_async(lambda: len(consumer.got) == credit, "as many as it takes")  # noqa: B023
         await leave(engine, consumer)
     assert (await receive(engine, 30)).ids() == [each.header.batch_id for each in sent]
 
@@ -143,7 +144,7 @@ async def test_a_batch_on_its_way_to_a_consumer_that_leaves_overtakes_nothing(
     await engine.declare_queue(QueueSpec("q"))
     await publish(engine, *(sent := [batch() for _ in range(5)]))
     _, consumer = await consume(engine, credit=100)
-    await until(lambda: len(consumer.got) == 5, "the first ones")
+    await until_async(lambda: len(consumer.got) == 5, "the first ones")
     (reader,) = engine._readers.of("q")
     await reader.stop()
     await publish(engine, late := batch())
@@ -168,10 +169,10 @@ async def lose_channel(engine: RabbitEngine, credit: int) -> tuple[Consumer, Que
     consumer.on_delivery = acknowledge
     await publish(engine, batch())
     (reader,) = engine._readers.of("q")
-    await until(lambda: len(consumer.got) == 1 and not reader._unacked, "the first one")
+    await until_async(lambda: len(consumer.got) == 1 and not reader._unacked, "the first one")
     await reader.flush()
     reader.connection.leave()
-    await until(lambda: reader.order is not None and reader.consumers > 0, "a new consumer")
+    await until_async(lambda: reader.order is not None and reader.consumers > 0, "a new consumer")
     return consumer, reader
 
 
@@ -188,10 +189,10 @@ async def test_batches_wait_for_those_that_a_former_consumer_has(
     await channel.basic_consume("q", kept.append)
     sent = [batch() for _ in range(count)]
     await publish(engine, *sent)
-    await until(lambda: bool(kept) and bool(reader.order), "a gap")
+    await until_async(lambda: bool(kept) and bool(reader.order), "a gap")
     await asyncio.sleep(1.5)
     await former.close()
-    await until(lambda: len(consumer.got) > count, "all of them")
+    await until_async(lambda: len(consumer.got) > count, "all of them")
     assert consumer.ids()[1:] == [each.header.batch_id for each in sent]
 
 
@@ -214,10 +215,10 @@ async def test_a_batch_that_its_client_sends_again_waits_for_the_confirmed_ones(
         with pytest.raises(Unavailable):
             await engine.publish(sent[1])
     await publish(engine, sent[1])
-    await until(lambda: len(came) == 2, "both")
+    await until_async(lambda: len(came) == 2, "both")
     for each in reversed(came):
         take(reader, each)
-    await until(lambda: len(consumer.got) == 3, "both")
+    await until_async(lambda: len(consumer.got) == 3, "both")
     assert consumer.ids()[1:] == [each.header.batch_id for each in sent]
 
 
@@ -228,7 +229,7 @@ async def test_a_batch_does_not_wait_long_for_one_that_nobody_has(
     consumer, reader = await lose_channel(engine, 10)
     engine._ingress._last["sender", "q"] = "one that has expired"
     await publish(engine, batch())
-    await until(lambda: len(consumer.got) == 2, "the batch")
+    await until_async(lambda: len(consumer.got) == 2, "the batch")
     assert reader.is_recovering()
 
 
@@ -247,10 +248,10 @@ async def test_a_gap_that_closes_just_at_the_timeout_leaves_the_next_one_watched
 
     monkeypatch.setattr(engine._tasks, "start", start_and_deliver)
     await publish(engine, batch(), batch())
-    await until(lambda: len(consumer.got) == 3, "both batches")
+    await until_async(lambda: len(consumer.got) == 3, "both batches")
     engine._ingress._last["sender", "q"] = "one that has expired"
     await publish(engine, batch())
-    await until(lambda: len(consumer.got) == 4, "the one behind a gap")
+    await until_async(lambda: len(consumer.got) == 4, "the one behind a gap")
 
 
 async def test_batches_whose_acks_were_lost_wait_for_nothing(
@@ -262,7 +263,7 @@ async def test_batches_whose_acks_were_lost_wait_for_nothing(
     _, consumer = await consume(engine)
     (reader,) = engine._readers.of("q")
     await publish(engine, *[batch() for _ in range(6)])
-    await until(lambda: len(consumer.got) == 6, "all of them")
+    await until_async(lambda: len(consumer.got) == 6, "all of them")
     await engine.ack(consumer, consumer.got[0].tag, None)
     await reader.flush()
 
@@ -274,7 +275,7 @@ async def test_batches_whose_acks_were_lost_wait_for_nothing(
         await engine.ack(consumer, each.tag, None)
     await reader.flush()
     reader.connection.leave()
-    await until(lambda: len(consumer.got) == 11, "five of them again")
+    await until_async(lambda: len(consumer.got) == 11, "five of them again")
     assert consumer.ids()[6:] == consumer.ids()[1:6]
 
 
@@ -286,7 +287,7 @@ async def test_nothing_is_taken_from_a_node_that_has_held_batches_back(
     await engine.declare_queue(QueueSpec("q"))
     _, consumer = await consume(engine)
     (reader,) = engine._readers.of("q")
-    await until(lambda: reader.consumers > 0, "a consumer")
+    await until_async(lambda: reader.consumers > 0, "a consumer")
     silent, kept, through = reader.connection, [], []
     consumer.on_delivery = lambda _: through.append(reader.connection)
 
@@ -295,9 +296,9 @@ async def test_nothing_is_taken_from_a_node_that_has_held_batches_back(
 
     reader.channel.consumers.update(dict.fromkeys(reader.channel.consumers, keep))
     await publish(engine, *(sent := [batch() for _ in range(3)]))
-    await until(lambda: len(kept) == 3, "deliveries that the reader doesn't get")
+    await until_async(lambda: len(kept) == 3, "deliveries that the reader doesn't get")
     reader._idle_timeout = 0.0
-    await until(lambda: len(consumer.got) == 3, "all of them")
+    await until_async(lambda: len(consumer.got) == 3, "all of them")
     assert consumer.ids() == [each.header.batch_id for each in sent]
     assert silent not in through
 
@@ -310,10 +311,10 @@ async def stop_with_batches(engine: RabbitEngine, spec: QueueSpec) -> QueueReade
     number, consumer = await consume(engine, credit=2)
     for _ in range(2):
         await publish(engine, batch())
-    await until(lambda: len(consumer.got) == 2, "both")
+    await until_async(lambda: len(consumer.got) == 2, "both")
     (reader,) = engine._readers.of("q")
     await engine.cancel(number)
-    await until(lambda: not reader.consumers, "the end of RabbitMQ's consumer")
+    await until_async(lambda: not reader.consumers, "the end of RabbitMQ's consumer")
     await reader.flush()
     return reader
 
@@ -323,11 +324,11 @@ async def test_nothing_is_copied_when_rabbitmq_closes_only_the_channel(
 ) -> None:
     reader = await stop_with_batches(engine, QueueSpec("q"))
     await reader.channel.basic_ack(999)
-    await until(lambda: reader.channel is None, "the loss")
+    await until_async(lambda: reader.channel is None, "the loss")
     await engine._tasks.finish()
     await publish(engine, last := batch())
     consumer = await receive(engine, 3)
-    await until(lambda: last.header.batch_id in consumer.ids(), "the last one")
+    await until_async(lambda: last.header.batch_id in consumer.ids(), "the last one")
     assert len(set(consumer.ids())) == len(consumer.got) == 3
 
 
@@ -337,7 +338,7 @@ async def test_copies_wait_for_capacity_and_end_with_their_queue(engine: RabbitE
         for _ in range(20):
             await publish(engine, batch())
     reader.connection.leave()
-    await until(lambda: bool(engine._tasks._awaited), "copies")
+    await until_async(lambda: bool(engine._tasks._awaited), "copies")
     await asyncio.sleep(0.3)
     assert engine._tasks._awaited
     await engine.delete_queue("q")

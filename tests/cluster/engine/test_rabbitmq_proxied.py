@@ -13,8 +13,9 @@ from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import ClusterOptions, RabbitEngine
 from ciphermq.protocol.topology import QueueSpec
-from support.engine_kit import batch, consume, publish, publish_at_last, receive, until
+from support.engine_kit import batch, consume, publish, publish_at_last, receive
 from support.rabbitmq import Node
+from support.waiting import until_async
 
 if TYPE_CHECKING:
     from support.moving import Site
@@ -57,7 +58,7 @@ async def test_its_virtual_host_moves_while_clients_work(
         await moving
         assert site.farm == "green"
 
-        await until(lambda: len(set(consumer.ids())) == len(sent), "all of them")
+        await until_async(lambda: len(set(consumer.ids())) == len(sent), "all of them")
         assert list(dict.fromkeys(consumer.ids())) == sent
         got = await receive(engine, len(waiting), "waiting")
         assert got.ids() == [each.header.batch_id for each in waiting]

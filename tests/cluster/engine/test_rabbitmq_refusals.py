@@ -22,11 +22,12 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.topology import ExchangeSpec, QueueSpec
 from ciphermq.testing.processes import TemporaryDeployment, free_port
-from support.engine_kit import batch, consume, fetch, publish, until
+from support.engine_kit import batch, consume, fetch, publish
 from support.nowhere import NOWHERE, NOWHERE_PORT
 from support.rabbitmq import Node, RabbitMQ, Vhost
 from support.rabbitmq_kit import options
 from support.servers_kit import running
+from support.waiting import until_async
 
 OTHER_ARGUMENTS: dict[str, str | int] = {
     "x-overflow": "drop-head",
@@ -115,9 +116,9 @@ async def test_a_message_of_another_program_is_set_aside(
         _, consumer = await consume(found)
         sent = batch()
         await publish(found, sent)
-        await until(lambda: bool(consumer.got), "the batch behind it")
+        await until_async(lambda: bool(consumer.got), "the batch behind it")
         assert consumer.ids() == [sent.header.batch_id]
-        await until(lambda: vhost.counts().get("ciphermq.foreign") == 1, "the other message")
+        await until_async(lambda: vhost.counts().get("ciphermq.foreign") == 1, "the other message")
         assert vhost.counts()["other"] == 1
 
 
@@ -160,7 +161,9 @@ async def test_an_alarm_and_a_batch_that_is_too_large_are_reported(
                         (got,) = await found.fetch("q", client="r", owner=owner, messages=1)
                         await found.ack(owner, got.tag, None)
                         found.release(owner)
-                        await until(lambda: not found._readers.of("q"), "the end of the reader")
+                        await until_async(
+                            lambda: not found._readers.of("q"), "the end of the reader"
+                        )
                     first, second = batch(), batch()
                     for each in first, second:  # the first may be what has RabbitMQ tell of it
                         with pytest.raises(Unavailable, match="alarm"):

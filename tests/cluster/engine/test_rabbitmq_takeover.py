@@ -9,7 +9,8 @@ import pytest
 from ciphermq.cluster.engine import RabbitEngine, publisher, reader, roll_call, takeover
 from ciphermq.errors import Superseded
 from ciphermq.protocol.topology import QueueSpec
-from support.engine_kit import WAIT, Consumer, batch, consume, publish, until
+from support.engine_kit import WAIT, Consumer, batch, consume, publish
+from support.waiting import until_async
 
 
 @pytest.fixture(autouse=True)
@@ -32,7 +33,7 @@ async def sent(first: RabbitEngine, second: RabbitEngine) -> list[bytes]:
 
 
 async def ids_of(consumer: Consumer, batches: int) -> list[bytes]:
-    await until(lambda: len(consumer.got) >= batches, "the batches")
+    await until_async(lambda: len(consumer.got) >= batches, "the batches")
     return [each.batch_id for each in consumer.got]
 
 
@@ -78,7 +79,7 @@ async def test_a_late_announcement_ends_no_newer_consumer(
     for notice in late:
         second._on_notice(notice)
     await asyncio.sleep(0)
-    await until(lambda: bool(former.ended), "the former consumer's end")
+    await until_async(lambda: bool(former.ended), "the former consumer's end")
     assert not later.ended
 
 
@@ -95,4 +96,4 @@ async def test_a_server_that_does_not_answer_stops_no_consumer(
 
 async def _let_the_clock_pass(first: RabbitEngine, second: RabbitEngine) -> None:
     began = first.clock.time_of_day()
-    await until(lambda: second.clock.time_of_day() > began, "a later millisecond")
+    await until_async(lambda: second.clock.time_of_day() > began, "a later millisecond")

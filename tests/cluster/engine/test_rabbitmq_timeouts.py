@@ -15,9 +15,10 @@ from ciphermq.cluster.engine.reader import QueueReader
 from ciphermq.errors import PreconditionFailed
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.interface import Delivery
-from support.engine_kit import Consumer, Payload, batch, consume, fetch_soon, publish, until
+from support.engine_kit import Consumer, Payload, batch, consume, fetch_soon, publish
 from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
+from support.waiting import until_async
 
 pytestmark = pytest.mark.long
 
@@ -35,10 +36,10 @@ class TwoEngines:
     async def time_out(self) -> None:
         """Let the timeout pass, once the batches have been at the first server for some reports."""
         reader, others = self.reader, self.second._intake.timeouts._claims
-        await until(lambda: others.is_slow("q"), "the first server's report")
+        await until_async(lambda: others.is_slow("q"), "the first server's report")
         channel = reader.channel
         await asyncio.to_thread(self.vhost.time_out_deliveries)
-        await until(lambda: reader.channel is not channel, "the end of the channel")
+        await until_async(lambda: reader.channel is not channel, "the end of the channel")
         assert reader.timed_out
 
     async def take(self, engine: RabbitEngine, client: str = "r") -> tuple[Consumer, Delivery]:
@@ -53,7 +54,7 @@ class TwoEngines:
         """The consumer gets a new batch and no other, and RabbitMQ then has none in ``q``."""
         before = len(consumer.got)
         await publish(engine, last := batch())
-        await until(lambda: last.header.batch_id in consumer.ids(), "the last one")
+        await until_async(lambda: last.header.batch_id in consumer.ids(), "the last one")
         assert consumer.ids()[before:] == [last.header.batch_id]
         await engine.ack(consumer, consumer.got[-1].tag, None)
         await self.emptied("q")
@@ -95,9 +96,9 @@ async def parked_elsewhere(
     slow, delivery = await two.take(two.first)
     await two.first.ack(slow, delivery.tag, 0b001)
     _, other = await consume(engine, client="other")
-    await until(lambda: engine._readers.of("q")[-1].consumers > 0, "RabbitMQ's consumer")
+    await until_async(lambda: engine._readers.of("q")[-1].consumers > 0, "RabbitMQ's consumer")
     await two.time_out()
-    await until(lambda: parked(engine) == 1, "the batch at the other reader")
+    await until_async(lambda: parked(engine) == 1, "the batch at the other reader")
     return slow, delivery, other
 
 
@@ -109,18 +110,20 @@ async def test_a_client_goes_on_with_its_batches(two: TwoEngines) -> None:
     sent = [batch(count=3), batch(), payload.part(0, "q"), batch()]
     for each in sent:
         await publish(engine, each)
-    await until(lambda: len(consumer.got) == 3 and two.reader.queue.messages == 6, "all of them")
+    await until_async(
+        lambda: len(consumer.got) == 3 and two.reader.queue.messages == 6, "all of them"
+    )
     partly, retried, manifest = consumer.got
     await engine.nack(consumer, retried.tag, None, requeue=True, delay_ms=3_600_000)
     for bits in 0b001, 0b010:
         await engine.ack(consumer, partly.tag, bits)
         await two.time_out()
-        await until(lambda: len(two.reader._unacked) == 4, "the same deliveries")
+        await until_async(lambda: len(two.reader._unacked) == 4, "the same deliveries")
     assert bytes(await engine.read(consumer, manifest.tag, 1)) == chunks[0].sealed
     await engine.ack(consumer, partly.tag, 0b100)
     await engine.ack(consumer, manifest.tag, None)
     engine.add_credit(number, 100)
-    await until(lambda: len(consumer.got) == 4, "the prefetched one")
+    await until_async(lambda: len(consumer.got) == 4, "the prefetched one")
     assert consumer.ids() == [each.header.batch_id for each in sent]
     assert not any(each.redelivered for each in consumer.got)
     await engine.ack(consumer, consumer.got[3].tag, None)
@@ -145,18 +148,18 @@ async def test_another_server_waits_for_the_report_of_a_timeout(two: TwoEngines)
     slow, delivery = await two.take(two.first)
     _, other = await consume(two.second, client="other")
     (reader,) = two.second._readers.of("q")
-    await until(lambda: reader.consumers > 0, "RabbitMQ's consumer")
-    await until(lambda: two.second._intake.timeouts._claims.is_slow("q"), "a report")
+    await until_async(lambda: reader.consumers > 0, "RabbitMQ's consumer")
+    await until_async(lambda: two.second._intake.timeouts._claims.is_slow("q"), "a report")
     async with two.first._intake.timeouts._claims._sending:
         await two.time_out()
-        await until(lambda: reader.checking is not None, "a question")
+        await until_async(lambda: reader.checking is not None, "a question")
         await publish(two.second, *(later := [batch(), batch()]))
-        await until(lambda: len(reader._unacked) == 3, "the later ones")
+        await until_async(lambda: len(reader._unacked) == 3, "the later ones")
         assert not other.got
-    await until(lambda: len(other.got) == 2, "the answer")
+    await until_async(lambda: len(other.got) == 2, "the answer")
     assert other.ids() == [each.header.batch_id for each in later]
     await two.first.ack(slow, delivery.tag, None)
-    await until(lambda: len(reader._unacked) == 2, "the end of the parked one")
+    await until_async(lambda: len(reader._unacked) == 2, "the end of the parked one")
     assert len(other.got) == 2
 
 
@@ -167,7 +170,7 @@ async def test_a_server_that_does_not_answer_holds_nothing_up_for_ever(
     await two.take(two.first)
     monkeypatch.setattr(two.first._intake.timeouts, "hear", lambda _: None)
     monkeypatch.setattr(claims, "_ANSWER_TIMEOUT", 0.2)
-    await until(lambda: two.second._intake.timeouts._claims.is_slow("q"), "a report")
+    await until_async(lambda: two.second._intake.timeouts._claims.is_slow("q"), "a report")
     assert len(await two.second.peek("q", batches=1)) == 1  # so it is redelivered
     _, delivery = await two.take(two.second, "other")
     assert (delivery.batch_id, delivery.redelivered) == (returned.header.batch_id, True)
@@ -176,7 +179,7 @@ async def test_a_server_that_does_not_answer_holds_nothing_up_for_ever(
 async def test_only_the_rest_comes_when_the_slow_client_leaves(two: TwoEngines) -> None:
     slow, _, other = await parked_elsewhere(two, two.second)
     two.first.release(slow)
-    await until(lambda: bool(other.got) and not parked(two.second), "the rest")
+    await until_async(lambda: bool(other.got) and not parked(two.second), "the rest")
     await two.second.ack(other, other.got[0].tag, None)
     await two.emptied("q")
     assert [each.live for each in other.got] == [0b110]
@@ -185,7 +188,7 @@ async def test_only_the_rest_comes_when_the_slow_client_leaves(two: TwoEngines) 
 async def test_only_the_rest_comes_when_the_first_server_stops(two: TwoEngines) -> None:
     _, _, other = await parked_elsewhere(two, two.second)
     await two.first.stop()
-    await until(lambda: bool(other.got) and not parked(two.second), "the rest")
+    await until_async(lambda: bool(other.got) and not parked(two.second), "the rest")
     assert [each.live for each in other.got] == [0b110]
 
 
@@ -193,11 +196,11 @@ async def test_a_batch_that_the_first_server_releases_is_delivered(two: TwoEngin
     await publish(two.first, batch(count=3))
     slow, _ = await two.take(two.first)
     _, other = await consume(two.second, client="other")
-    await until(lambda: two.second._readers.of("q")[0].consumers > 0, "RabbitMQ's consumer")
+    await until_async(lambda: two.second._readers.of("q")[0].consumers > 0, "RabbitMQ's consumer")
     await two.time_out()
-    await until(lambda: parked(two.second) == 1, "the batch at the other server")
+    await until_async(lambda: parked(two.second) == 1, "the batch at the other server")
     two.first.release(slow)
-    await until(lambda: bool(other.got), "the batch")
+    await until_async(lambda: bool(other.got), "the batch")
     assert [each.live for each in other.got] == [0b111]
 
 
@@ -212,7 +215,7 @@ async def test_nothing_is_lost_when_the_first_server_dies(
     for each in two.first._pool, two.first._reading, two.first._writing:
         await each.close()
     monkeypatch.setattr(claims, "_MAX_MISSED", 2)
-    await until(lambda: bool(other.got), "the batch")
+    await until_async(lambda: bool(other.got), "the batch")
     assert [each.live for each in other.got] == [0b111]
 
 
@@ -221,7 +224,7 @@ async def test_an_ack_that_has_crossed_the_timeout_counts(
 ) -> None:
     _, consumer = await consume(two.first)
     await publish(two.first, batch(), batch())
-    await until(lambda: len(consumer.got) == 2, "both")
+    await until_async(lambda: len(consumer.got) == 2, "both")
 
     async def too_late(*_: object, **__: object) -> None:
         pass
@@ -237,7 +240,7 @@ async def test_a_fetched_batch_is_taken_back_without_a_consumer(two: TwoEngines)
     await publish(two.first, batch(count=2))
     slow, delivery = await two.take(two.first)
     await two.time_out()
-    await until(lambda: bool(two.reader._unacked), "a new delivery")
+    await until_async(lambda: bool(two.reader._unacked), "a new delivery")
     await two.first.ack(slow, delivery.tag, None)
     await two.emptied("q")
 
@@ -246,9 +249,9 @@ async def test_a_kept_batch_does_not_expire(two: TwoEngines) -> None:
     """RabbitMQ lets it expire as soon as it is back in its queue."""
     engine = two.first
     _, consumer = await consume(engine)
-    await until(lambda: two.reader.consumers > 0, "RabbitMQ's consumer")
+    await until_async(lambda: two.reader.consumers > 0, "RabbitMQ's consumer")
     await publish(engine, batch(count=2))
-    await until(lambda: bool(consumer.got), "the batch")
+    await until_async(lambda: bool(consumer.got), "the batch")
     # As RabbitMQ does it, but at a moment that the test chooses.
     (message,) = two.reader._unsettled.values()
     await two.reader.stop()
@@ -259,7 +262,7 @@ async def test_a_kept_batch_does_not_expire(two: TwoEngines) -> None:
             await asyncio.sleep(0.01)
         assert again.body == message.body
         await channel.basic_reject(again.delivery_tag, requeue=False)
-        await until(lambda: parked(engine) + parked(two.second) == 1, "it among the expired")
+        await until_async(lambda: parked(engine) + parked(two.second) == 1, "it among the expired")
     await engine.nack(consumer, consumer.got[0].tag, 0b10, requeue=False)
     await engine.ack(consumer, consumer.got[0].tag, 0b01)
     await two.emptied("ciphermq.expired")

@@ -13,9 +13,10 @@ from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine
 from ciphermq.errors import PreconditionFailed, QueueFull
 from ciphermq.protocol.topology import QueueSpec
-from support.engine_kit import batch, consume, publish, until
+from support.engine_kit import batch, consume, publish
 from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
+from support.waiting import until_async
 
 
 @pytest.fixture
@@ -38,9 +39,9 @@ async def test_updates_at_two_servers_both_hold_and_end_no_consumer(
         one.update_queue("q", {"max_messages": 10}), other.update_queue("q", {"max_tries": 2})
     )
     spec = QueueSpec("q", max_messages=10, max_tries=2, declared=declared)
-    await until(lambda: all(each.queue("q").spec == spec for each in servers), "both updates")
+    await until_async(lambda: all(each.queue("q").spec == spec for each in servers), "both updates")
     await publish(one, batch())
-    await until(lambda: len(consumer.got) == 1, "a delivery")
+    await until_async(lambda: len(consumer.got) == 1, "a delivery")
     assert consumer.ended == []
     # A released server reads the members that it knows, and so still finds the declared queue.
     row = await topology._pool.ask(

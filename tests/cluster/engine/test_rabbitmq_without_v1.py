@@ -8,9 +8,10 @@ from ciphermq._common import extensions
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.errors import NotInstalled
 from ciphermq.protocol.topology import QueueSpec
-from support.engine_kit import batch, consume, publish, receive, until, v1_message
+from support.engine_kit import batch, consume, publish, receive, v1_message
 from support.rabbitmq import Vhost
 from support.servers_kit import running
+from support.waiting import until_async
 
 
 @pytest.mark.needs("v1")
@@ -27,10 +28,10 @@ async def test_messages_of_1x_stay_in_rabbitmq(
         patch.setattr(extensions, "registrations", dict)
         async with running(vhost, topology) as engine:
             _, consumer = await consume(engine, credit=2)
-            await until(lambda: bool(consumer.got), "the sealed batch")
+            await until_async(lambda: bool(consumer.got), "the sealed batch")
             assert consumer.ids() == [sealed.header.batch_id]
             engine.release(consumer)
-            await until(lambda: not engine._readers.of("q"), "the end of the reader")
+            await until_async(lambda: not engine._readers.of("q"), "the end of the reader")
             with pytest.raises(NotInstalled):
                 await engine.publish(old[0])
     assert [each for each in caplog.records if each.levelname == "ERROR"]

@@ -25,9 +25,10 @@ from ciphermq.server.broker.queues import QueueEntry
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.settings import DatabaseSection
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
-from support.engine_kit import SMALL, WAIT, Payload, batch, publish, receive, until
+from support.engine_kit import SMALL, WAIT, Payload, batch, publish, receive
 from support.rabbitmq import Vhost, wait_until
 from support.rabbitmq_kit import options
+from support.waiting import until_async
 
 
 class Engines:
@@ -130,7 +131,9 @@ class Engines:
         assert failures == []
 
     async def done(self) -> None:
-        await until(lambda: (note := self._file.read()) is not None and note.complete, "the end")
+        await until_async(
+            lambda: (note := self._file.read()) is not None and note.complete, "the end"
+        )
 
     async def _run(self, note: MoveNote, move: MoveToJournal | MoveToCluster) -> int:
         def now() -> MoveNote:
@@ -140,7 +143,9 @@ class Engines:
         self._file.write(note)
         try:
             await move.start(failures.append)
-            await until(lambda: bool(failures) or now().step is MoveStep.DONE, "the move's end")
+            await until_async(
+                lambda: bool(failures) or now().step is MoveStep.DONE, "the move's end"
+            )
         finally:
             await move.stop()
         assert failures == []

@@ -29,10 +29,10 @@ from support.engine_kit import (
     publish,
     publish_at_last,
     receive,
-    until,
 )
 from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
+from support.waiting import until_async
 
 
 class Moves:
@@ -88,16 +88,16 @@ class Moves:
 
         async def move_and_wait(move: MoveToCluster, entries: list[QueueEntry]) -> None:
             await move_entries(move, entries)
-            await until(lambda: move._stopping or move._progress.finishing, "the stop")
+            await until_async(lambda: move._stopping or move._progress.finishing, "the stop")
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(MoveToCluster, "_move_entries", move_and_wait)
             async with self.moving() as engine:
-                await until(lambda: self.note.moved > 0, "some messages")
+                await until_async(lambda: self.note.moved > 0, "some messages")
                 yield engine
 
     async def done(self) -> MoveNote:
-        await until(lambda: self.note.step is MoveStep.DONE, "the end of the move")
+        await until_async(lambda: self.note.step is MoveStep.DONE, "the end of the move")
         return self.note
 
 
@@ -180,7 +180,7 @@ async def test_large_payloads_and_delayed_messages_follow(moves: Moves) -> None:
         due = type(later)(later.client, later.header, later.sealed, now_ms() + 4000)
         await publish(engine, whole.part(0, exchange="e"), due, batch())
     async with moves.moving() as engine:
-        await until(lambda: moves.note.left == 1, "the message that is delayed")
+        await until_async(lambda: moves.note.left == 1, "the message that is delayed")
         assert moves.note.delayed == 1
         await publish_at_last(engine, unfinished.part(3))
         assert await unfinished.chunks(engine) == 3
@@ -243,7 +243,7 @@ async def test_a_full_queue_changes_no_order(
         await engine.declare_queue(spec)
         await publish(engine, *sent)
     async with moves.moving() as engine:
-        await until(lambda: "full" in moves.note.reason, "a full queue")
+        await until_async(lambda: "full" in moves.note.reason, "a full queue")
         consumer = await receive(engine, len(before) + len(sent))
         assert consumer.ids() == [each.header.batch_id for each in [*before, *sent]]
 
@@ -258,7 +258,7 @@ async def test_a_queue_with_few_bytes_moves_on_together_after_a_restart(moves: M
     assert moves.note.roomy == ["q"]
     before = moves.note.moved
     async with moves.moving() as engine:
-        await until(lambda: moves.note.moved > before, "some more")
+        await until_async(lambda: moves.note.moved > before, "some more")
         assert await engine.incoming.capacity(spec, 256) == 256
         assert (await moves.done()).roomy == []
 

@@ -32,11 +32,11 @@ from support.engine_kit import (
     publish,
     publish_at_last,
     receive,
-    until,
     v1_message,
 )
 from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
+from support.waiting import until_async
 
 
 class Moves:
@@ -84,7 +84,7 @@ class Moves:
         assert self.failures == []
 
     async def done(self) -> None:
-        await until(lambda: self.note.step is MoveStep.DONE, "the end of the move")
+        await until_async(lambda: self.note.step is MoveStep.DONE, "the end of the move")
 
 
 @pytest.fixture
@@ -169,7 +169,7 @@ async def test_a_move_back_resumes(moves: Moves) -> None:
     async def store_and_wait(self: MoveToJournal, name: str, found: list[Any]) -> None:
         await store(self, name, found)
         stored.set()
-        await until(lambda: self._stopping, "the stop")
+        await until_async(lambda: self._stopping, "the stop")
 
     sent = [batch() for _ in range(40)]
     async with moves.cluster() as engine:
@@ -226,8 +226,8 @@ async def test_what_expires_meanwhile_is_not_lost(
     async with moves.embedded() as engine:
         await moves.done()
         assert moves.note.left == 0
-        await until(lambda: engine.queue("dead.q") is not None, "dead letters")
-        await until(lambda: engine.queue("dead.q").messages_ready >= sent, "all of them")
+        await until_async(lambda: engine.queue("dead.q") is not None, "dead letters")
+        await until_async(lambda: engine.queue("dead.q").messages_ready >= sent, "all of them")
 
 
 async def test_other_servers_must_have_stopped(
@@ -263,7 +263,7 @@ async def test_a_move_that_has_begun_waits_for_other_servers(
         await other.declare_queue(QueueSpec("q"))
         await publish(other, batch())
         async with moves.embedded():
-            await until(lambda: "1 other" in moves.note.reason, "the reason")
+            await until_async(lambda: "1 other" in moves.note.reason, "the reason")
     async with moves.embedded() as engine:
         await moves.done()
         await receive(engine, 1)
@@ -291,7 +291,7 @@ async def test_a_server_that_is_started_meanwhile_loses_nothing(
             started.set()
             await publish(other, batch())
             await consume(other)
-            await until(lambda: "1 other" in moves.note.reason, "a refusal")
+            await until_async(lambda: "1 other" in moves.note.reason, "a refusal")
         monkeypatch.setattr(to_journal, "_SETTLE_TIME", 0.0)
         await moves.done()
         await receive(engine, 1)
@@ -323,7 +323,7 @@ async def test_without_its_extension_a_message_of_1x_stays_and_duplicates_nothin
     sent, read = [batch(), v1_message("m-1")], QueueReading.next
 
     async def read_both(self: QueueReading) -> object:
-        await until(lambda: self._queue != "q" or len(self._arrived) >= len(sent), "both")
+        await until_async(lambda: self._queue != "q" or len(self._arrived) >= len(sent), "both")
         return await read(self)
 
     async with moves.cluster() as engine:
@@ -334,7 +334,7 @@ async def test_without_its_extension_a_message_of_1x_stays_and_duplicates_nothin
         patch.setattr(extensions, "registrations", dict)
         patch.setattr(QueueReading, "next", read_both)
         async with moves.embedded() as engine:
-            await until(lambda: bool(moves.failures), "the failure")
+            await until_async(lambda: bool(moves.failures), "the failure")
             assert isinstance(moves.failures.pop(), NotInstalled)
     async with moves.embedded() as engine:
         await moves.done()

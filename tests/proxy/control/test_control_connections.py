@@ -16,6 +16,7 @@ from recording_proxy import RecordingProxy
 from ciphermq.proxy import limits
 from ciphermq.proxy.control.commands import help_text
 from ciphermq.proxy.control.server import ControlConnection
+from support.waiting import until_async
 
 TIMEOUT = 60.0
 
@@ -43,12 +44,6 @@ async def _served(
 
     async with server:
         yield said
-
-
-async def _until(holds: Callable[[], bool]) -> None:
-    async with asyncio.timeout(TIMEOUT):
-        while not holds():
-            await asyncio.sleep(0.01)
 
 
 @pytest.mark.usefixtures("virtual_time")
@@ -128,7 +123,7 @@ async def test_one_that_does_not_read_is_left(tmp_path: Path) -> None:
         writer.write(b"CONN\n")
         await asyncio.sleep(0.1)
         # Its answer ends early, and nothing of it is kept for a reader that came too late.
-        await _until(lambda: len(asyncio.all_tasks()) == 1)
+        await until_async(lambda: len(asyncio.all_tasks()) == 1)
         with contextlib.suppress(ConnectionResetError):
             assert len(await reader.read()) < 2_000_000
         writer.close()
@@ -146,7 +141,7 @@ async def test_readers_of_statistics_that_leave_are_noticed(tmp_path: Path) -> N
         assert proxy.listening == 20
         for writer in writers:
             writer.close()
-        await _until(lambda: proxy.listening == 0)
+        await until_async(lambda: proxy.listening == 0)
 
 
 async def test_many_at_once_are_all_answered(tmp_path: Path) -> None:

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from proxy_running import until
 from recording_proxy import RecordingProxy
 
 from ciphermq.errors import ConfigError, NotSealed, ProxyError
@@ -36,6 +35,7 @@ from support.sealed_session import (
     refusal,
     text,
 )
+from support.waiting import until_async
 
 
 @pytest.fixture(scope="module")
@@ -281,7 +281,7 @@ async def test_unsealed_sessions_are_logged_or_refused(
     def warned() -> list[str]:
         return re.findall(r"WARN \[(\w+)\].*is not sealed", proxy.output)
 
-    await until(lambda: "last" in warned())
+    await until_async(lambda: "last" in warned())
     assert warned() == ["shop", "last"]
 
     proxy("SEAL", "STRICT", "ON")

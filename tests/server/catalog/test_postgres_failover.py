@@ -24,7 +24,6 @@ from support.catalog_kit import (
     postgres_catalog,
     private_server,
     short_intervals,
-    until,
 )
 from support.postgres import (
     DatabaseLink,
@@ -33,6 +32,7 @@ from support.postgres import (
     database_link,
     pgbouncer,
 )
+from support.waiting import until_async
 
 __all__ = ["database", "private_server", "short_intervals"]
 
@@ -118,7 +118,7 @@ async def test_a_failover_to_a_standby_that_lacks_the_last_commits(
             assert await listed.get_key("group", cached=True) == b"without mallory"
             await standby.promote()
             await availability(listed, 1)
-            await until(lambda: listed.stats()["keys_restored"] == 1)  # without a request
+            await until_async(lambda: listed.stats()["keys_restored"] == 1)  # without a request
             link.switch(standby.port)
             await availability(balanced, 1)
             assert await balanced.get_key("group") == b"without mallory"
@@ -146,7 +146,7 @@ async def test_connections_that_turn_read_only_are_dropped(
         try:
             await server.execute("SELECT pg_reload_conf()")
             await availability(catalog, 0, "read-only")
-            await until(lambda: all(connection.is_closed() for connection in before))
+            await until_async(lambda: all(connection.is_closed() for connection in before))
         finally:
             await server.execute("ALTER SYSTEM RESET default_transaction_read_only")
             await server.execute("SELECT pg_reload_conf()")
@@ -189,7 +189,7 @@ async def test_the_cache_follows_what_another_server_stores(
     other, catalog = await start(), await start(port=link.port)
     await catalog.put_key("a", 1, b"stolen")
     await other.put_key("a", 2, b"new")
-    await until(lambda: catalog._keys._cache.versions() == {"a": 2})
+    await until_async(lambda: catalog._keys._cache.versions() == {"a": 2})
     link.switch(None)
     assert await catalog.get_key("a", cached=True) == b"new"
 

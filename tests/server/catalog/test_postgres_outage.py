@@ -25,13 +25,13 @@ from support.catalog_kit import (
     publication,
     short_intervals,
     through_restarts,
-    until,
 )
 from support.cutting import cutting
 from support.postgres import (
     PASSWORD,
     Postgres,
 )
+from support.waiting import until_async
 
 __all__ = ["database", "open_catalog", "private_server", "short_intervals"]
 
@@ -70,7 +70,9 @@ async def test_a_commit_whose_answer_was_lost_is_not_repeated(
         await catalog.start()
         cutter.word = word
         catalog.note_event("delivered", batch_id, 7, NOW_MS)
-        await until(lambda: cutter.cuts == 1 and catalog.stats()["metadata_rows_written"] == 1)
+        await until_async(
+            lambda: cutter.cuts == 1 and catalog.stats()["metadata_rows_written"] == 1
+        )
         found = await catalog.trace(batch_id)
         assert found is not None
         assert found["delivered"] == 7
@@ -96,7 +98,7 @@ async def test_an_outage_is_reported_and_memory_is_bounded(
                     await refused
             for batch_id in ids[:20]:
                 catalog.note_published(publication(batch_id))
-            await until(lambda: catalog.stats()["database_losses"])
+            await until_async(lambda: catalog.stats()["database_losses"])
             await availability(catalog, 0, "refused")
             assert catalog.stats()["database"].startswith("away: ")
             for batch_id in ids[20:]:
@@ -120,7 +122,9 @@ async def test_a_database_that_does_not_answer_is_unavailable(
 ) -> None:
     async with open_catalog() as catalog:
         await catalog.put_key("a", 1, b"record")
-        await until(lambda: catalog._writer._next_prune)  # no connection is being made after this
+        await until_async(
+            lambda: catalog._writer._next_prune
+        )  # no connection is being made after this
         server.freeze()
         try:
             # Only while the server is frozen, since a slow machine may take longer to answer.
@@ -175,9 +179,9 @@ async def test_metadata_is_written_although_it_can_not_be_pruned(
             database,
         )
         catalog._writer._next_prune = 0
-        await until(lambda: logged(caplog, logging.WARNING))
+        await until_async(lambda: logged(caplog, logging.WARNING))
         catalog.note_published(publication(new_batch_id(NOW_MS)))
-        await until(lambda: catalog.stats()["metadata_rows_written"] == 1)
+        await until_async(lambda: catalog.stats()["metadata_rows_written"] == 1)
         await availability(catalog, 1)
     assert len(logged(caplog, logging.WARNING)) == 1
 

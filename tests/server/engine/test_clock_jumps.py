@@ -13,16 +13,8 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from support.clock_jumps import HOUR, MINUTE, YEAR, Jumps, Start, starter, timers_have_run
-from support.engine_kit import (
-    SMALL,
-    Payload,
-    SetClocks,
-    batch,
-    consume,
-    fetch,
-    publish,
-    until,
-)
+from support.engine_kit import SMALL, Payload, SetClocks, batch, consume, fetch, publish
+from support.waiting import until_async
 
 
 class TestEmbedded(Jumps):
@@ -37,13 +29,13 @@ class TestEmbedded(Jumps):
         engine = await start(clocks := SetClocks())
         await publish(engine, batch(due_ms=clocks.true() + HOUR))
         clocks.set(YEAR)
-        await until(lambda: engine.queue("q").messages_ready == 1, "the end of the delay")
+        await until_async(lambda: engine.queue("q").messages_ready == 1, "the end of the delay")
         clocks.set(0)
         assert engine.queue("q").messages_delayed == 1
         assert await fetch(engine) == []
         _, consumer = await consume(engine)
         clocks.set(HOUR)
-        await until(lambda: len(consumer.got) == 1, "the delayed batch")
+        await until_async(lambda: len(consumer.got) == 1, "the delayed batch")
 
     async def test_timers_catch_up_after_a_suspension(
         self, start: Start, caplog: pytest.LogCaptureFixture
@@ -53,7 +45,7 @@ class TestEmbedded(Jumps):
         await publish(engine, batch(due_ms=clocks.true() + HOUR))
         await timers_have_run(engine, clocks)
         clocks.suspend(HOUR)
-        await until(lambda: len(consumer.got) == 1, "the delayed batch")
+        await until_async(lambda: len(consumer.got) == 1, "the delayed batch")
         assert "clock jumped" in caplog.text
 
     async def test_a_start_with_a_wrong_clock_loses_nothing(self, start: Start) -> None:

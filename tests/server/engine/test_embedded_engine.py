@@ -27,16 +27,8 @@ from ciphermq.server.engine.delivery_queue import READ_AHEAD
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, disk_space_log
 from ciphermq.server.engine.embedded.journal_store import StoreOptions
 from support.engine_disk import MoodyFiles, flip
-from support.engine_kit import (
-    Consumer,
-    batch,
-    consume,
-    fetch,
-    fetch_soon,
-    publish,
-    until,
-    v1_message,
-)
+from support.engine_kit import Consumer, batch, consume, fetch, fetch_soon, publish, v1_message
+from support.waiting import until_async
 
 Open = Callable[..., Awaitable[EmbeddedEngine]]
 
@@ -94,7 +86,7 @@ async def test_an_ack_is_written_with_the_next_batch(
     engine = await running()
     _, consumer = await consume(engine)
     await publish(engine, batch())
-    await until(lambda: len(consumer.got) == 1, "the batch")
+    await until_async(lambda: len(consumer.got) == 1, "the batch")
     monkeypatch.setattr("ciphermq.server.engine.embedded.journal_store.ACK_WAIT", 3600)
     ack = asyncio.ensure_future(engine.ack(consumer, consumer.got[0].tag, None))
     await asyncio.sleep(0.05)
@@ -110,7 +102,7 @@ async def test_the_end_of_a_consumer_writes_its_acks(
     engine = await running()
     number, consumer = await consume(engine)
     await publish(engine, batch())
-    await until(lambda: len(consumer.got) == 1, "the batch")
+    await until_async(lambda: len(consumer.got) == 1, "the batch")
     ack = asyncio.ensure_future(engine.ack(consumer, consumer.got[0].tag, None))
     await engine.cancel(number, release=True)
     await asyncio.wait_for(ack, 60)
@@ -124,7 +116,7 @@ async def test_an_ack_of_1x_is_written_at_once(
     engine = await running()
     _, consumer = await consume(engine, v1=True)
     await publish(engine, v1_message("one"))
-    await until(lambda: len(consumer.got) == 1, "the message")
+    await until_async(lambda: len(consumer.got) == 1, "the message")
     await asyncio.wait_for(engine.ack(consumer, consumer.got[0].tag, None), 60)
 
 
@@ -135,7 +127,7 @@ async def test_acks_that_wait_are_written_before_the_end(
     engine = await running()
     _, consumer = await consume(engine)
     await publish(engine, batch(), batch())
-    await until(lambda: len(consumer.got) == 2, "the batches")
+    await until_async(lambda: len(consumer.got) == 2, "the batches")
     ack = asyncio.ensure_future(engine.ack(consumer, consumer.got[0].tag, None))
     await engine.stop()
     await ack
@@ -150,7 +142,7 @@ async def test_a_consumer_that_keeps_up_is_served_from_memory(running: Open) -> 
     engine = await running()
     _, consumer = await consume(engine)
     await publish(engine, *[batch(size=1000) for _ in range(50)])
-    await until(lambda: len(consumer.got) == 50, "all of them")
+    await until_async(lambda: len(consumer.got) == 50, "all of them")
     assert engine.stats()["payloads_read"] == 0
     await asyncio.gather(*[engine.ack(consumer, got.tag, None) for got in consumer.got])
     assert engine.stats()["payloads_in_memory_bytes"] == 0
@@ -185,7 +177,7 @@ async def test_order_holds_between_disk_and_memory(running: Open) -> None:
     _, consumer = await consume(engine)
     for each in sent[40:]:
         await publish(engine, each)
-    await until(lambda: len(consumer.got) == 60, "all of them")
+    await until_async(lambda: len(consumer.got) == 60, "all of them")
     assert consumer.ids() == [each.header.batch_id for each in sent]
     assert [bytes(got.sealed) for got in consumer.got] == [bytes(each.sealed) for each in sent]
 
@@ -219,7 +211,7 @@ async def test_a_consumer_that_ends_while_its_batches_are_read(
     for end in ("cancel", "cancel and let go", "lose", "delete"):
         ended.clear()
         number, consumer = await consume(engine)
-        await until(lambda: engine.stats()["deliveries"] == 5, "all unacked")
+        await until_async(lambda: engine.stats()["deliveries"] == 5, "all unacked")
         if end == "lose":
             engine.release(consumer)
         elif end == "delete":
@@ -227,7 +219,7 @@ async def test_a_consumer_that_ends_while_its_batches_are_read(
         else:
             await engine.cancel(number, release=end.endswith("go"))
         ended.set()
-        await until(lambda: engine.stats()["deliveries"] == 0, "nothing unacked")
+        await until_async(lambda: engine.stats()["deliveries"] == 0, "nothing unacked")
         await asyncio.sleep(0.05)
         assert consumer.got == []
         if end == "cancel":
@@ -243,11 +235,11 @@ async def test_one_slow_reader_does_not_hold_up_another(running: Open) -> None:
     _, slow = await consume(engine)
     slow.writable = False
     _, fast = await consume(engine, "p")
-    await until(lambda: len(fast.got) == 1, "the other queue's")
+    await until_async(lambda: len(fast.got) == 1, "the other queue's")
     assert slow.got == []
     slow.writable = True
     engine.resume(slow)
-    await until(lambda: len(slow.got) == 10, "all of them")
+    await until_async(lambda: len(slow.got) == 10, "all of them")
 
 
 # --- damage -------------------------------------------------------------------------------------
@@ -259,7 +251,7 @@ async def test_a_damaged_batch_is_set_aside_and_reported(running: Open, tmp_path
     await publish(engine, *sent)
     flip(tmp_path / "journal", bytes(sent[2].sealed))
     _, consumer = await consume(engine)
-    await until(lambda: len(consumer.got) == 4, "the others")
+    await until_async(lambda: len(consumer.got) == 4, "the others")
     assert consumer.ids() == [sent[n].header.batch_id for n in (0, 1, 3, 4)]
     assert engine.stats()["damaged_deliveries"] == 1
     async with asyncio.timeout(20):
@@ -294,7 +286,7 @@ async def test_a_damaged_batch_does_not_stop_compaction(running: Open, tmp_path:
     for _ in range(60):
         await publish(engine, *[batch("other", size=4000) for _ in range(4)])
         await ack_all(engine, "other")
-    await until(lambda: int(engine.stats()["compaction_dropped_segments"]) > 0, "a drop")
+    await until_async(lambda: int(engine.stats()["compaction_dropped_segments"]) > 0, "a drop")
     assert [each.batch_id for each in await fetch(engine, messages=2)] == [
         first[n].header.batch_id for n in (0, 2)
     ]
@@ -327,10 +319,12 @@ async def test_dead_segments_are_dropped_and_what_lives_is_kept(running: Open) -
         if n == 30:
             await publish(engine, *kept[10:])
         await ack_all(engine)
-    await until(lambda: int(engine.stats()["journal_segments"]) <= 5, "segments to be dropped")
+    await until_async(
+        lambda: int(engine.stats()["journal_segments"]) <= 5, "segments to be dropped"
+    )
     assert int(engine.stats()["compaction_dropped_segments"]) > 5
     assert int(engine.stats()["compaction_copied_batches"]) >= 10
-    await until(lambda: not engine._broker.state.queue("keep").parked, "the end of the delay")
+    await until_async(lambda: not engine._broker.state.queue("keep").parked, "the end of the delay")
     for _ in range(2):
         engine.release(owner)
         back = await engine.fetch("keep", client="r", owner=owner, messages=1000)
@@ -612,14 +606,14 @@ async def test_a_long_redrive_is_whole(running: Open) -> None:
     await engine.declare_queue(QueueSpec("brief", ttl_ms=50))
     sent = [batch("brief", count=2) for _ in range(600)]
     await publish(engine, *sent)
-    await until(
+    await until_async(
         lambda: (info := engine.queue("dead.brief")) is not None and info.batches == 600,
         "all to expire",
     )
     await engine.declare_queue(QueueSpec("other"))
     assert await engine.redrive("dead.brief", messages=3) == 3
     assert await engine.redrive("dead.brief") == 1197
-    await until(
+    await until_async(
         lambda: (info := engine.queue("dead.brief")) is not None and info.batches >= 600,
         "all to expire again",
     )
@@ -643,7 +637,9 @@ async def test_many_consumers_and_queues(running: Open) -> None:
         await engine.declare_queue(QueueSpec(name))
     consumers = {name: (await consume(engine, name))[1] for name in names for _ in range(2)}
     await publish(engine, *[batch(name) for name in names for _ in range(4)])
-    await until(lambda: engine.stats()["delivered_messages"] == 200, "everything to be delivered")
+    await until_async(
+        lambda: engine.stats()["delivered_messages"] == 200, "everything to be delivered"
+    )
     assert all(len(consumer.got) == 2 for consumer in consumers.values())
 
 

@@ -16,8 +16,9 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, journal_store
 from ciphermq.server.engine.embedded.journal_store import StoreOptions
-from support.engine_kit import batch, until
+from support.engine_kit import batch
 from support.journal_faults import SimDisk
+from support.waiting import until_async
 
 LOG = Path("/log")
 SEGMENT = 64 * KIB
@@ -85,12 +86,12 @@ class Rig:
     async def recovers(self) -> None:
         """Check that space returns without a publish, and that all waiting messages remain."""
         journal = self.engine._store.journal
-        await until(
+        await until_async(
             lambda: not journal.full and journal.stats().size < self.full_size, "free space"
         )
         # With such small segments, the free space may be less than a batch.
         self.disk.capacity, self.full_size = 1 << 30, 0
-        await until(lambda: not journal.full, "the reserve")
+        await until_async(lambda: not journal.full, "the reserve")
         await self.send("a")
         await self.restart()
         for queue, waiting in self.waiting.items():
@@ -159,7 +160,7 @@ async def test_another_program_fills_the_disk_after_the_acks(start: Start) -> No
     await rig.consume("a", 40)
     assert rig.engine.stats()["compaction_dropped_segments"] == 0
     rig.take_free_space()
-    await until(lambda: bool(rig.engine.stats()["compaction_dropped_segments"]), "a drop")
+    await until_async(lambda: bool(rig.engine.stats()["compaction_dropped_segments"]), "a drop")
     await rig.recovers()
 
 
@@ -180,7 +181,7 @@ async def test_a_quota_that_the_file_system_does_not_report(
     await rig.fill(LAYOUTS["middle"])
     monkeypatch.setattr(rig.disk, "free", lambda _directory: 1 << 40)
     await rig.consume("b", len(rig.waiting["b"]))
-    await until(lambda: int(rig.engine.stats()["compaction_dropped_segments"]) > 2, "drops")
+    await until_async(lambda: int(rig.engine.stats()["compaction_dropped_segments"]) > 2, "drops")
     await rig.recovers()
 
 
@@ -203,7 +204,7 @@ async def test_a_crash_while_a_full_disk_is_compacted(start: Start, calls: int) 
     await rig.fill(LAYOUTS["newest"])
     await rig.purge("b")
     rig.disk.crash_at = len(rig.disk.calls) + calls
-    await until(lambda: rig.disk.dead, "the crash")
+    await until_async(lambda: rig.disk.dead, "the crash")
     with contextlib.suppress(Unavailable):
         await rig.engine.stop()
     rig.disk = rig.disk.after_crash(random.Random(calls))

@@ -10,7 +10,8 @@ from ciphermq.errors import Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker.page_format import PageRef
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
-from support.engine_kit import batch, publish, until
+from support.engine_kit import batch, publish
+from support.waiting import until_async
 
 
 async def started(directory: Path) -> EmbeddedEngine:
@@ -41,7 +42,7 @@ async def test_a_duplicate_is_detected_from_the_disk_even_if_that_was_damaged(
     for at in range(0, len(sent), 100):
         await publish(engine, *sent[at : at + 100])
     dedup = engine._broker.state.dedup
-    await until(lambda: engine.stats()["checkpoints"] == 1, "a checkpoint")
+    await until_async(lambda: engine.stats()["checkpoints"] == 1, "a checkpoint")
     assert sum(len(slice_.rows) for slice_ in dedup._slices) < 1000 * 34
     assert (await engine.publish(sent[0])).duplicate
     dedup._last_read = (None, {}, b"")

@@ -22,8 +22,9 @@ from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, Sto
 from ciphermq.server.engine.embedded.checkpoints import Checkpoint
 from ciphermq.server.engine.interface import PublishRequest
 from support.engine_disk import MoodyFiles
-from support.engine_kit import WAIT, batch, fetch, publish, until
+from support.engine_kit import WAIT, batch, fetch, publish
 from support.parts import TESTS
+from support.waiting import until_async
 
 Start = Callable[..., Awaitable[EmbeddedEngine]]
 RESIDENT, PAGE = 20, 10
@@ -321,7 +322,7 @@ async def test_a_page_lost_while_the_broker_runs_stops_it_and_a_start_has_all(
         flip(path, 100)
     with pytest.raises(Unavailable, match=r"pages-[0-9a-f]+"):
         await fetch(engine, messages=300)
-    await until(lambda: len(failures) == 1, "the failure to be reported")
+    await until_async(lambda: len(failures) == 1, "the failure to be reported")
     with pytest.raises(Unavailable):
         await engine.publish(batch())
     await expect(await start(), sent)
@@ -361,7 +362,7 @@ async def test_pages_that_the_disk_never_took_are_forgotten_when_they_are_read(
     for _ in range(5):
         await fill(engine, 300)
         await take(engine, 300)
-    await until(lambda: engine._checkpointer._task is None, "the checkpoint to fail")
+    await until_async(lambda: engine._checkpointer._task is None, "the checkpoint to fail")
     await engine._checkpointer._run()
     # The ids of recent batches are left.
     assert len(engine._store.pages._unwritten) == len(engine._broker.state.dedup.closed())
@@ -446,7 +447,7 @@ async def test_what_expires_in_pages_becomes_dead_letters_and_comes_back(start: 
     sent = await fill(engine, 200, "brief")
     if engine.queue("brief").batches == 200:  # otherwise the machine is too slow to see it
         assert in_memory(engine) <= IN_MEMORY
-    await until(
+    await until_async(
         lambda: (info := engine.queue("dead.brief")) is not None and info.batches == 200,
         "all to expire",
     )

@@ -26,6 +26,7 @@ from ciphermq.server import tls_reload
 from support.deployment import Deployment, make_deployment
 from support.odd_certificates import DAY_MS
 from support.server_rig import Client, Rig, batch, now_ms
+from support.waiting import until_async
 
 SOON = {"reload_seconds": 0.02}
 Start = Callable[..., Any]
@@ -61,18 +62,12 @@ async def more_checks(rig: Rig) -> None:
         return checks[-1]
 
     reloader._reload = counted
-    await until(lambda: len(checks) >= 2)
+    await until_async(lambda: len(checks) >= 2, seconds=30)
 
 
 def reloads(rig: Rig, *, failed: bool = False) -> int:
     server = rig.broker.server.status()["server"]
     return int(server["tls_reloads_failed" if failed else "tls_reloads"])
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 def renew_server(deployment: Deployment) -> int:
@@ -112,7 +107,7 @@ async def test_only_the_revoked_client_is_disconnected(
     with pytest.raises(TlsFailed, match="revoked"):
         await rig.client("alice", zmq=zmq)
     # What she held is back in its queue, and the others have not noticed.
-    await until(lambda: rig.broker.queue("hers") == (1, 0))
+    await until_async(lambda: rig.broker.queue("hers") == (1, 0), seconds=30)
     assert await bob.ask(Ping) is None
     status = (await admin.ask(Status))["server"]
     assert (status["clients_shut_out"], status["crl_number"]) == (2, 2)
@@ -139,7 +134,7 @@ async def test_a_revoked_clients_last_frames_are_ignored(
     assert await last.send(batch(to="bob")) == ""
     deployment.revoke("alice")
     assert isinstance(await last.ended(), AccessRefused)
-    await until(lambda: rig.broker.server.acceptor.connections == 1)
+    await until_async(lambda: rig.broker.server.acceptor.connections == 1, seconds=30)
     assert await bob.ask(Ping) is None
     assert rig.broker.queue("bob") == (1, 0)
 
@@ -158,7 +153,7 @@ async def test_a_handshake_that_began_before_the_revocation(
     writer.write(outgoing.read())
     incoming.write(await reader.read(65536))
     deployment.revoke("alice")
-    await until(lambda: reloads(rig) == 1)
+    await until_async(lambda: reloads(rig) == 1, seconds=30)
     while True:
         try:
             alice.do_handshake()
@@ -213,7 +208,7 @@ async def test_a_renewed_certificate_is_presented_to_the_next_client(
     alice = await rig.client("alice", zmq=zmq)
     first = await served(rig, zmq=zmq)
     second = renew_server(deployment)
-    await until(lambda: reloads(rig) == 1)
+    await until_async(lambda: reloads(rig) == 1, seconds=30)
     assert first != second
     assert await served(rig, zmq=zmq) == second
     assert await alice.ask(Ping) is None
@@ -228,10 +223,10 @@ async def test_a_certificate_and_its_new_key_in_two_steps(
     made = deployment.authority.issue_server(real.DEFAULT_HOSTS, key.public_key(), now_ms=now_ms())
     server = deployment.server_dir
     (server / "server.crt").write_bytes(made.public_bytes(Encoding.PEM))
-    await until(lambda: reloads(rig, failed=True) == 1)
+    await until_async(lambda: reloads(rig, failed=True) == 1, seconds=30)
     assert await served(rig) == first
     keyfile.write_key(server / "server.key", key, None, replace=True)
-    await until(lambda: reloads(rig) == 1)
+    await until_async(lambda: reloads(rig) == 1, seconds=30)
     assert await served(rig) == made.serial_number
 
 
@@ -241,10 +236,10 @@ async def test_only_when_it_is_asked_to(start: Start, deployment: Deployment) ->
     second = renew_server(deployment)
     assert await served(rig) == first
     rig.broker.server.reread()
-    await until(lambda: reloads(rig) == 1)
+    await until_async(lambda: reloads(rig) == 1, seconds=30)
     assert await served(rig) == second
     rig.broker.server.reread()  # a requested reload counts even if nothing has changed
-    await until(lambda: reloads(rig) == 2)
+    await until_async(lambda: reloads(rig) == 2, seconds=30)
 
 
 # --- what is wrong with the new ones --------------------------------------------------------------
@@ -328,7 +323,7 @@ async def test_bad_files_leave_the_former_in_use(
     alice, first = await rig.client("alice"), await served(rig)
     saved = {path: path.read_bytes() for path in deployment.server_dir.iterdir() if path.is_file()}
     spoil(deployment)
-    await until(lambda: reloads(rig, failed=True) == 1)
+    await until_async(lambda: reloads(rig, failed=True) == 1, seconds=30)
     assert await served(rig) == first
     assert await alice.ask(Ping) is None
     await more_checks(rig)
@@ -339,7 +334,7 @@ async def test_bad_files_leave_the_former_in_use(
     for path, data in saved.items():
         path.write_bytes(data)
         path.chmod(0o600 if path.suffix == ".key" else 0o644)
-    await until(lambda: reloads(rig) >= 1)
+    await until_async(lambda: reloads(rig) >= 1, seconds=30)
     assert await served(rig) == first
 
 
@@ -347,9 +342,9 @@ async def test_an_older_crl_is_refused(start: Start, deployment: Deployment) -> 
     rig = await start(tls=SOON)
     before = (deployment.server_dir / "crl.pem").read_bytes()
     deployment.revoke("alice")
-    await until(lambda: reloads(rig) == 1)
+    await until_async(lambda: reloads(rig) == 1, seconds=30)
     (deployment.server_dir / "crl.pem").write_bytes(before)
-    await until(lambda: reloads(rig, failed=True) == 1)
+    await until_async(lambda: reloads(rig, failed=True) == 1, seconds=30)
     with pytest.raises(TlsFailed, match="revoked"):
         await rig.client("alice")
 
@@ -368,7 +363,7 @@ async def test_revocation_works_despite_another_bad_file(
     assert await bob.ask(Ping) is None
     assert reloads(rig) == 0
     renew_server(deployment)
-    await until(lambda: reloads(rig) == 1)
+    await until_async(lambda: reloads(rig) == 1, seconds=30)
     with pytest.raises(TlsFailed, match="revoked"):
         await rig.client("alice")
 
@@ -381,10 +376,10 @@ async def test_refused_files_are_retried(
     rig = await start(tls=SOON)
     monkeypatch.setattr(rig.broker.server._tls, "_now_ms", lambda: now_ms() + later)
     made = not_yet(deployment)
-    await until(lambda: reloads(rig, failed=True) == 1)
+    await until_async(lambda: reloads(rig, failed=True) == 1, seconds=30)
     assert await served(rig) != made.serial_number
     later = 3 * DAY_MS
-    await until(lambda: reloads(rig) == 1)
+    await until_async(lambda: reloads(rig) == 1, seconds=30)
     assert reloads(rig, failed=True) == 1
     assert rig.broker.server._tls.current.certificate.serial_number == made.serial_number
 
@@ -394,9 +389,9 @@ async def test_another_fault_of_the_same_files_is_logged(
 ) -> None:
     rig = await start(tls=SOON)
     other_key(deployment)
-    await until(lambda: reloads(rig, failed=True) == 1)
+    await until_async(lambda: reloads(rig, failed=True) == 1, seconds=30)
     no_key(deployment)
-    await until(lambda: re.search(r"server\.key.*exist", caplog.text))
+    await until_async(lambda: re.search(r"server\.key.*exist", caplog.text), seconds=30)
     assert reloads(rig, failed=True) == 2
 
 
@@ -418,7 +413,7 @@ async def test_files_that_were_caught_half_written_are_complained_about_once(
 
     reloader._stamps = between
     half(deployment)
-    await until(lambda: bool(looks) and reloads(rig, failed=True) >= 1)
+    await until_async(lambda: bool(looks) and reloads(rig, failed=True) >= 1, seconds=30)
     await more_checks(rig)
     assert reloads(rig, failed=True) == 1
 
@@ -443,7 +438,7 @@ async def test_a_replaced_file_that_looks_as_old_and_as_long(
         before.st_ino,
         before.st_size,
     )
-    await until(lambda: current_serial(rig) == made.serial_number)
+    await until_async(lambda: current_serial(rig) == made.serial_number, seconds=30)
 
 
 def current_serial(rig: Rig) -> int:
@@ -500,10 +495,10 @@ async def test_a_crl_gets_a_warning_ten_days_before_it_expires(
     assert re.search("CRL 2 .* 8 days", caplog.text)
     assert "ciphermq ca crl" in caplog.text
     deployment.revoke()
-    await until(lambda: reloads(rig) == 1)
+    await until_async(lambda: reloads(rig) == 1, seconds=30)
     caplog.clear()
     rig.broker.server.reread()
-    await until(lambda: reloads(rig) == 2)
+    await until_async(lambda: reloads(rig) == 2, seconds=30)
     assert "CRL 3 expires" not in caplog.text
 
 
@@ -515,5 +510,5 @@ async def test_a_revoked_server_certificate_gets_a_warning(
     authority: Authority = deployment.authority
     authority.issue_crl(now_ms=now_ms(), revoke=[own.serial_number])
     deployment.revoke()
-    await until(lambda: reloads(rig) == 1)
-    await until(lambda: re.search("revoked.*ciphermq ca server", caplog.text))
+    await until_async(lambda: reloads(rig) == 1, seconds=30)
+    await until_async(lambda: re.search("revoked.*ciphermq ca server", caplog.text), seconds=30)

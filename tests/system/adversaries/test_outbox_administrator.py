@@ -23,7 +23,8 @@ from support.adversary_kit import key_of
 from support.broker import TIMEOUT, Broker
 from support.databases import Database
 from support.deployment import Deployment
-from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox, until
+from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox
+from support.waiting import until_async
 
 __all__ = ["make_outbox"]
 
@@ -131,7 +132,7 @@ async def test_cant_have_a_message_take_effect_twice(
             for _ in range(2):
                 stored.sql(f"INSERT INTO @waiting ({COLUMNS}) SELECT * FROM loot")
                 await relayed(alice, stored)
-            await until(lambda: inbox.duplicates == 2)
+            await until_async(lambda: inbox.duplicates == 2)
     assert worker.handled == [(sent, b"pay")]
 
 

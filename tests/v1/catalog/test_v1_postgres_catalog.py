@@ -35,13 +35,13 @@ from support.catalog_kit import (
     section,
     short_intervals,
     through_restarts,
-    until,
 )
 from support.cutting import cutting
 from support.postgres import (
     Postgres,
     database_link,
 )
+from support.waiting import until_async
 
 __all__ = ["database", "open_catalog", "private_server", "short_intervals"]
 
@@ -248,7 +248,7 @@ async def test_rows_of_1x_are_kept_for_ever(
     async with open_catalog(metadata_days=0.001) as catalog:
         catalog.note_published(publication(new_batch_id(NOW_MS), at_ms=NOW_MS - 10**9))
         catalog._writer._next_prune = 0
-        await until(lambda: catalog.stats()["metadata_rows_pruned"] == 1)
+        await until_async(lambda: catalog.stats()["metadata_rows_pruned"] == 1)
     rows = await server.rows("SELECT count(*) FROM message_metadata", database_of_1x)
     assert rows == [(1,)]
 
@@ -369,7 +369,9 @@ async def test_an_early_event_survives_the_lost_answer_to_its_commit(
         cutter.word = word
         catalog.note_event("delivered", new_batch_id(NOW_MS), 1, NOW_MS)
         catalog.note_event("delivered", internal_id("m"), 1, NOW_MS)
-        await until(lambda: cutter.cuts == 1 and catalog.stats()["metadata_rows_written"] == 1)
+        await until_async(
+            lambda: cutter.cuts == 1 and catalog.stats()["metadata_rows_written"] == 1
+        )
         v1_catalog(catalog).note_message(message("m"))
         row = await v1_catalog(catalog).trace_message("m")
         assert row["delivered_time"] is not None
