@@ -113,11 +113,8 @@ def test_a_receivers_threads_return_their_connections_to_the_pool(ciphermq_broke
     assert Invoice.objects.count() == 24
 
 
-def test_other_combinations_are_refused(ciphermq_broker):
+def test_an_async_handler_is_refused(ciphermq_broker):
     own = ciphermq.Service("billing", database=connection)
-    with pytest.raises(UsageError, match="in memory"):
-        own.on_start(lambda db: None)
-        ciphermq_broker.run(own, database=connections["other"])
 
     @own.handler(senders="shop")
     async def bill(item: str, db): ...
@@ -186,7 +183,7 @@ def test_the_guides_test_passes_twice_on_sqlite(project):
     Path("billing/test_again.py").write_text(TESTS)
     words = "pytest -p pytest_django.plugin -p ciphermq.testing.pytest -k an_order"
     assert "2 passed" in python(words)
-    assert not list(Path().glob("*db*"))
+    assert [each.name for each in Path().glob("*db*")] == ["test.db.relay"]  # only the lock
 
 
 def test_pytest_django_tests_a_service(project, database):

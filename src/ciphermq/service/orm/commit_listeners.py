@@ -83,7 +83,7 @@ class CommitListeners:
         if not (has_pending or self._is_note_stale()):
             return
         if self._has_noted_objects:
-            _warn_once(type(session))
+            _warn_once(session.__class__)
         self._before.listeners(session)
         self._noted_new = list(session.new)
         self._noted_deleted = list(session.deleted)
@@ -121,7 +121,7 @@ class CommitListeners:
         ours = note_decision, self._rolled_back
         others = (*session.dispatch.after_rollback, *session.dispatch.after_soft_rollback)
         if self._has_noted_objects and any(each not in ours for each in others):
-            _warn_once(type(session))  # such a listener drops the note of an earlier commit too
+            _warn_once(session.__class__)  # such a listener drops the note of an earlier commit too
 
 
 class _StandIn:
