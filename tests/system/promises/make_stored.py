@@ -41,10 +41,13 @@ TIMEOUT SET connect 20
 CONFIG SAVE
 """
 SMALL_CHUNKS = """
-from ciphermq import limits
+import ciphermq
 from ciphermq.cli.main import main
+from ciphermq.client.payloads import record
 from ciphermq.client.sending import sender
-limits.PAYLOAD_PIECE = sender._SURELY_LARGE = 4096
+record.PAYLOAD_CHUNK = sender._SURELY_LARGE = 4096
+if hasattr(ciphermq, "limits"):  # 2.0.0b1
+    ciphermq.limits.PAYLOAD_PIECE = 4096
 main()
 """
 """The released command, for which 4 KiB are large: ciphertext of a real size doesn't compress."""
@@ -117,7 +120,7 @@ def main(commit: str) -> None:
             "CIPHERMQ_HOME": "home",
             "CIPHERMQ_SERVER__ADDRESS": f"127.0.0.1:{port}",
         }
-        if (old / "src/ciphermq/http").exists():
+        if (old / "src/ciphermq/server/web.py").exists():
             environment["CIPHERMQ_HTTP__ADDRESS"] = ""
 
         def run(*words: str, fails: bool = False, program: str = "") -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -21,6 +22,7 @@ import pytest
 
 from ciphermq.testing.processes import free_port
 from ciphermq.version import __version__
+from support.released import RELEASED
 
 HERE = Path(__file__).parent
 ARCHIVES = sorted(HERE.glob("stored-*.tar.xz"))
@@ -104,7 +106,10 @@ def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Deploymen
 
 
 since_b1 = pytest.mark.parametrize(
-    "stored", [HERE / "stored-79108110.tar.xz"], ids=["stored-79108110"], indirect=True
+    "stored",
+    [each for each in ARCHIVES if RELEASED not in each.name],
+    ids=lambda path: path.name.split(".")[0],
+    indirect=True,
 )
 
 
@@ -133,7 +138,9 @@ def test_groups_delays_large_payloads_and_the_audit_trail(stored: Deployment) ->
     stored.stop()
     stored.run("audit", "verify", broker=False)
     shown = stored.run("audit", "show", "--json", broker=False)
-    assert "2.0.0.dev0" in shown  # the released broker's start
+    assert set(re.findall(r"2\.0\.0\w*\.dev0", shown)) - {
+        __version__
+    }  # the released broker's start
     assert __version__ in shown
 
 
