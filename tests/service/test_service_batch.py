@@ -19,7 +19,7 @@ from ciphermq import Message, Requeue, Service
 from ciphermq.client.receiving import call_groups
 from ciphermq.errors import UsageError
 from ciphermq.service.calls import worker
-from ciphermq.service.postgres import uncommitted_sends
+from ciphermq.service.orm import uncommitted_sends
 from support.handler_stacks import STACKS, Stack
 from support.service_processes import started
 from support.services import Order, bill, billing_service, dead_letters, invoices, place

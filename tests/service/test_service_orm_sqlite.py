@@ -31,7 +31,12 @@ def rows(file, query):
         return [row[0] for row in db.execute(query)]
 
 
-@pytest.fixture(params=["django", "session", "session that sends BEGIN", "engine"])
+ORMS = ["django", "session", "session that sends BEGIN", "engine"]
+if hasattr(sqlite3.Connection, "autocommit"):  # from Python 3.12 on
+    ORMS.append("session with autocommit=False")
+
+
+@pytest.fixture(params=ORMS)
 def orm(request, file):
     """The service's `database`, the application's own transaction, and a function for SQL."""
     with closing(sqlite3.connect(file)) as db:
@@ -47,6 +52,8 @@ def orm(request, file):
         raw.executescript("PRAGMA foreign_keys = ON; PRAGMA synchronous = OFF")
         if "BEGIN" in request.param:
             raw.isolation_level = None
+        if "autocommit" in request.param:
+            raw.autocommit = False
 
     if "BEGIN" in request.param:
         event.listen(engine, "begin", lambda db: db.exec_driver_sql("BEGIN"))
