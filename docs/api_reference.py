@@ -154,6 +154,7 @@ NOT_CONSTRUCTED = {
     "Batch", "Client", "FailedMessages", "Groups", "HashTable", "Message", "MessageGap", "Peer",
     "ReceivedAmqp", "Receiver", "Rejected", "Relay", "SealedMessage", "Sender", "TableReader",
     "V1Peers", "DeliveryProof", "MessageState", "OutboxStatus", "ResentMessages",
+    "SentMessage",
 }  # fmt: skip
 """Classes whose objects a program only gets, so that their constructors are not public."""
 
