@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+from collections.abc import Iterable
 from operator import attrgetter
 
 from ciphermq.server.broker.pages import Pager
@@ -20,7 +21,8 @@ def entries_from(queue: Queue, pager: Pager | None, offset: int, most: int) -> l
         return queue.oldest(offset + most)[offset:]
     in_memory = sorted(queue.entries(), key=attrgetter("pos"))
     found: list[QueueEntry] = []
-    for each in heapq.merge(in_memory, pages, key=_position):
+    ordered: Iterable[QueueEntry | QueuePage] = heapq.merge(in_memory, pages, key=_position)
+    for each in ordered:
         count = each.batches if isinstance(each, QueuePage) else 1
         if offset < count:
             found += pager.copies(each)[offset:] if isinstance(each, QueuePage) else [each]
