@@ -400,3 +400,20 @@ def test_a_full_disk_costs_entries_and_says_so(
     assert lost + sum(line["event"] == "meanwhile" for line in found) == 400
     assert trail.stats()["failure"] == ""
     assert ("ciphermq.audit", logging.ERROR) in {each[:2] for each in caplog.record_tuples}
+
+
+def test_the_trail_goes_on_after_a_bug_and_counts_its_loss(make_trail, directory, monkeypatch):
+    trail = make_trail()
+    failed = threading.Event()
+
+    def fail(events):
+        failed.set()
+        raise ZeroDivisionError
+
+    with monkeypatch.context() as patch:
+        patch.setattr(trail._files, "append", fail)
+        trail.note("meanwhile")
+        assert failed.wait(60)
+    trail.note("afterwards")
+    assert closed(trail, directory).problems == []
+    assert {"afterwards", "entries lost"} <= {line["event"] for line in lines(directory)}

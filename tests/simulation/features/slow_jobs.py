@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -44,10 +44,10 @@ class _Sharing(Settler):
     shares_backlog = True
 
 
-def _work(
+async def _work(
     receiver: ciphermq.Receiver, handle: Callable[[ciphermq.Message], object], slots: int
-) -> Awaitable[None]:
-    return receiver._run(handle, _Sharing(), slots, None, 600)
+) -> None:
+    await receiver._run(handle, _Sharing(), slots, None, 600)
 
 
 class SlowJobs(Feature):

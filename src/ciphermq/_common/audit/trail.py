@@ -262,6 +262,11 @@ class Trail:
                 self._lost += len(self._waiting[AUDIT_WAITING:])
                 del self._waiting[AUDIT_WAITING:]
             return
+        except Exception:  # noqa: BLE001 - the thread must go on, and a retry would fail again
+            _log.exception("entries of the audit trail are lost by an internal error")
+            with self._changed:
+                self._lost += len(events) - bool(lost)
+            return
         self._lost_recorded += lost
         if self._failure:
             self._failure = ""

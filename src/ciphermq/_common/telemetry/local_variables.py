@@ -9,7 +9,7 @@ from traceback import walk_tb
 from types import FrameType, FunctionType, TracebackType
 from typing import Any, Final
 
-_MODULE_NAMES: Final = ("__name__", "__file__", "__loader__")
+_MODULE_NAMES: Final[tuple[str, ...]] = ("__name__", "__file__", "__loader__")
 """The globals by which tools find a frame's module and its source."""
 
 _NO_INSTRUCTION: Final = -1

@@ -135,7 +135,7 @@ class WorkerPool:
             started = loop.time()
             try:
                 await self._spawn(member)
-            except (ProxyError, OSError, TimeoutError) as error:
+            except Exception as error:  # noqa: BLE001 - nothing else would restart this worker
                 if not begun.done():
                     begun.set_exception(ProxyError(f"A worker can't be started: {error}"))
                     return
