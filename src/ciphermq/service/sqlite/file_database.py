@@ -114,6 +114,8 @@ class SqliteFileDatabase(SqliteDatabase):
 
 
 class SqliteSharedTransaction(SharedTransaction):
+    """The calls that share one transaction on `db`."""
+
     def __init__(self, database: SqliteDatabase, db: Any, guard: SqliteGuard) -> None:
         super().__init__()
         self._database = database
