@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -68,6 +69,8 @@ def main(*words: str) -> int:
         tree = Path(folder)
         assemble(RELEASES[-1], tree)
         command = [sys.executable, "-m", "pytest", *options, *words]
+        # pytest gets Ctrl-C too, and needs the tree while it stops its servers and reports.
+        signal.signal(signal.SIGINT, lambda *_: None)
         return subprocess.call(command, cwd=tree, env=environment(tree / "src"))
 
 

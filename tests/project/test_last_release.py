@@ -11,6 +11,7 @@ from pathlib import Path
 
 from last_release import with_todays_modules
 from support import release_differences
+from support.pages import DOCS
 
 OUTCOMES = {
     "import ciphermq.client.gone": "SKIPPED",
@@ -19,6 +20,9 @@ OUTCOMES = {
     "errors.UsageError()._gone": "SKIPPED",
     "monkeypatch.setattr(limits, 'GONE', 1)": "SKIPPED",
     "monkeypatch.setattr('ciphermq._common.limits.GONE', 1)": "SKIPPED",
+    "Backoff.gone": "SKIPPED",
+    "Backoff().gone": "SKIPPED",
+    "monkeypatch.setattr(Backoff, 'gone', 1)": "SKIPPED",
     "from ciphermq import Gone": "FAILED",
     "from ciphermq.errors import Gone": "FAILED",
     "errors.UsageError().gone": "FAILED",
@@ -30,6 +34,7 @@ HEAD = """
 import release_differences
 from ciphermq import errors
 from ciphermq._common import limits
+from ciphermq.client.connection.backoff import Backoff
 release_differences.INTENDED["a reason"] = ["test_listed*"]
 def test_listed_and_differs(): assert False
 def test_listed_but_passes(): pass
@@ -38,6 +43,7 @@ def test_listed_but_passes(): pass
 
 def test_only_internal_names_and_listed_differences_are_excused(tmp_path: Path) -> None:
     shutil.copy(release_differences.__file__, tmp_path)
+    (tmp_path / "docs").symlink_to(DOCS)
     tests = [f"def test_{at}(monkeypatch): {line}\n" for at, line in enumerate(OUTCOMES)]
     (tmp_path / "test_calls.py").write_text(HEAD + "".join(tests))
     (tmp_path / "test_import.py").write_text("import ciphermq._common.gone")

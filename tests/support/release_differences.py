@@ -13,6 +13,7 @@ import re
 import traceback
 from collections.abc import Generator
 from fnmatch import fnmatchcase
+from pathlib import Path
 from types import ModuleType
 
 import pytest
@@ -62,6 +63,14 @@ def is_internal(module: str) -> bool:
     return module.startswith("ciphermq.") and module not in PUBLIC_MODULES
 
 
+def _is_internal_class(text: str) -> bool:
+    """Whether `text` begins with a class of CipherMQ that the release's reference lacks."""
+    if (found := re.match(r"<(?:class ')?ciphermq[\w.]*\.(\w+)", text)) is None:
+        return False
+    pages = [each.read_text() for each in Path(__file__).parent.glob("docs/reference/*.md")]
+    return not any(re.search(rf"\b{found[1]}\b", page) for page in pages)
+
+
 def lacks_internal_name(error: BaseException) -> bool:
     """Whether the test itself, and not CipherMQ, has asked for an internal name that is gone."""
     callers = [frame.f_globals for frame, _ in traceback.walk_tb(error.__traceback__)]
@@ -75,6 +84,9 @@ def lacks_internal_name(error: BaseException) -> bool:
         # An error of `monkeypatch` has only its text.
         if module := re.match(r"<module '([\w.]+)'", str(error)):
             return is_internal(module[1])
+        owner = error.obj if isinstance(error.obj, type) else type(error.obj)
+        if _is_internal_class(repr(owner)) or _is_internal_class(str(error)):
+            return True
         if re.search(r"has no attribute '_(?!_)", str(error)):
             return True
     is_wrapper = isinstance(error, ImportError | AttributeError | pytest.Collector.CollectError)
