@@ -102,7 +102,7 @@ def test_flasks_session_is_the_handlers_in_any_context(site, engine, broker):
             assert bool(compare_metadata(context, Base.metadata)) == (not options)
 
 
-def test_a_views_transaction_continues_the_views_session(site, engine):
+def test_a_views_transaction_continues_the_views_session(site, engine, caplog):
     session, heard = site.db.session, []
     event.listen(session, "after_commit", lambda _: heard.append(stored(engine)))
     with site.app.app_context():
@@ -121,6 +121,7 @@ def test_a_views_transaction_continues_the_views_session(site, engine):
         session.commit()
         assert session.scalar(text("SELECT count(*) FROM ciphermq_outbox_waiting")) == 1
     assert heard == [["first"], ["kept"], ["last"]]
+    assert "nothing is sent" not in caplog.text
 
 
 def test_a_scoped_session_may_get_its_engine_late(engine, broker):
@@ -236,6 +237,44 @@ def test_work_that_is_left_in_info_still_reaches_before_commit():
         db.commit()
         db.info["events"] = ["paid"]
     assert handled == ["paid", "committed"]
+
+
+@pytest.mark.parametrize("is_joined", [False, True])
+def test_each_commit_reaches_a_listener_whose_work_is_outside_the_session(is_joined):
+    engine = create_engine("sqlite://")
+    Base.metadata.create_all(engine)
+    session, events, handled, index = scoped_session(sessionmaker(engine)), [], [], []
+    event.listen(session, "before_commit", lambda db: db.info.update(new=list(db.new)))
+    event.listen(session, "after_commit", lambda db: index.extend(db.info["new"]))
+
+    @event.listens_for(session, "before_commit")
+    def handle_events(db):
+        handled.extend(events)
+        events.clear()
+
+    if is_joined:
+        session()
+    with Service("billing", database=session).transaction() as db:
+        db.add(note := Note(what="order"))
+        db.commit()
+        events.append("paid")
+        db.commit()
+    assert (handled, index) == (["paid"], [note])
+
+
+@pytest.mark.parametrize("is_joined", [False, True])
+def test_the_end_of_a_block_keeps_a_note_that_is_outside_the_session(is_joined):
+    engine = create_engine("sqlite://")
+    Base.metadata.create_all(engine)
+    session, noted, index = scoped_session(sessionmaker(engine)), {}, []
+    event.listen(session, "before_commit", lambda db: noted.update(new=list(db.new)))
+    event.listen(session, "after_commit", lambda _: index.extend(noted["new"]))
+    if is_joined:
+        session()
+    with Service("billing", database=session).transaction() as db:
+        db.add(note := Note(what="order"))
+        db.commit()
+    assert index == [note]
 
 
 def test_the_flask_guides_test_passes(tmp_path):

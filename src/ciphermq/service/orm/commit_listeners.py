@@ -2,13 +2,15 @@
 
 `after_commit` waits for the real commit. A common pair of listeners notes the changed objects in
 `before_commit`, and acts on that note in `after_commit`. A further `before_commit` would replace
-the note, so it is left out unless there are further changes.
+the note. So without further changes, a commit of ours calls no listener, and the application's
+own leaves out those that keep such a note in the session. Others may have work that we can't see.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cache
 from importlib import import_module
 from typing import Any, Final
@@ -29,12 +31,14 @@ class CommitListeners:
         """Whether the real commit has come."""
         self._session = session
         self._before = _StandIn(self, session, "before_commit", self._before_commit)
-        self._after = _StandIn(self, session, "after_commit", lambda: None)
+        self._after = _StandIn(self, session, "after_commit", lambda: note_decision(session))
         self._watchers: dict[str, Callable[..., None]] = {}
         self._noted_info: object = None
         """The session's `info` after the last `before_commit`; None: there was none."""
         self._noted_new: list[object] = []
         self._noted_deleted: list[object] = []
+        self._note_takers: list[object] = []
+        self._is_own_commit = False
         self._has_noted_objects = False
         self._is_flush_noted = False
         self._has_written = False
@@ -47,6 +51,16 @@ class CommitListeners:
         """The real commit has happened."""
         self.is_over = True
         self._after.listeners(self._session)
+
+    @contextmanager
+    def own_commit(self) -> Iterator[None]:
+        """A block whose commits the application has not asked for."""
+        former = self._is_own_commit
+        self._is_own_commit = True
+        try:
+            yield
+        finally:
+            self._is_own_commit = former
 
     def before_savepoint(self) -> None:
         """Show the listeners the pending objects, which a savepoint of ours is about to flush."""
@@ -81,10 +95,11 @@ class CommitListeners:
             return
         has_pending = self._has_pending()
         if not (has_pending or self._is_note_stale()):
+            if not self._is_own_commit:
+                self._call([it for it in self._before.listeners if it not in self._note_takers])
+                self._noted_info = _outline(session.info)
             return
-        if self._has_noted_objects:
-            _warn_once(session.__class__)
-        self._before.listeners(session)
+        self._call(list(self._before.listeners))
         self._noted_new = list(session.new)
         self._noted_deleted = list(session.deleted)
         self._has_noted_objects |= has_pending
@@ -92,6 +107,18 @@ class CommitListeners:
         self._has_written = False
         self._noted_info = _outline(session.info)
         self._watch()
+
+    def _call(self, listeners: list[Callable[[Any], object]]) -> None:
+        session = self._session
+        if listeners and self._has_noted_objects:
+            _warn_once(session.__class__)
+        pending = {id(each) for each in (*session.new, *session.dirty, *session.deleted)}
+        for listener in listeners:
+            former = _values_in(session)
+            listener(session)
+            stored = [value for key, value in _values_in(session).items() if key not in former]
+            if listener not in self._note_takers and _holds(stored, pending):
+                self._note_takers.append(listener)
 
     def _watch(self) -> None:
         if not self._watchers:
@@ -146,6 +173,20 @@ def listeners_of(session: Any) -> CommitListeners | None:
     """None unless the session is in a block of a service's."""
     found = session.dispatch.before_commit
     return found.owner if isinstance(found, _StandIn) else None
+
+
+def _values_in(session: Any) -> dict[int, object]:
+    """The values of its `info` and of its attributes, by their ids."""
+    return {id(each): each for each in (*session.info.values(), *vars(session).values())}
+
+
+def _holds(value: Any, ids: set[int], depth: int = 4) -> bool:
+    """Whether one of these objects is in nested collections."""
+    identity_set = import_module("sqlalchemy.util").IdentitySet  # the class of `session.new`
+    if depth and isinstance(value, dict | list | set | tuple | identity_set):
+        items = (*value, *value.values()) if isinstance(value, dict) else value
+        return any(_holds(each, ids, depth - 1) for each in items)
+    return id(value) in ids
 
 
 def _outline(info: dict[object, Any]) -> object:

@@ -62,7 +62,8 @@ class BorrowedSession(BorrowedConnection):
                 yield self._db
                 # SQLAlchemy too calls the listeners before it expires the objects.
                 session.expire_on_commit = False
-                session.commit()
+                with self._listeners.own_commit():
+                    session.commit()
             except BaseException:
                 with suppress(Exception):  # the connection may be lost
                     session.rollback()
@@ -107,7 +108,7 @@ def _savepoint(session: Any, listeners: CommitListeners) -> Iterator[None]:
     # The session's own `commit` and `rollback` would end the block's savepoint too.
     former = session.commit, session.rollback
     listeners.before_savepoint()
-    with session.begin_nested():
+    with ExitStack() as ending, session.begin_nested():
         marks = [session.begin_nested()]
 
         def end(method: str) -> None:
@@ -119,6 +120,7 @@ def _savepoint(session: Any, listeners: CommitListeners) -> Iterator[None]:
         session.commit, session.rollback = partial(end, "commit"), partial(end, "rollback")
         try:
             yield
+            ending.enter_context(listeners.own_commit())
             marks[-1].commit()
         except BaseException:
             with suppress(Exception):  # the connection may be lost
@@ -163,7 +165,8 @@ def _continuing(db: Any, session: Any, enclosing: CommitListeners | None) -> Ite
         raise
     else:
         if is_outermost:
-            session.commit()
+            with listeners.own_commit():
+                session.commit()
             listeners.after_commit()  # inside the commit, they could load no expired attribute
     finally:
         if enclosing is None:
