@@ -41,6 +41,7 @@ from asgiref.sync import sync_to_async
 from ciphermq.errors import UsageError
 from ciphermq.testing import InlineBroker
 from django.contrib.contenttypes.models import ContentType as Note
+from django.core.management import BaseCommand, call_command
 from django.db import connection, transaction
 from django.http import HttpResponse
 from django.test import TestCase, TransactionTestCase
@@ -63,14 +64,23 @@ def view(request):
 
 urlpatterns = [path("atomic", transaction.atomic(view)), path("bare", view)]
 
+class Command(BaseCommand):
+    def handle(self, **options):
+        view(None)
+
 class Cases:
     def test_that_knows_nothing(self):
         with self.assertNumQueries(2):  # those of `atomic`
             self.client.get("/atomic")
 
-    def test_a_view_without_a_transaction_fails(self):
+    def test_a_view_hook_or_command_without_a_transaction_fails(self):
         with self.assertRaisesMessage(UsageError, "atomic"):
             self.client.get("/bare")
+        with self.assertRaisesMessage(UsageError, "atomic"):
+            with TestCase.captureOnCommitCallbacks(execute=True), transaction.atomic():
+                transaction.on_commit(lambda: view(None))
+        with self.assertRaisesMessage(UsageError, "atomic"):
+            call_command(Command())
 
     def test_rollbacks_and_hooks(self):
         events.clear()

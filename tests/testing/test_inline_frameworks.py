@@ -13,6 +13,7 @@ from fastapi import FastAPI
 from flask import Flask, current_app
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import StaticPool, create_engine, event, text
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
@@ -72,6 +73,79 @@ def test_handlers_work_inside_sqlalchemys_rollback_recipe(engine, how):
         assert seen == [["fixture"], "returns", "hook"]
         connection.rollback()
         assert inline.sent(service) == connection.scalars(SELECT).all() == []
+
+
+@pytest.mark.parametrize("mode", ["create_savepoint", "conditional_savepoint"])
+def test_the_rollback_recipe_does_not_hide_a_forgotten_commit(engine, mode):
+    service = Service("app", database=sessionmaker(engine))
+    handled = []
+
+    @service.handler(senders="app")
+    def job(what: str, db):
+        handled.append(what)
+        if what == "job":
+            service.send(db, "next", to="app")
+
+    with InlineBroker() as inline, engine.connect() as connection:
+        connection.execute(INSERT, {"what": "fixture"})
+        session = Session(connection, join_transaction_mode=mode)
+        service.send(session, "lost", to="app")
+        session.close()
+        with session.begin_nested():
+            service.send(session, "job", to="app")
+        with pytest.raises(AssertionError, match="not committed"):
+            inline.run_until_idle(service)
+        session.commit()
+        inline.run_until_idle(service)
+        assert [each.text for each in inline.sent(service)] == handled == ["job", "next"]
+
+
+@pytest.mark.parametrize("has_sessions", [False, True])
+@pytest.mark.parametrize("place", ["file", "memory", "static memory"])
+def test_a_handlers_second_session_on_sqlite_reads_but_cannot_write(tmp_path, place, has_sessions):
+    url = f"sqlite:///{tmp_path}/app.db?timeout=0" if place == "file" else "sqlite://"
+    engine = create_engine(url, poolclass=StaticPool if "static" in place else None)
+    with engine.begin() as connection:
+        connection.execute(CREATE)
+    service = Service("app", database=sessionmaker(engine) if has_sessions else engine)
+
+    @service.handler(senders="app")
+    def job(what: str, db):
+        if what == "writes":
+            with Session(engine) as other, other.begin():
+                other.execute(INSERT, {"what": what})
+        db.execute(INSERT, {"what": what})
+        with Session(engine) as other:
+            other.execute(SELECT).all()
+        if what == "rolls back":
+            (db.connection() if has_sessions else db).rollback()
+
+    with InlineBroker() as inline, Session(engine) as session:
+        inline.deliver(service, "reads", sender="app")
+        for what in ("writes", "rolls back"):
+            with pytest.raises((UsageError, OperationalError)):
+                inline.deliver(service, what, sender="app")
+        assert session.scalars(SELECT).all() == ["reads"]
+    engine.dispose()
+
+
+def test_handlers_stay_out_of_a_database_that_the_test_has_replaced(engine, tmp_path):
+    production = create_engine(f"sqlite:///{tmp_path}/production.db")
+    service = Service("app", database=sessionmaker(production))
+
+    @service.handler(senders="app")
+    def job(what: str, db):
+        db.execute(INSERT, {"what": what})
+
+    with InlineBroker() as inline, Session(engine) as session:
+        service.send(session, "job", to="app")
+        session.commit()
+        with pytest.raises(UsageError, match="another database"):
+            inline.run_until_idle(service)
+        inline.use(service, database=sessionmaker(engine))
+        inline.run_until_idle(service)
+        assert session.scalars(SELECT).all() == ["job"]
+    assert not (tmp_path / "production.db").exists()
 
 
 def test_a_failed_commit_hook_reaches_the_test_and_leaves_the_message_done(engine):

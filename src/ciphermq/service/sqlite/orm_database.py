@@ -137,7 +137,7 @@ class SqliteOrmDatabase(SqliteDatabase):
                 yield stack.enter_context(continued)
                 return
             borrowed = self._source.wrap(stack.enter_context(self._connection()))
-            db = stack.enter_context(borrowed.transaction(self._without_entry))
+            db = stack.enter_context(borrowed.transaction(self.without_entry))
             with self.enclosing(borrowed) if alone else nullcontext():
                 yield db
 
@@ -148,7 +148,9 @@ class SqliteOrmDatabase(SqliteDatabase):
         with _as_store_error():
             return self._source.connect()
 
-    def _without_entry(self, connection: object) -> AbstractContextManager[object]:
+    def without_entry(self, connection: object) -> AbstractContextManager[object]:
+        """SQLite's `Begin`."""
+
         @contextmanager
         def begin(raw: sqlite3.Connection) -> Iterator[None]:
             store = DurableStore(raw, name="outbox", schema=(), failure=StoreError)

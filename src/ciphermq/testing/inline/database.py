@@ -27,6 +27,7 @@ from ciphermq.service.orm import sources
 from ciphermq.service.orm.sessions import in_greenlet
 from ciphermq.service.orm.sources import AlchemySource, DjangoSource, OrmSource
 from ciphermq.service.sqlite.file_database import SqliteFileDatabase
+from ciphermq.service.sqlite.orm_database import SqliteOrmDatabase
 
 
 def is_connection(value: object) -> bool:
@@ -57,6 +58,13 @@ class InlineDatabase:
             return self._connection
         bind = getattr(self._source(), "bind", None)
         return bind if is_connection(bind) else None
+
+    def differs_from(self, url: Any) -> bool:
+        """Whether it is SQLAlchemy's, and an engine's `url` names another database."""
+        source = self._source()
+        if not isinstance(source, AlchemySource) or self.test_connection() is not None:
+            return False
+        return bool(source.engine.url.database != url.database)
 
     def _source(self) -> OrmSource | None:
         return sources.source_of(self.where) if sources.is_orm(self.where) else None
@@ -126,6 +134,18 @@ class InlineDatabase:
                 self._enclosing(source.wrap(db)),
             ):
                 yield db
+        elif source is not None and isinstance(real, SqliteOrmDatabase) and not at_start:
+            # As on a real broker, the handler has the write lock before its first statement.
+            with source.connect() as connection:
+                borrowed = source.wrap(connection)
+                with (
+                    real.without_entry(connection),
+                    _allowing_readers(connection),
+                    self._enclosing(borrowed),
+                    borrowed.working() as db,
+                ):
+                    yield db
+                borrowed.committed()
         elif isinstance(real, SqliteFileDatabase) and not at_start:  # `alone` would let it commit
             with real.transaction() as db, self._enclosing(db):
                 yield db
@@ -184,6 +204,32 @@ def _savepoint(connection: Any) -> Iterator[None]:
         yield
         if not nested.is_active:
             refuse()
+
+
+@contextmanager
+def _allowing_readers(connection: Any) -> Iterator[None]:
+    """Let a handler read in a second session, although a database in memory has one connection.
+
+    The guard would refuse the rollback that ends that session, and the pool would then close the
+    connection, and with it the database.
+    """
+    raw = sources.sqlite_connection(connection)
+    roll_back = connection.dialect.do_rollback
+
+    def unless_shared(pooled: Any) -> None:
+        if getattr(pooled, "dbapi_connection", pooled) is not raw:
+            roll_back(pooled)
+
+    def restore(*_: object) -> None:
+        connection.dialect.do_rollback = roll_back
+
+    # The handler's own rollback must reach the guard.
+    import_module("sqlalchemy.event").listen(connection, "rollback", restore)
+    connection.dialect.do_rollback = unless_shared
+    try:
+        yield
+    finally:
+        restore()
 
 
 @contextmanager

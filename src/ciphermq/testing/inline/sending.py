@@ -9,7 +9,7 @@ import sqlite3
 import sys
 import traceback
 from collections import deque
-from typing import Any
+from typing import Any, Final
 
 from ciphermq.client.database import failures, private_attributes
 from ciphermq.client.database.application import ApplicationSide
@@ -28,6 +28,8 @@ class _WithoutTables(ApplicationSide):
 
 
 _POSTGRES = _WithoutTables()
+
+_IN_AUTOCOMMIT: Final = ("django.core.handlers.base", "django.core.management.base")
 
 
 def mark(db: Any) -> SendMark:
@@ -64,6 +66,13 @@ def bound_connection(db: Any) -> Any:
     return bind if hasattr(bind, "in_transaction") else None
 
 
+def engine_url(db: Any) -> Any:
+    """The URL of the engine under SQLAlchemy's bound session or connection, or None."""
+    if failures.library(db) != "sqlalchemy":
+        return None
+    return getattr(getattr(db, "bind", None) or getattr(db, "engine", None), "url", None)
+
+
 def _mark_in_postgres(connection: object) -> SendMark:
     xid = _POSTGRES.run(connection, subtransaction_id())
     return PostgresMark(private_attributes.driver_connection(driver_of(connection).raw()), xid)
@@ -77,7 +86,7 @@ def _mark_in_sqlite(raw: sqlite3.Connection) -> SendMark:
 
 def _mark_in_django(db: Any) -> SendMark:
     db.validate_no_broken_transaction()
-    if db.get_autocommit() or _is_view_without_transaction(db):
+    if db.get_autocommit() or _lacks_own_transaction(db):
         raise _autocommit("send inside `with transaction.atomic():`, or set ATOMIC_REQUESTS")
     if db.vendor == "sqlite":
         return _mark_in_sqlite(sqlite_connection(db))
@@ -89,13 +98,18 @@ def _mark_in_django(db: Any) -> SendMark:
         db.queries_log = counted
 
 
-def _is_view_without_transaction(db: Any) -> bool:
-    """A TestCase's transaction would hide that this view fails in production. Other code may
-    rely on its caller's transaction."""
+def _lacks_own_transaction(db: Any) -> bool:
+    """A TestCase's transaction would hide that this view, commit hook or management command fails
+    in production. Other code may rely on its caller's transaction."""
     if not (db.atomic_blocks and getattr(db.atomic_blocks[-1], "_from_testcase", False)):
         return False
-    frames = traceback.walk_stack(sys._getframe())  # noqa: SLF001 - it is documented
-    return any(it.f_globals.get("__name__") == "django.core.handlers.base" for it, _ in frames)
+    for frame, _ in traceback.walk_stack(sys._getframe()):  # noqa: SLF001 - it is documented
+        module = frame.f_globals.get("__name__")
+        if module in ("unittest.suite", "_pytest.runner"):  # `test` is a command too
+            break
+        if module in _IN_AUTOCOMMIT or frame.f_code.co_name == "captureOnCommitCallbacks":
+            return True
+    return False
 
 
 def _autocommit(remedy: str) -> UsageError:

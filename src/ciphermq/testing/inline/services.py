@@ -28,6 +28,7 @@ from ciphermq.testing.inline import sending
 from ciphermq.testing.inline.database import InlineDatabase, is_connection
 from ciphermq.testing.inline.queues import InlineQueues, RecordedSend, not_rolled_back
 from ciphermq.testing.inline.sent import SentMessage
+from ciphermq.testing.inline.session_commits import require_commit
 
 # ruff: noqa: SLF001 - a service shows its definition only to CipherMQ's own code
 
@@ -99,6 +100,8 @@ class InlineService:
         self._own = InlineDatabase(service._where, service._choose)
         self._started_on: object = None
         """The database in which the `on_start` functions have run."""
+        self._sent_at: object = None
+        """The URL of SQLAlchemy's engine on which the service has last sent."""
         service._hint.note_run()
 
     @property
@@ -140,6 +143,9 @@ class InlineService:
         if bound and not known and failures.library(self.database.where) == "sqlalchemy":
             self.use(bound)  # on another connection, handlers would not see the test's rows
         send.is_in_test_transaction = bool(bound or known or sending.is_django(db))
+        if bound:
+            require_commit(db, send)
+        self._sent_at = sending.engine_url(db) or self._sent_at
         return self._queues.add(send)
 
     def state(self, message_id: str) -> MessageState:
@@ -179,6 +185,12 @@ class InlineService:
 
     async def start(self, *, blocks: bool) -> None:
         """Check the handlers and call the `on_start` functions, once for each database."""
+        if self._sent_at and not self.used and self.database.differs_from(self._sent_at):
+            raise UsageError(
+                f"the service {self.name!r} has sent in another database than its `database`, to "
+                "which its handlers would write: give the test's own `sessionmaker` or engine to "
+                "`use(service, database=…)`"
+            )
         real = self.database.real()
         lifespan = _lifespans.get(self._service)
         if real is not self._started_on and not (lifespan and lifespan.database.real() is real):

@@ -1,0 +1,50 @@
+"""Follows a session inside a test's transaction, where no database shows a forgotten commit."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import Any, Final
+
+from ciphermq.testing.inline.marks import CommitStatus
+from ciphermq.testing.inline.queues import RecordedSend
+
+_UNCOMMITTED: Final = "ciphermq_inline_uncommitted"
+
+
+def require_commit(db: Any, send: RecordedSend) -> None:
+    """Let `send` count only after the `commit` of `db`, a session that is bound to a connection."""
+    session = db() if hasattr(db, "registry") else db  # a `scoped_session`
+    session = getattr(session, "sync_session", session)
+    if _commits_otherwise(db) or _commits_otherwise(session):
+        return
+    if _UNCOMMITTED not in session.info:
+        session.info[_UNCOMMITTED] = []
+        listen = import_module("sqlalchemy.event").listen
+        listen(session, "after_commit", _committed)
+        listen(session, "after_transaction_end", _ended)
+    send.is_in_test_transaction = False
+    session.info[_UNCOMMITTED].append(send)
+
+
+def _commits_otherwise(session: object) -> bool:
+    """Whether a service's block commits for it, or the test has replaced its `commit`."""
+    return not {"get_bind", "commit"}.isdisjoint(getattr(session, "__dict__", ()))
+
+
+def _take(session: Any) -> list[RecordedSend]:
+    sends: list[RecordedSend] = session.info.get(_UNCOMMITTED, [])
+    session.info[_UNCOMMITTED] = []
+    return sends
+
+
+def _committed(session: Any) -> None:
+    if not session.in_nested_transaction():
+        for send in _take(session):
+            send.is_in_test_transaction = True
+
+
+def _ended(session: Any, transaction: Any) -> None:
+    # A service's block calls `after_commit` only after this event.
+    if transaction.parent is None and not _commits_otherwise(session):
+        for send in _take(session):
+            send.mark.status = CommitStatus.ROLLED_BACK
