@@ -18,7 +18,9 @@ from ciphermq.client.outbox.postgres_tables import TABLES
 from ciphermq.client.sqlite import begin_as_a_write_would
 from ciphermq.errors import UsageError
 from ciphermq.service.orm.sources import orm_connection, sqlite_connection
-from ciphermq.testing.inline.marks import PostgresMark, SendMark, SqliteMark, subtransaction_id
+from ciphermq.testing.inline.marks import SendMark
+from ciphermq.testing.inline.postgres_marks import PostgresMark, subtransaction_id
+from ciphermq.testing.inline.sqlite_marks import SqliteMark
 
 
 class _WithoutTables(ApplicationSide):

@@ -1,0 +1,104 @@
+"""The mark of a send in PostgreSQL: the id of the innermost savepoint's subtransaction.
+
+Any connection can ask for its status. A table would not do: two open transactions can't both create
+it, and only the sender's connection, which may be asynchronous, would see uncommitted rows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from importlib import import_module
+from typing import Any, Final, Self
+
+from ciphermq.client.database import failures, private_attributes
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.testing.inline.marks import CommitStatus, SendMark
+
+# ruff: noqa: S608 - the statements contain only constants and numbers
+
+_IDLE: Final = 0
+_IN_TRANSACTION: Final = 2
+"""libpq's statuses of a connection. A failed transaction has another."""
+
+
+def subtransaction_id() -> Operation[int]:
+    """Only a written row shows that id. A large object is a row that needs no table or right."""
+    ((created,),) = yield Sql("SELECT lo_create(0)::bigint")
+    ((short, outermost, _),) = yield Sql(
+        "SELECT xmin::text::bigint, txid_current(), lo_unlink(oid) FROM pg_largeobject_metadata"
+        " WHERE oid = $1::bigint::oid",
+        created,
+    )
+    return int(outermost + (short - outermost) % 2**32)  # a row has only the low 32 bits
+
+
+class PostgresMark(SendMark):
+    """`xid` is the result of `subtransaction_id` on the driver's `connection`."""
+
+    def __init__(self, connection: Any, xid: int) -> None:
+        super().__init__()
+        self.xid = xid
+        self.address = _address_of(connection)
+        self.place = tuple(self.address.items())
+        self._library = str(failures.library(connection))
+        self._connection = weakref.ref(connection)
+
+    def read(self, marks: Sequence[Self]) -> list[CommitStatus]:
+        xids = [each.xid for each in marks]
+        query = (
+            "SELECT string_agg(txid_status(id), ',' ORDER BY place)"
+            f" FROM unnest(ARRAY{xids}::bigint[]) WITH ORDINALITY AS marks (id, place)"
+        )
+        answer = self._ask_sender(query) or self._ask_anew(query)
+        return [CommitStatus(each) for each in answer.split(",")]
+
+    def _ask_sender(self, query: str) -> str | None:
+        """Saves a login. This must begin no transaction: the connection may be in its pool."""
+        used = self._connection()
+        if self._library == "psycopg" and isinstance(used, import_module("psycopg").Connection):
+            with used.lock:
+                if used.pgconn.transaction_status in (_IDLE, _IN_TRANSACTION):
+                    result = used.pgconn.exec_(query.encode())
+                    return result.get_value(0, 0).decode() if result.ntuples else None
+        if self._library == "psycopg2" and used is not None:
+            status = used.info.transaction_status
+            if status == _IN_TRANSACTION or (status == _IDLE and used.autocommit):
+                with import_module("psycopg2.extensions").cursor(used) as cursor:
+                    cursor.execute(query)
+                    return str(cursor.fetchone()[0])
+        return None
+
+    def _ask_anew(self, query: str) -> str:
+        """No connection is kept: it would keep a fixture from dropping its database."""
+        if self._library == "asyncpg":
+            with ThreadPoolExecutor(1) as thread:  # the caller may be blocking its own event loop
+                return thread.submit(asyncio.run, self._ask_asyncpg(query)).result()
+        with closing(import_module(self._library).connect(**self.address)) as connection:
+            cursor = connection.cursor()
+            cursor.execute(query)
+            return str(cursor.fetchone()[0])
+
+    async def _ask_asyncpg(self, query: str) -> str:
+        connection = await import_module("asyncpg").connect(**self.address, statement_cache_size=0)
+        try:
+            async with connection.transaction():  # a pooler must not change the session meanwhile
+                return str(await connection.fetchval(query))
+        finally:
+            await connection.close()
+
+
+def _address_of(connection: Any) -> dict[str, Any]:
+    """Arguments of its driver's `connect`. A test's database may not be the service's."""
+    library = failures.library(connection)
+    if library == "asyncpg":
+        address, login, tls = private_attributes.asyncpg_login(connection)
+        host, port = address.rsplit("/.s.PGSQL.", 1) if isinstance(address, str) else address
+        account = {name: getattr(login, name) for name in ("user", "password", "database")}
+        return {"host": host, "port": int(port), "ssl": tls or False, **account}
+    info = connection.info
+    settings = info.get_parameters() if library == "psycopg" else info.dsn_parameters
+    return {**settings, "password": info.password}
