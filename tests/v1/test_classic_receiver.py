@@ -193,13 +193,13 @@ async def test_no_ack_before_it_is_on_the_disk(
 ) -> None:
     run = Run(deployment, server, tmp_path)
     synced: list[list[str]] = []
-    real = os.fsync
+    real = os.fdatasync
 
-    def fsync(descriptor: int) -> None:
+    def fdatasync(descriptor: int) -> None:
         synced.append(list(server.acks))
         real(descriptor)
 
-    monkeypatch.setattr(os, "fsync", fsync)
+    monkeypatch.setattr(os, "fdatasync", fdatasync)
     async with run.running():
         server.push(message("one", "m-1"))
         await run.until(lambda: run.count("confirmed") == 1)
