@@ -32,7 +32,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from datetime import datetime
-from functools import partial
 from pathlib import Path
 from typing import Self
 
@@ -97,15 +96,14 @@ class Outbox(OutboxBase):
         policy = receipts_policy(receipts, identity)
         if keys is not None:
             keys.get()  # not later, while the database is locked
-        self._db = SqliteStore(
+        db = self._db = SqliteStore(
             where,
             name="outbox",
             schema=SCHEMA,
             failure=StoreError,
             timeout=arguments.seconds("timeout", timeout),
         )
-        connect = partial(nullcontext, self._db)
-        super().__init__(SqliteOutboxStore(self._db.path, connect, keys, policy, clock))
+        super().__init__(SqliteOutboxStore(db.path, lambda: nullcontext(db), keys, policy, clock))
 
     def close(self) -> None:
         """Close the file. An application's own connection stays open."""
