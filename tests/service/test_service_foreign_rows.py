@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 
@@ -73,3 +74,17 @@ def test_a_message_behind_rows_of_another_deployment_is_sent_again(where):
         (sent,) = place(service, 1, to="ledger")
         until(lambda: service.state(sent).attempts > 1)
         assert count(service, "waiting") == 301
+
+
+def test_a_web_server_sends_in_the_deployment_that_has_replaced_its_own(where, tmp_path):
+    identity = tmp_path / "identity"
+    web = Service("billing", database=where, identity=identity)
+    for number in (1, 2):
+        with TemporaryBroker() as broker:
+            ledger = broker.connect_sync("ledger")
+            shutil.copytree(broker.identity("billing"), identity)
+            place(web, number, to="ledger")
+            broker.run(Service("billing", database="unused.db"), database=where)
+            broker.wait_until_idle()
+            assert numbers(ledger) == [number]
+        shutil.rmtree(identity)

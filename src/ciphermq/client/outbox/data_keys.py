@@ -11,7 +11,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.identity import outbox_holds
+from ciphermq.client.identity import files, outbox_holds
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.scheduled_keys import ScheduledKeys
 from ciphermq.client.outbox import failed_payloads, kept_payloads
@@ -56,6 +56,7 @@ class AddingKey:
         self._identity = identity
         self._key: RowKey | None = None
         self._made_ms = self._checked_ms = 0
+        self._checked_file: int | None = None
 
     @property
     def identity(self) -> Identity:
@@ -65,9 +66,12 @@ class AddingKey:
         return self._identity
 
     def ready(self) -> RowKey | None:
-        """The key, if that takes neither a file nor a token."""
+        """The key, if that needs neither a file's content nor a token."""
         key, identity = self._key, self._identity
         if key is None or not isinstance(identity, Identity):
+            return None
+        # A web server outlives a deleted ./ciphermq, and no relay sends rows under its old keys.
+        if _certificate_written_ns(identity) != self._checked_file:
             return None
         checked = 0 <= now_ms() - self._checked_ms < IDENTITY_RECHECK * 1000
         return key if checked and key.is_of(identity.signer, identity.current_key) else None
@@ -77,6 +81,7 @@ class AddingKey:
         if (key := self.ready()) is not None:
             return key
         identity, key = self.identity, self._key
+        written = _certificate_written_ns(identity)
         try:
             identity.refresh()
             identity.keys.reload()
@@ -92,6 +97,7 @@ class AddingKey:
             key = self._key = RowKey.make(identity.name, identity.signer, identity.current_key, now)
             self._made_ms = now
         self._checked_ms = now
+        self._checked_file = written
         return key
 
     async def get_async(self) -> RowKey:
@@ -99,6 +105,13 @@ class AddingKey:
         if (key := self.ready()) is not None:
             return key
         return await in_thread(self.get)
+
+
+def _certificate_written_ns(identity: Identity) -> int | None:
+    try:
+        return (identity.path / files.CERTIFICATE).stat().st_mtime_ns
+    except OSError:
+        return None
 
 
 def hold_sealing_keys(identity: Identity, place: Callable[[], str]) -> Operation[None]:
