@@ -178,3 +178,27 @@ async def test_a_dependency_of_fastapi_serves_more_requests_than_it_has_threads(
     assert {each.status_code for each in answers} == {200}
     assert invoices(service) == list(range(20))
     assert anyio.to_thread.current_default_thread_limiter().total_tokens == 3
+
+
+@pytest.mark.parametrize("batch", [1, 8])
+def test_a_deferred_constraint_fails_only_its_own_message(batch, file, broker, shop, caplog):
+    service = Service("billing", database=file)
+    service.on_connect(lambda db: db.execute("PRAGMA foreign_keys = ON"))
+
+    @service.on_start
+    def create_tables(db):
+        db.execute("CREATE TABLE parent (id integer PRIMARY KEY)")
+        db.execute("CREATE TABLE child (id REFERENCES parent DEFERRABLE INITIALLY DEFERRED)")
+        db.execute("INSERT INTO parent VALUES (1), (3)")
+
+    @service.handler(senders="shop", batch=batch)
+    def adopt(order: Order, db):
+        db.execute("INSERT INTO child VALUES (?)", [order.id])
+
+    broker.run(service, database=file)
+    sent = place(shop, 1, 2, 3)
+    broker.wait_until_idle(allow_errors=True)
+    assert [shop.state(each).status for each in sent] == ["done", "rejected", "done"]
+    assert {it.exc_info[0] for it in caplog.records if it.exc_info} == {sqlite3.IntegrityError}
+    with service.transaction() as db:
+        assert db.execute("SELECT id FROM child").fetchall() == [(1,), (3,)]

@@ -17,7 +17,7 @@ from ciphermq.client.inbox.sqlite_inbox import Inbox
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.receiving.inbox_base import TransactionWork
 from ciphermq.client.receiving.messages import Message
-from ciphermq.errors import UsageError
+from ciphermq.errors import InboxError, UsageError
 from ciphermq.service.database import SharedTransaction
 from ciphermq.service.sqlite.database import SqliteDatabase, refuse_async
 from ciphermq.service.sqlite.guard import SqliteGuard, cancelling, guarding
@@ -75,6 +75,7 @@ class SqliteFileDatabase(SqliteDatabase):
             self._in_turn(),
             self.waking_relay(),
             self._only_writer(self._path),
+            _raising_integrity_errors(),
             inbox._transaction(work, messages) as db,  # noqa: SLF001
             _guarding(db) as guard,
             cancelling(db) as cancel,
@@ -133,6 +134,18 @@ class SqliteSharedTransaction(SharedTransaction):
 
     def call_async(self) -> NoReturn:
         refuse_async("define the handler without `async`")
+
+
+@contextmanager
+def _raising_integrity_errors() -> Iterator[None]:
+    """A deferred constraint fails at the Inbox's commit, but it is the handler's error. As an
+    `InboxError`, it would end the service at each delivery of its message."""
+    try:
+        yield
+    except InboxError as error:
+        if isinstance(error.__cause__, sqlite3.IntegrityError):
+            raise error.__cause__ from None
+        raise
 
 
 def _guarding(db: Any, *, may_commit: bool = False) -> AbstractContextManager[SqliteGuard]:
