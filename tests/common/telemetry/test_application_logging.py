@@ -8,10 +8,12 @@ import traceback
 from dataclasses import dataclass
 
 import pytest
+from django.views.debug import ExceptionReporter
 
 from ciphermq._common import background
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.failures import causes
+from support.databases import django_connection
 
 log = get_logger("example")
 
@@ -59,6 +61,14 @@ def test_a_logged_exception_keeps_its_lines_and_loses_its_variables(caplog):
     assert [(dict(each.f_locals), each.f_back) for each in frames] == [({}, None)] * 4
     assert {each.f_globals["__name__"] for each in frames} == {__name__}
     assert not any("log" in each.f_globals for each in frames)
+
+
+def test_djangos_error_report_shows_a_logged_exception(caplog):
+    django_connection("postgresql://")  # only to configure Django
+    log.error("failed", exc_info=raised(KeyError()))
+    (frame,) = ExceptionReporter(None, *caplog.records[0].exc_info).get_traceback_frames()
+    assert frame["context_line"].strip() == "raise error from cause"
+    assert not frame["vars"]
 
 
 async def test_a_failed_task_is_logged_and_restarted_until_it_returns(caplog):

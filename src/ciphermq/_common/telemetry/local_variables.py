@@ -12,8 +12,9 @@ from typing import Any, Final
 _MODULE_NAMES: Final[tuple[str, ...]] = ("__name__", "__file__", "__loader__")
 """The globals by which tools find a frame's module and its source."""
 
-_NO_INSTRUCTION: Final = -1
-"""Makes a traceback use its line number, and not the positions in its frame's code."""
+_FIRST_INSTRUCTION: Final = 0
+"""In a generator, it has the code's first line and no columns. Django's error report fails for a
+traceback that names no instruction."""
 
 
 def remove_from(error: BaseException) -> None:
@@ -30,7 +31,8 @@ def remove_from(error: BaseException) -> None:
         seen.add(id(each))
         copy = None
         for frame, line in reversed(list(walk_tb(each.__traceback__))):
-            copy = TracebackType(copy, _empty_frame(frame), _NO_INSTRUCTION, line or 0)
+            number = max(line or 0, 0)  # some instructions have no line
+            copy = TracebackType(copy, _empty_frame(frame, number), _FIRST_INSTRUCTION, number)
         BaseException.with_traceback(each, copy)  # a frozen dataclass refuses an assignment
         waiting += each.__cause__, each.__context__
         if isinstance(each, BaseExceptionGroup):
@@ -42,12 +44,12 @@ def _template() -> Iterator[None]:
     yield
 
 
-def _empty_frame(original: FrameType) -> FrameType:
+def _empty_frame(original: FrameType, line: int) -> FrameType:
     code = _template.__code__.replace(
         co_filename=original.f_code.co_filename,
         co_name=original.f_code.co_name,
         co_qualname=original.f_code.co_qualname,
-        co_firstlineno=original.f_code.co_firstlineno,
+        co_firstlineno=line,
     )
     names = {name: original.f_globals[name] for name in _MODULE_NAMES if name in original.f_globals}
     frame: FrameType = FunctionType(code, names)().gi_frame
