@@ -262,7 +262,7 @@ def test_an_inner_broker_has_its_own_messages_and_the_outer_database(shop, tmp_p
         send(shop, "outer")
         assert [each.text for each in outer.sent(shop)] == ["outer"]
     assert not (tmp_path / "shop.db").exists()
-    with pytest.raises(IdentityError):
+    with pytest.raises(IdentityError, match=r"ciphermq dev.*InlineBroker"):
         send(shop, "real")
     with pytest.raises(UsageError):
         outer.sent(shop)

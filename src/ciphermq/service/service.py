@@ -32,7 +32,7 @@ from ciphermq.client.outbox.resending import Receipts, for_service
 from ciphermq.client.receiving.acceptance import Senders
 from ciphermq.client.receiving.handling import check_result
 from ciphermq.client.sending.outgoing import outgoing_message
-from ciphermq.errors import UsageError
+from ciphermq.errors import IdentityNotFound, UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import handlers, stand_in, web_server
@@ -558,7 +558,15 @@ class Service:
 
 
 def _identity_of(name: str, who: Identity | str | Path | None) -> Identity:
-    identity = who if isinstance(who, Identity) else load_identity(who or name, None)
+    try:
+        identity = who if isinstance(who, Identity) else load_identity(who or name, None)
+    except IdentityNotFound as error:
+        if who is not None:
+            raise
+        raise IdentityNotFound(
+            f"{error}. For development, run `ciphermq dev MODULE` in this directory instead. "
+            "Tests need no identity under `ciphermq.testing.InlineBroker`"
+        ) from None
     if identity.name != name:
         raise UsageError(
             f"the service {name!r} can't use the identity of {identity.name!r}: a service has the "
