@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
+import time
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from importlib.util import cache_from_source
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
-from watchfiles import awatch
+from watchfiles import Change, awatch
 
 from ciphermq.errors import UsageError
 
 _DEBOUNCE_MS: Final = 300
 """The longest wait for further changes. Databases in the directory may never stop changing."""
+
+_FILE_CLOCK_LAG: Final = 0.02
+"""The kernel stamps files with a coarse clock, which is up to this many seconds behind."""
 
 
 def watched_directories(targets: Iterable[str], others: Iterable[Path]) -> list[Path]:
@@ -24,19 +31,65 @@ def watched_directories(targets: Iterable[str], others: Iterable[Path]) -> list[
 
 
 async def changed_sources(directories: Sequence[Path]) -> AsyncIterator[set[str]]:
-    """Yield the Python files that were saved or deleted together."""
-    try:
-        async for changes in awatch(
-            *directories,
-            watch_filter=lambda _, path: path.endswith(".py"),
-            debounce=_DEBOUNCE_MS,
-            ignore_permission_denied=True,
-        ):
-            yield {path for _, path in changes}
-    except OSError as error:
-        raise UsageError(
-            f"the source files can't be watched ({error}): set WATCHFILES_FORCE_POLLING=1"
-        ) from error
+    """Yield the Python files that were saved, moved or deleted together."""
+    checked = time.time()
+    async for changes in _changes(directories):
+        now = time.time()
+        if changes is None:
+            found = await asyncio.to_thread(_sources_in, directories, checked - _FILE_CLOCK_LAG)
+        else:
+            found = {path for _, path in changes if _is_source(path)}
+            # A directory that is moved into place has no events for its files.
+            added = [Path(path) for change, path in changes if change is Change.added]
+            found |= await asyncio.to_thread(_sources_in, added)
+        checked = now
+        if found:
+            yield found
+
+
+async def _changes(directories: Sequence[Path]) -> AsyncIterator[set[tuple[Change, str]] | None]:
+    """Yield the watcher's events, and None where some may be missing."""
+    has_failed = False
+    while True:
+        try:
+            async for changes in awatch(
+                *directories,
+                watch_filter=None,
+                debounce=_DEBOUNCE_MS,
+                rust_timeout=_DEBOUNCE_MS,
+                yield_on_timeout=has_failed,
+                ignore_permission_denied=True,
+            ):
+                if has_failed:
+                    has_failed = False
+                    yield None
+                yield changes
+        except OSError as error:
+            raise UsageError(
+                f"the source files can't be watched ({error}): set WATCHFILES_FORCE_POLLING=1"
+            ) from error
+        except (RuntimeError, ExceptionGroup):
+            # The watcher ends at an event that it can't report, as for a name that is not UTF-8.
+            if has_failed:
+                yield None
+            has_failed = True
+            await asyncio.sleep(_DEBOUNCE_MS / 1000)
+
+
+def _is_source(path: str) -> bool:
+    """Hidden files, such as Emacs's lock ``.#shop.py``, are no modules."""
+    return path.endswith(".py") and not Path(path).name.startswith(".")
+
+
+def _sources_in(directories: Iterable[Path], since: float = 0.0) -> set[str]:
+    """The Python files under `directories` that have changed after the time `since`."""
+    found: set[str] = set()
+    for parent, _, names in chain.from_iterable(map(os.walk, directories)):
+        for name in filter(_is_source, names):
+            with suppress(OSError):
+                if (path := Path(parent, name)).stat().st_ctime >= since:
+                    found.add(str(path))
+    return found
 
 
 def delete_bytecode(sources: Iterable[str]) -> None:
