@@ -22,7 +22,8 @@ _ARCHIVE = "import sys; from hatchling.build import build_sdist; build_sdist(sys
 _WHEEL = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
 
 pytestmark = pytest.mark.skipif(
-    not (shutil.which("cc") and Path(sysconfig.get_path("include"), "Python.h").exists()),
+    os.environ.get("CI") != "true"
+    and not (shutil.which("cc") and Path(sysconfig.get_path("include"), "Python.h").exists()),
     reason="needs a C compiler and Python's headers (on Debian: apt install gcc python3-dev)",
 )
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import sys
 import tomllib
 from importlib import metadata
 from pathlib import Path
@@ -44,6 +46,8 @@ def test_a_lock_is_complete_and_accepted_on_every_python(lock: str) -> None:
     if any(
         name not in installed or Version(installed[name].version) != pins[name] for name in pins
     ):
+        if os.environ.get("CI") == "true" and Path(sys.prefix) == versions.ROOT / ".venv":
+            assert lock in ("fuzz", "lowest"), "`make test` has not installed this lock's versions"
         pytest.skip(f"requirements/{lock}.txt is not installed here")
     for name in pins:
         accepted = SpecifierSet(installed[name].metadata.get("Requires-Python", ""))
