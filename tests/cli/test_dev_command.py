@@ -46,6 +46,21 @@ import ciphermq
 service = ciphermq.Service("shop", database="shop.db", url="cmq://localhost:{unused}")
 """
 
+# It sets variables as `load_dotenv` does, first without `override` and then with it.
+WITH_DOTENV = """
+import os
+import ciphermq
+
+OTHER = "cmq://localhost:{unused}"
+print("at the import:", os.environ.setdefault("CIPHERMQ_URL", OTHER))
+os.environ.update(CIPHERMQ_URL=OTHER, CIPHERMQ_IDENTITY="production")
+service = ciphermq.Service("shop", database="shop.db", url=OTHER, identity="production")
+
+@service.on_start
+def show(db):
+    print("at the start:", os.environ["CIPHERMQ_URL"], os.environ["CIPHERMQ_IDENTITY"])
+"""
+
 # The service and its child hold a lock on the directory `held` for as long as they live.
 WITH_A_CHILD = """
 import fcntl, os, subprocess, threading
@@ -184,6 +199,44 @@ def test_a_real_deployment_is_refused(tmp_path, monkeypatch, options, variables,
         monkeypatch.setenv(name, value)
     with pytest.raises(UsageError, match=named):
         LocalDeployment(made.home, None, MergedLog([]))
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("CIPHERMQ_DATABASE__HOST", "127.0.0.1"),  # it may be a tunnel
+        ("CIPHERMQ_DATABASE", '{"host": "database.invalid"}'),
+        ("ciphermq_engine__addresses", "rabbitmq.invalid:5672"),
+        ("CIPHERMQ_STORAGE__DIRECTORY", "production/data"),
+        ("CIPHERMQ_TLS__CA_CERT_PATH", "production/ca.crt"),
+    ],
+)
+def test_another_brokers_variables_are_refused(tmp_path, monkeypatch, name, value) -> None:
+    monkeypatch.setenv(name, value)
+    with pytest.raises(UsageError, match=name):
+        LocalDeployment(tmp_path / "home", free_port(), MergedLog([]))
+    assert not (tmp_path / "home").exists()
+
+
+@pytest.mark.parametrize(
+    ("config", "named"),
+    [
+        ('database.host = "localhost,database.invalid"', "database.host"),
+        ('engine.addresses = ["localhost:5672", "rabbitmq.invalid:5672"]', "engine.addresses"),
+    ],
+)
+def test_a_broker_that_stores_on_other_machines_is_refused(tmp_path, config, named) -> None:
+    made = deployment.make(tmp_path / "home", now_ms=now_ms(), passphrase=None)
+    made.config.write_text(config)
+    with pytest.raises(UsageError, match=f"{named}.* not on loopback"):
+        LocalDeployment(made.home, None, MergedLog([]))
+
+
+def test_a_dotenv_file_redirects_no_client(terminals: Terminals) -> None:
+    terminals.save("shop.py", WITH_DOTENV.format(unused=free_port()))
+    dev = terminals.start(f"ciphermq dev shop --port {(port := free_port())}").shows(READY)
+    assert re.search(rf"at the import: \S+:{port}\n", dev.output)
+    assert re.search(rf"at the start: \S+:{port} \S+/identities/shop\n", dev.output)
 
 
 def test_a_directory_with_other_files_is_refused_and_unchanged(tmp_path: Path, capsys) -> None:

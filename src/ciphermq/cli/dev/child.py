@@ -29,6 +29,7 @@ from typing import Final
 from ciphermq.cli.common.connection_options import DEFAULT_TIMEOUT, ConnectionOptions
 from ciphermq.cli.common.errors import ending
 from ciphermq.cli.messages.run import load_service, run_service, running_application
+from ciphermq.client.environment import HOME_VARIABLE, IDENTITY_VARIABLE, URL_VARIABLE
 
 # ruff: noqa: SLF001 - a service shows its handlers only to CipherMQ's own code
 
@@ -46,11 +47,11 @@ class SupervisorLink:
         self._answers: SimpleQueue[dict[str, str]] = SimpleQueue()
         threading.Thread(target=self._serve, name="ciphermq dev", daemon=True).start()
 
-    def request_access(self, name: str, senders: list[str]) -> ConnectionOptions:
-        """Wait until the service and its senders have identities."""
+    def request_access(self, name: str, senders: list[str]) -> tuple[str, str]:
+        """Wait until the service and its senders have identities. Return its own, and the URL."""
         self._send({"name": name, "senders": senders})
         answer = self._answers.get()
-        return ConnectionOptions(answer["identity"], answer["url"], None, None, DEFAULT_TIMEOUT)
+        return answer["identity"], answer["url"]
 
     def _send(self, message: object) -> None:
         with os.fdopen(self._descriptor, "w", closefd=False) as stream:
@@ -96,11 +97,17 @@ def _set_up_django() -> None:
 
 
 def _run_service(link: SupervisorLink, target: str) -> None:
+    home = os.environ[HOME_VARIABLE]
     with running_application():
         _set_up_django()
         service = load_service(target)
         senders = [name for each in service._handlers.values() for name in each.senders]
-        run_service(service, link.request_access(service.name, senders), None, None)
+        identity, url = link.request_access(service.name, senders)
+        # The application may have read a .env file, and its handlers may have clients of their own.
+        os.environ.update({HOME_VARIABLE: home, IDENTITY_VARIABLE: identity, URL_VARIABLE: url})
+        service._identity = identity
+        service._url = url
+        run_service(service, ConnectionOptions(None, None, None, None, DEFAULT_TIMEOUT), None, None)
 
 
 def main(descriptor: str, target: str | None = None) -> int:

@@ -19,10 +19,14 @@ from ciphermq.client.environment import HOME_VARIABLE, IDENTITY_VARIABLE, URL_VA
 from ciphermq.deployment import Deployment, is_this_machine
 from ciphermq.errors import UsageError
 from ciphermq.server.settings import Address, load_server_settings
+from ciphermq.server.settings.server import ENVIRONMENT_PREFIX
 from ciphermq.transport.address import DEFAULT_PORT, parse_url
 
 _IGNORED_VARIABLES: Final = (URL_VARIABLE, IDENTITY_VARIABLE)
 """These may name a production broker and its identity."""
+
+_FILE_ONLY_SECTIONS: Final = ("DATABASE", "ENCRYPTION", "ENGINE", "STORAGE", "TLS", "TOKEN")
+"""Variables for these sections may name a production broker's data or keys."""
 
 
 class LocalDeployment:
@@ -32,6 +36,7 @@ class LocalDeployment:
         self._paths = Deployment(home)
         self._log = log
         self._adding = asyncio.Lock()
+        _check_environment()
         if not home.is_dir() or not any(home.iterdir()):
             port = port or _free_address(Address("127.0.0.1", DEFAULT_PORT)).port
             with redirect_stdout(io.StringIO()):
@@ -57,11 +62,14 @@ class LocalDeployment:
             raise self._refusal("its CA has a passphrase")
 
     def _check_loopback(self) -> None:
-        for setting, address in {
-            "server.address": self._settings.server.address,
-            "server.zmq_address": self._settings.server.zmq_address,
-            "http.address": self._settings.http.address,
-        }.items():
+        if (database := self._settings.database) is not None and not database.local:
+            raise self._refusal(f"its broker's database.host, {database.where}, is not on loopback")
+        for setting, address in [
+            ("server.address", self._settings.server.address),
+            ("server.zmq_address", self._settings.server.zmq_address),
+            ("http.address", self._settings.http.address),
+            *(("engine.addresses", node) for node in self._settings.engine.addresses),
+        ]:
             if address is not None and not is_this_machine(address.host):
                 raise self._refusal(f"its broker's {setting}, {address}, is not on loopback")
         if not is_this_machine(parse_url(self.url)[0]):
@@ -76,7 +84,8 @@ class LocalDeployment:
     def environment(self) -> dict[str, str]:
         """The environment of a process that uses this deployment and no other."""
         kept = {name: value for name, value in os.environ.items() if name not in _IGNORED_VARIABLES}
-        return kept | {HOME_VARIABLE: str(self._paths.home.absolute())}
+        # Without the URL, a client would take it from a .env file or from a production identity.
+        return kept | {HOME_VARIABLE: str(self._paths.home.absolute()), URL_VARIABLE: self.url}
 
     def broker_environment(self) -> dict[str, str]:
         """The environment of a quiet broker, whose page doesn't collide with another project's."""
@@ -102,6 +111,17 @@ class LocalDeployment:
         async with connect(self.url, identity=self.identity(name)) as client:
             await client.register_key()
         self._log.note(f"added the identity {name}")
+
+
+def _check_environment() -> None:
+    sections = {ENVIRONMENT_PREFIX + section for section in _FILE_ONLY_SECTIONS}
+    names = [name for name in os.environ if name.upper().partition("__")[0] in sections]
+    if names:
+        raise UsageError(
+            "the environment may name another broker's data or keys: unset "
+            f"{', '.join(sorted(names))}, and write settings for development into the "
+            "deployment's server/config.toml"
+        )
 
 
 def _free_address(wanted: Address) -> Address:
