@@ -45,6 +45,8 @@ _WHERE_TO_LOOK = {
     "failed": ": see `ciphermq outbox failed`",
 }
 
+_SQLITE_URL = "sqlite:///"  # `Service` takes such a DATABASE_URL too
+
 DatabaseArgument = Annotated[
     str,
     typer.Argument(
@@ -416,6 +418,8 @@ def forget_failed(
 
 
 def _is_postgres(database: str) -> bool:
+    if database.startswith(_SQLITE_URL):
+        return False
     return not os.path.exists(database) and ("://" in database or "=" in database)  # noqa: PTH110
 
 
@@ -431,7 +435,7 @@ def _open(
         with ciphermq.PostgresOutbox(database, identity=sender, receipts=receipts) as outbox:
             yield outbox
     else:
-        with closing(_connect(Path(database))) as connection:
+        with closing(_connect(Path(database.removeprefix(_SQLITE_URL)))) as connection:
             yield ciphermq.Outbox(connection, identity=identity, receipts=receipts)
 
 
