@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
-from ciphermq import Receipts, Service
+from ciphermq import Identity, Receipts, Service
 from ciphermq.client.database.operations import query
 from ciphermq.errors import UsageError
 from ciphermq.testing import TemporaryBroker
@@ -54,7 +56,8 @@ def test_rows_of_another_deployment_hold_up_only_their_own_key(where, caplog):
             broker.wait_until_idle()
         assert "ciphermq outbox cancel-foreign" in caplog.text
 
-        command = [sys.executable, "-m", "ciphermq", "outbox", "cancel-foreign", where]
+        url = f"sqlite:///{where}" if Path(where).is_absolute() else where
+        command = [sys.executable, "-m", "ciphermq", "outbox", "cancel-foreign", url]
         command += ["--identity", broker.identity("billing")]
         unasked = subprocess.run(command, input="", capture_output=True, text=True)
         assert "300 messages" in unasked.stderr
@@ -88,3 +91,18 @@ def test_a_web_server_sends_in_the_deployment_that_has_replaced_its_own(where, t
             broker.wait_until_idle()
             assert numbers(ledger) == [number]
         shutil.rmtree(identity)
+
+
+async def test_a_relay_that_has_outlived_its_deployment_skips_its_former_rows(where, tmp_path):
+    async with TemporaryBroker() as former:
+        identity = Identity.load(shutil.copytree(former.identity("billing"), tmp_path / "identity"))
+    web = Service("billing", database=where, identity=identity)
+    await asyncio.to_thread(place, web, 1, to="ledger")
+    shutil.rmtree(identity.path)
+    async with TemporaryBroker() as broker:
+        broker.identity("ledger")
+        shutil.copytree(broker.identity("billing"), identity.path)
+        (sent,) = await asyncio.to_thread(place, web, 2, to="ledger")
+        async with web.lifespan(url=broker.url):
+            await asyncio.to_thread(until, lambda: web.state(sent).status == "sent")
+    assert count(web, "waiting") == 2

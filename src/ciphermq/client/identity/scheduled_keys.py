@@ -105,6 +105,10 @@ class ScheduledKeys(SealingKeys):
         scheduled ones, which a copy with another schedule may have registered."""
         self._follow(step=1)
 
+    def is_stored(self, key_id: bytes) -> bool:
+        """A derived key has no file, and `reload` removes deleted keys from the keyring."""
+        return key_id in self.keyring
+
     def look_ahead(self, key_id: bytes, made_ms: int | None = None) -> bool:
         """See `SealingKeys.look_ahead`."""
         if key_id in self.keyring or super().look_ahead(key_id):

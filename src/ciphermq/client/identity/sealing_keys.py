@@ -125,6 +125,11 @@ class SealingKeys:
         """Load the keys that other processes of this identity have made."""
         self._load()
 
+    def is_stored(self, key_id: bytes) -> bool:
+        """Whether a new process would have this key. The keyring also keeps deleted files' keys."""
+        name = f"{key_id.hex()}{KEY_SUFFIX}"
+        return (self.directory / name).exists() or name in self._mounted()
+
     def look_ahead(self, key_id: bytes, made_ms: int | None = None) -> bool:
         """Load a key that a clock which was ahead has chosen, and return whether it is here.
 

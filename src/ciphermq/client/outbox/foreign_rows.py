@@ -27,7 +27,7 @@ def is_foreign(sealed_key: bytes, identity: Identity) -> bool:
         header = parsed.header
         if header.sender != identity.name:
             return True
-        if header.receivers[0].key_id not in identity.keyring:
+        if not identity.keys.is_stored(header.receivers[0].key_id):
             identity.verifier.check_signer(parsed.chain, header.created_ms, now_ms())
     except CipherMQError as error:
         return type(error) is UntrustedSender  # its subclasses are about our own CA's certificates
