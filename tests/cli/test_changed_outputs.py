@@ -21,7 +21,7 @@ import pytest
 
 from ciphermq._common import system
 from ciphermq._common.output import pending, writer
-from ciphermq.cli.messages.outputs import AppendedFile, KeptFile
+from ciphermq.cli.messages.outputs import AppendedFile, KeptFile, StreamOutput
 from ciphermq.client import Inbox
 from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
@@ -167,6 +167,11 @@ def test_a_rerun_after_a_kill_removes_only_its_own_fragment(
     if kind == "plain":
         assert path.read_bytes().splitlines() == [*left.splitlines(), line("second").rstrip()]
         return
+    if kind == "v1" and when == "after" and how in ("renamed", "create"):
+        # A power cut leaves the same state after the ack, so the message may never come again.
+        assert rotated(path).read_bytes() == line("first") + line("second")
+        assert not path.read_bytes()
+        return
     before, found, after = path.read_bytes().partition(line("second"))
     assert found
     assert before + after == left_by(how)
@@ -205,6 +210,41 @@ def test_equal_bytes_that_another_run_has_acked_since_the_kill_stay(path: Path, 
             database.execute("UPDATE ciphermq_files SET length = length + ?", (size,))
     with receiver("inbox", path):
         assert path.read_bytes() == line("second")
+
+
+@pytest.mark.parametrize("kind", KINDS[1:])
+@pytest.mark.parametrize("other", ["another --to", "a redirection", "a new file"])
+def test_a_message_that_was_received_in_another_way_since_the_kill_stays(
+    path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, other: str
+) -> None:
+    kill_receiver(kind, path, "within")
+    if not os.listxattr(path):
+        pytest.skip("the file system has no extended attributes")
+    kept = path
+    if other == "another --to":
+        kept = path.rename(path.with_name("other"))  # as if it had got a deleted file's inode
+        kept.write_bytes(b"")
+        with receiver(kind, kept) as write:
+            write("second")
+    elif other == "a redirection":
+        with path.open("w") as file, monkeypatch.context() as patch:
+            patch.setattr(sys, "stdout", file)
+            StreamOutput(None, lambda _: line).write(["second"])
+    else:
+        path.unlink()
+        path.write_bytes(line("second"))
+    with receiver(kind, path):
+        assert kept.read_bytes() == line("second")
+
+
+@pytest.mark.parametrize("when", ["within", "after"])
+def test_a_fragment_is_removed_without_extended_attributes(
+    path: Path, monkeypatch: pytest.MonkeyPatch, when: str
+) -> None:
+    monkeypatch.delattr(os, "setxattr", raising=False)
+    kill_receiver("inbox", path, when)
+    with receiver("inbox", path):
+        assert not path.read_bytes()
 
 
 # --- the whole command ----------------------------------------------------------------------------

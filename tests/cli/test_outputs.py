@@ -34,7 +34,10 @@ def admitted(inbox: Inbox, payload: bytes, batch_id: bytes = b"") -> list[Batch]
     )
 
 
-def test_a_message_that_is_delivered_twice_in_one_write_is_written_once(tmp_path: Path) -> None:
+def test_a_message_that_is_delivered_twice_in_one_write_is_written_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("os.ftruncate", lambda *_: pytest.fail("`tail -f` has seen a duplicate"))
     with Inbox(tmp_path / "inbox.db") as inbox:
         output = KeptFile(tmp_path / "file", render, inbox, tmp_path / "inbox.db")
         batch_id = ids.new_batch_id(1000)
@@ -44,6 +47,24 @@ def test_a_message_that_is_delivered_twice_in_one_write_is_written_once(tmp_path
         output.write(third)
         output.close()
     assert (tmp_path / "file").read_bytes() == b"twin other"
+
+
+def test_a_message_that_another_receiver_completes_during_the_write_is_removed(
+    tmp_path: Path,
+) -> None:
+    with Inbox(tmp_path / "inbox.db") as inbox:
+        batch_id = ids.new_batch_id(1000)
+        ours, theirs = (admitted(inbox, b"twin ", batch_id) for _ in range(2))
+
+        def render_late(batch: Batch) -> bytes:
+            if theirs:
+                inbox.apply(theirs.pop(), lambda _: None)
+            return render(batch)
+
+        output = KeptFile(tmp_path / "file", render_late, inbox, tmp_path / "inbox.db")
+        output.write([*ours, *admitted(inbox, b"other")])
+        output.close()
+    assert (tmp_path / "file").read_bytes() == b"other"
 
 
 def render(batch: Batch) -> bytes:

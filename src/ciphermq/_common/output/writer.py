@@ -6,7 +6,7 @@ that the path names now. Only then may the messages be acked.
 
 The writer removes only bytes that it has identified as its own and unacked: by comparing them while
 it runs, and by a `PendingWrite` after a crash. What another program has appended after such bytes
-moves up. It waits in ``.NAME.tail`` meanwhile, so that a crash can't lose it.
+moves up. It waits in ``.NAME.ciphermq-tail`` meanwhile, so that a crash can't lose it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,16 @@ _ATTEMPTS: Final = 5
 
 _LAST_WRITER: Final = "user.ciphermq.writer"
 """The extended attribute that names a file's last receiver. After a crash, a receiver without the
-pending write may have written the same bytes to the same place, and acked them."""
+pending write may have written the same bytes to the same place, and acked them. The inode doesn't
+tell, because a new file often gets that of a deleted one."""
+
+
+def forget_writer(descriptor: int) -> None:
+    """Keep a killed receiver's next run from taking what is written to this file for its own."""
+    if hasattr(os, "removexattr"):
+        with suppress(OSError):
+            os.removexattr(descriptor, _LAST_WRITER)
+            system.sync(descriptor)
 
 
 class FileWriter:
@@ -66,9 +75,13 @@ class FileWriter:
         """The file that was opened last, for reading."""
         return self._file.fd
 
-    def recover(self, *, keep_complete: bool = False) -> None:
+    def recover(self, *, keep_complete: bool = False) -> bytes:
         """Remove what a killed run has written and not committed, also from a file that was renamed
-        within its directory since. With `keep_complete`, only an incomplete write is removed."""
+        within its directory since. With `keep_complete`, only an incomplete write is removed.
+
+        Returns the bytes of a complete write that stays in a renamed file.
+        """
+        kept = b""
         with self._explained():
             if self._pending is not None and (write := self._pending.load()) is not None:
                 self._remove_pending(self._file, write, keep_complete=keep_complete)
@@ -78,15 +91,29 @@ class FileWriter:
                         suppress(PermissionError, BlockingIOError),
                         closing(_OpenFile(renamed)) as file,
                     ):
-                        self._remove_pending(file, write, keep_complete=False)
+                        kept = self._remove_pending(file, write, keep_complete=keep_complete)
             self._forget_pending()
             self._file.restore_tail()
             self._file.set_writer(self._name)
+        return kept
 
-    def _remove_pending(self, file: _OpenFile, write: PendingWrite, *, keep_complete: bool) -> None:
-        found = write.found_in(file.fd) if file.writer() in (None, self._name) else 0
-        if found and not (keep_complete and found == write.size):
+    def _remove_pending(
+        self, file: _OpenFile, write: PendingWrite, *, keep_complete: bool
+    ) -> bytes:
+        """Return the write's bytes if they stay because of `keep_complete`."""
+        found = write.found_in(file.fd)
+        if keep_complete and found == write.size:
+            system.sync_data(file.fd)
+            return os.pread(file.fd, found, write.offset)
+        if found and self._was_last_writer(file, write):
             file.remove(write.offset, found, self._forget_pending)
+        return b""
+
+    def _was_last_writer(self, file: _OpenFile, write: PendingWrite) -> bool:
+        if file.writer() is None:
+            file.set_writer(b"")  # if this succeeds, the killed run would have left its name too
+        writer = file.writer()
+        return file.inode == write.inode if writer is None else writer == self._name
 
     def _renamed_file(self, inode: int) -> Path | None:
         if inode != self._file.inode:
@@ -205,7 +232,7 @@ class _OpenFile:
         """`may_be_nameless`: a temporary file that is passed as /dev/stdout never had a name."""
         self._path = path
         real = path.resolve()
-        self._tail = real.with_name(f".{real.name}.tail")
+        self._tail = real.with_name(f".{real.name}.ciphermq-tail")
         # A new file is private, because its messages were sealed on the way here.
         self.fd = disk.claim(path)
         try:

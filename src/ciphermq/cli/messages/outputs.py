@@ -18,12 +18,13 @@ import sqlite3
 import stat
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
 from ciphermq._common import limits, system
 from ciphermq._common.output.pending import PendingWriteRow
-from ciphermq._common.output.writer import FileWriter
+from ciphermq._common.output.writer import FileWriter, forget_writer
 from ciphermq._common.threads import in_daemon_thread, in_thread
 from ciphermq.cli.common.output import printable
 from ciphermq.cli.messages.formats import Renderer
@@ -63,6 +64,8 @@ class StreamOutput:
         terminal = sys.stdout.isatty() if path is None else self._stream.isatty()
         self._render = renderer(terminal)
         self._was_named = self._is_named_file()
+        if self._was_named:
+            forget_writer(self._stream.fileno())
 
     def _is_named_file(self) -> bool:
         try:
@@ -136,7 +139,7 @@ class AppendedFile:
 
 
 class _Narrowed(Exception):
-    """Rolls back a transaction that has fewer messages than were written."""
+    """Rolls back a transaction, and leaves its batches with the messages that are not done."""
 
 
 class KeptFile:
@@ -164,7 +167,8 @@ class KeptFile:
             database.execute("PRAGMA synchronous = FULL")
             pending = PendingWriteRow(database, self._key)
             database.executescript(_SCHEMA)
-            name = str(inbox_path.resolve())
+            # A digest, since an extended attribute has little room and travels with copies.
+            name = sha256(os.fsencode(f"{inbox_path.resolve()}\0{self._key}")).hexdigest()
             self._file = FileWriter(
                 path, in_use=_in_use(path), lines=lines, pending=pending, name=name
             )
@@ -193,8 +197,18 @@ class KeptFile:
         Messages that another receiver with the same Inbox has handled meanwhile are left out.
         """
         delivered = [batch.bits for batch in batches]
-        rendered = delivered
+        # Duplicates are left out first: `tail -f` would pass on bytes that are removed later.
+        try:
+            with (
+                self._explained(),
+                contextlib.suppress(_Narrowed),
+                self._inbox.transaction(*batches),
+            ):
+                raise _Narrowed
+        except AlreadyDone:
+            return
         while True:
+            rendered = [batch.bits for batch in batches]
             data = b"".join(map(self._render, batches))
             if rendered != delivered:
                 # The transaction must get the duplicates again, because it acks them.
@@ -203,7 +217,6 @@ class KeptFile:
             with self._explained(), contextlib.suppress(_Narrowed):
                 self._commit(batches, rendered, self._file.append(data))
                 return
-            rendered = [batch.bits for batch in batches]
 
     async def copy(self, batch: Batch, source: Path) -> None:
         """See `Output`. Other processes can use the Inbox while the file is copied."""

@@ -81,12 +81,13 @@ class ReceivedFile:
         in_use = (
             f"{self.path} is in use by another receiver: each needs a file of its own (--output)"
         )
-        self._file = FileWriter(self.path, in_use=in_use, lines=True, pending=pending, name="1.x")
+        name = self._ids_path.name
+        self._file = FileWriter(self.path, in_use=in_use, lines=True, pending=pending, name=name)
         stack.callback(self._file.close)
         write = pending.load()
         # The index is not synced, so after a power cut a complete write may have been acked.
-        self._file.recover(keep_complete=True)
-        self._catch_up(None if write is None else write.offset)
+        rotated = self._file.recover(keep_complete=True)
+        self._catch_up(None if write is None else write.offset, rotated)
 
     def __enter__(self) -> Self:
         return self
@@ -118,8 +119,9 @@ class ReceivedFile:
         except sqlite3.Error as error:
             raise self._damaged(error) from error
 
-    def _catch_up(self, last_write: int | None) -> None:
-        """Add the file's new ids to the index, among them those from the offset `last_write`."""
+    def _catch_up(self, last_write: int | None, rotated: bytes) -> None:
+        """Add the file's new ids to the index, among them those from the offset `last_write`,
+        and those of the lines `rotated`, which are in a renamed file."""
         # A message whose id is in the index is acked, and a killed run may not have synced it.
         system.sync_data(self._file.descriptor)
         about = os.fstat(self._file.descriptor)
@@ -127,7 +129,7 @@ class ReceivedFile:
         # A replaced or shortened file is read from its beginning.
         start = known[1] if known and known[0] == about.st_ino and known[1] <= about.st_size else 0
         end = start if last_write is None else min(start, last_write)
-        ids: list[str] = []
+        ids = [each for line in rotated.splitlines() for each in _ids_in(line)]
         with open(self._file.descriptor, "rb", closefd=False) as file:
             file.seek(end)
             for line in file:
