@@ -33,6 +33,9 @@ def dead_ids(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> list[str]:
                 for message in messages:
                     message.reject(message.id)
                     ids.append(message.id)
+        # Only a delivery rejoins the dead letters of a batch.
+        with bob.receiver("dead.bob", limit=len(ids)) as messages:
+            assert next(iter(messages)).id == ids[0]
     monkeypatch.setattr(limits, "MAX_PEEK", 3)
     return ids
 
@@ -47,11 +50,12 @@ def listed(capsys: Capture, *words: str) -> tuple[list[str], bool]:
 
 
 def test_every_dead_letter_is_reached(dead_ids: list[str], capsys: Capture) -> None:
-    for count in (1, 3, 4, 8, 9, 1000):
+    for count, letters in ((1, 1), (2, 6), (3, 7), (4, 9), (1000, 9)):
         found = listed(capsys, "dead", "list", "bob", "-n", str(count))
-        assert found == (dead_ids[:count], count < 9)
+        assert found == (dead_ids[:letters], letters < 9)
+        rest = listed(capsys, "dead", "list", "bob", "--skip", str(count))
+        assert rest == (dead_ids[letters:], False)
     assert listed(capsys, "peek", "dead.bob", "-n", "1", "--all") == (dead_ids, False)
-    assert listed(capsys, "dead", "list", "bob", "--skip", "1") == (dead_ids[1:], False)
     assert listed(capsys, "dead", "show", "bob", "-n", "2") == (dead_ids[:2], True)
 
 

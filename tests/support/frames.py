@@ -26,7 +26,7 @@ _MEMBERS: dict[Any, st.SearchStrategy[Any]] = {
     tuple[bytes, ...]: st.lists(st.binary(max_size=32), max_size=3).map(tuple),
     int: st.integers(-(2**63), 2**64 - 1),
     int | None: st.none() | u32,
-    tuple[int, int] | None: st.none() | st.tuples(u32, u32),
+    tuple[int, int, int] | None: st.none() | st.tuples(u32, u32, u32),
     bool: st.booleans(),
     list[str]: st.lists(texts, max_size=3),
     str: texts,

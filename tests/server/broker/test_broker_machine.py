@@ -22,6 +22,7 @@ from hypothesis.stateful import (
 from ciphermq.errors import AccessRefused, BadRequest, NotFound, QueueFull, Unroutable
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.broker.broker import Accepted
+from ciphermq.server.broker.browsing import entries_after, entries_from
 from ciphermq.server.broker.message_kinds import has_foreign_kind
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.broker.queues import Unacked
@@ -792,6 +793,12 @@ class PagedBrokerMachine(BrokerMachine):
     @rule(queue=QUEUES, most=st.integers(1, 9))
     def peek(self, queue: str, most: int) -> None:
         if queue in self.model.specs:
+            state = self.rig.broker.state
+            rest = [(each.number, each.bits()) for each in self.model.queues[queue]][most:][:5]
+            later = entries_after(state.queues[queue], state.pager, most, 2)
+            if later:
+                later += entries_from(state.queues[queue], state.pager, later[-1].pos + 1, 3)
+            assert [(number(entry.batch.batch_id), entry.live) for entry in later] == rest
             found = [
                 (number(entry.batch.batch_id), entry.live)
                 for entry in self.rig.broker.state.queues[queue].oldest(most)

@@ -101,6 +101,16 @@ async def test_peek_reaches_every_batch_and_leaves_pages_on_the_disk(start: Star
     await expect(engine, sent)
 
 
+async def test_peek_misses_no_batch_while_listed_ones_leave(start: Start) -> None:
+    engine = await start()
+    sent = await fill(engine, 150)
+    seen = await engine.peek("q", batches=7)
+    while page := await engine.peek("q", batches=7, offset=len(seen), pos=seen[-1].pos + 1):
+        seen += page
+        await take(engine, 2)
+    assert [each.header for each in seen] == [each.header for each in sent]
+
+
 async def test_a_long_queue_is_on_the_disk_and_comes_back_in_order(start: Start) -> None:
     engine = await start()
     sent = await fill(engine, 500)

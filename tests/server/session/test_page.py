@@ -13,6 +13,7 @@ from ciphermq._common import limits
 from ciphermq._common.http.logins import HTTP_LOGIN_LIFETIME
 from ciphermq._common.http.site import HTTP_HISTORY_STEP
 from ciphermq.errors import AccessRefused
+from ciphermq.protocol import bitmap
 from ciphermq.protocol.cmq2.frames import Consume, Declare, Nack, Page, Pause, PublishFrame
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.engine.interface import Disk
@@ -103,6 +104,20 @@ async def test_the_pages_of_a_queue_have_all_its_batches(rig: Rig) -> None:
     views = [await view(rig, "queue", name="bob", **{"page.batches": page}) for page in "12"]
     listed = [row["batch"] for each in views for row in rows(each, "The oldest batches")]
     assert len(set(listed)) == len(listed) == views[0]["tables"][-1]["total"] == 23
+
+
+async def test_the_pages_have_all_dead_letters_of_one_batch(rig: Rig) -> None:
+    alice = await rig.client("alice")
+    bob = await rig.registered("bob")
+    assert await alice.send(batch(to="bob", count=23)) == ""
+    await bob.ask(Consume, queue="bob", credit=23)
+    await bob.until(lambda: bob.deliveries)
+    for index in range(23):
+        one = bitmap.encode(1 << index, 23)
+        await bob.ask(Nack, tag=bob.deliveries[0].tag, bitmap=one, requeue=False, detail=str(index))
+    views = [await view(rig, "queue", name="dead.bob", **{"page.batches": page}) for page in "12"]
+    listed = [row["detail"] for each in views for row in rows(each, "The oldest batches")]
+    assert listed == [str(index) for index in range(23)]
 
 
 async def test_an_old_unacked_message_is_reported(rig: Rig) -> None:

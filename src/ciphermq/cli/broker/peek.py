@@ -60,22 +60,28 @@ async def _read_pages(
 
     most = sys.maxsize if count is None else count
     rows: list[dict[str, Any]] = []
-    start = (skip, 0)
-    while len(rows) <= most:  # one further row shows whether there are more
-        wanted = min(most + 1 - len(rows), limits.MAX_PEEK)
+    more = f"there are more batches than these {most}: use --all, or --skip {skip + most}"
+    start = (skip, 0, 0)
+    while True:
+        # One further row shows whether there are more.
+        wanted = limits.MAX_PEEK if start[1] else min(skip + most + 1 - start[0], limits.MAX_PEEK)
         page = await client.ask(Peek, again=True, queue=queue, batches=wanted, start=start)
         if not page:
             return rows, ""
-        rows += page
-        if "next" in page[-1]:
-            start = tuple(page[-1]["next"])
-            continue
-        too_old = f"this broker lists only a queue's first {limits.MAX_PEEK} batches: upgrade it"
-        if skip:
-            raise Unavailable(too_old)
-        if len(rows) <= most:
-            return rows, f"there may be more, but {too_old}" if len(page) == wanted else ""
-    return rows[:most], f"there are more batches than these {most}: use --all, --count or --skip"
+        if "next" not in page[0]:
+            break
+        # A batch has a row for each reason of its dead letters, and counts once, as for --skip.
+        for row in page:
+            if start[0] >= skip + most:
+                return rows, more
+            rows.append(row)
+            start = tuple(row["next"])
+    too_old = f"this broker lists only a queue's first {limits.MAX_PEEK} batches: upgrade it"
+    if any(start):
+        raise Unavailable(too_old)
+    if len(page) > most:
+        return page[:most], f"there are more batches than these {most}: use --all or --count"
+    return page, f"there may be more, but {too_old}" if len(page) == wanted else ""
 
 
 def peek_batches(

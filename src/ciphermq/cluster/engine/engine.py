@@ -725,7 +725,9 @@ class RabbitEngine:
         """Remove all messages that are not unacked; those in RabbitMQ count as one a batch."""
         return await self._admin.purge(queue)
 
-    async def peek(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]:
+    async def peek(
+        self, queue: str, *, batches: int, offset: int = 0, pos: int = 0
+    ) -> list[Peeked]:
         """Return the oldest batches: first those at this server, then those in RabbitMQ."""
         return await self._admin.peek(queue, batches=batches, offset=offset)
 

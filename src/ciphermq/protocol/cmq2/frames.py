@@ -401,9 +401,10 @@ class Peek(Packed, frozen=True):
     request: int
     queue: str
     batches: int = 10
-    start: tuple[int, int] | None = None
+    start: tuple[int, int, int] | None = None
     """How many batches to skip, and then how many maps of the next batch, which has one for each
-    reason of its dead letters. If given, each map has the `start` after it as `next`."""
+    reason of its dead letters. The third number is that batch's place, or 0 if it is unknown. With
+    a `start`, each map has the one after it as `next`."""
 
 
 class Redrive(Packed, frozen=True):

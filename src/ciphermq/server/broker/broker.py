@@ -24,7 +24,7 @@ from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.envelope import Header
 from ciphermq.server.broker.assignment import Assignment
-from ciphermq.server.broker.browsing import entries_from
+from ciphermq.server.broker.browsing import entries_after, entries_from
 from ciphermq.server.broker.dead_letters import DeadLetters
 from ciphermq.server.broker.exclusive import admit
 from ciphermq.server.broker.history import DeliveryHistory
@@ -602,13 +602,16 @@ class Broker:
             queue.clear_ready()
         return before - queue.messages
 
-    def peek(self, name: str, batches: int, offset: int = 0) -> list[QueueEntry]:
-        """Return the oldest durable entries of a queue after the first `offset`, unacked or not."""
+    def peek(self, name: str, batches: int, offset: int = 0, pos: int = 0) -> list[QueueEntry]:
+        """Return durable entries, unacked or not: from `pos` on, or else after `offset` others."""
         queue = self.state.queue(name)
         most = min(batches, limits.MAX_PEEK)
-        found = (
-            entries_from(queue, self.state.pager, offset, most) if offset else queue.oldest(most)
-        )
+        if pos:
+            found = entries_from(queue, self.state.pager, pos, most)
+        elif offset:
+            found = entries_after(queue, self.state.pager, offset, most)
+        else:
+            found = queue.oldest(most)
         return [entry for entry in found if entry.pos <= self.state.durable]
 
     # --- to another engine --------------------------------------------------------------------

@@ -3,34 +3,42 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable
+from bisect import bisect_right
+from itertools import islice
 from operator import attrgetter
 
 from ciphermq.server.broker.pages import Pager
 from ciphermq.server.broker.queues import Queue, QueueEntry, QueuePage
 
 
-def entries_from(queue: Queue, pager: Pager | None, offset: int, most: int) -> list[QueueEntry]:
-    """Return up to `most` entries after the first `offset`. Those of pages are copies.
+def entries_from(queue: Queue, pager: Pager | None, pos: int, most: int) -> list[QueueEntry]:
+    """Return up to `most` entries from `pos` on. Those of pages are copies."""
+    in_memory = queue.oldest_in_memory(most, pos)
+    if pager is None:
+        return in_memory
+    pages = (page for page in _on_disk(queue) if page.last >= pos)
+    copies = (entry for page in pages for entry in pager.copies(page) if entry.pos >= pos)
+    return list(islice(heapq.merge(in_memory, copies, key=attrgetter("pos")), most))
 
-    A page counts as one run, so that it can be skipped unread. The few entries in memory that lie
-    between its rows are listed after it.
-    """
-    pages = [page for page in queue.sealed.pages if page.entries is None]
-    if pager is None or not pages:
-        return queue.oldest(offset + most)[offset:]
-    in_memory = sorted(queue.entries(), key=attrgetter("pos"))
-    found: list[QueueEntry] = []
-    ordered: Iterable[QueueEntry | QueuePage] = heapq.merge(in_memory, pages, key=_position)
-    for each in ordered:
-        count = each.batches if isinstance(each, QueuePage) else 1
-        if offset < count:
-            found += pager.copies(each)[offset:] if isinstance(each, QueuePage) else [each]
-        offset = max(0, offset - count)
-        if len(found) >= most:
+
+def entries_after(queue: Queue, pager: Pager | None, offset: int, most: int) -> list[QueueEntry]:
+    """Return up to `most` entries after the first `offset`. Whole pages are skipped unread."""
+    if offset >= queue.batches + sum(queue.siblings.values()):
+        return []
+    pages = _on_disk(queue)
+    in_memory = queue.oldest_in_memory(offset + 1) if pages else []
+    pos = 0
+    left = offset
+    in_pages = 0
+    for page in pages:
+        in_pages += page.batches
+        skipped = in_pages + bisect_right(in_memory, page.last, key=attrgetter("pos"))
+        if skipped > offset:
             break
-    return found[:most]
+        pos = page.last + 1
+        left = offset - skipped
+    return entries_from(queue, pager, pos, left + most)[left:]
 
 
-def _position(each: QueueEntry | QueuePage) -> int:
-    return each.first if isinstance(each, QueuePage) else each.pos
+def _on_disk(queue: Queue) -> list[QueuePage]:
+    return [page for page in queue.sealed.pages if page.entries is None]

@@ -297,21 +297,24 @@ class Queue:
 
     def oldest(self, most: int) -> list[QueueEntry]:
         """Return the first `most` entries in queue order, whether ready, parked or unacked."""
-        found = self._oldest_in_memory(most)
+        found = self.oldest_in_memory(most)
         while self.sealed.reaches_pages(found, most):
-            found = self._oldest_in_memory(most)
+            found = self.oldest_in_memory(most)
         return found
 
-    def _oldest_in_memory(self, most: int) -> list[QueueEntry]:
+    def oldest_in_memory(self, most: int, pos: int = 0) -> list[QueueEntry]:
+        """Return the first `most` entries from `pos` on that are in memory."""
         found: dict[QueueEntry, None] = {}
         for entry in heapq.merge(
-            self.sealed.fresh, self._foreign.fresh, key=lambda entry: entry.pos
+            self.sealed.fresh_from(pos), self._foreign.fresh_from(pos), key=lambda entry: entry.pos
         ):
             if len(found) >= most:
                 break
             if entry.live:
                 found[entry] = None
-        found.update((entry, None) for entry in self._not_fresh() if entry.live)
+        found.update(
+            (entry, None) for entry in self._not_fresh() if entry.live and entry.pos >= pos
+        )
         return heapq.nsmallest(most, found, key=lambda entry: entry.pos)
 
     def entries(self) -> list[QueueEntry]:

@@ -22,8 +22,8 @@ import heapq
 import sys
 from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Callable, Iterator
-from itertools import chain, count
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain, count, islice
 from typing import Any, Final, Generic, NoReturn, Protocol, TypeVar
 
 from ciphermq.protocol.bitmap import Bitmap
@@ -86,6 +86,17 @@ class ReadyQueue(Generic[E, P]):
             return iter(self._fresh)
         opened = chain.from_iterable(page.entries for page in self.pages if page.entries)
         return heapq.merge(self._fresh, opened, self.newest, key=_pos)
+
+    def fresh_from(self, pos: int) -> Iterator[E]:
+        """Return the `fresh` entries at `pos` and behind it."""
+        runs: list[Sequence[E]] = [
+            self._fresh,
+            *(page.entries for page in self.pages if page.entries),
+        ]
+        if self.divided:
+            runs.append(self.newest)
+        rests = (islice(run, bisect_left(run, pos, key=_pos), None) for run in runs)
+        return heapq.merge(*rests, key=_pos)
 
     @property
     def returned(self) -> Iterator[E]:

@@ -99,6 +99,8 @@ class Peeked(msgspec.Struct, frozen=True):
     dead: DeadInfo | None = None
     due_ms: int = 0
     """When its messages may first be delivered; 0: they may be already."""
+    pos: int = 0
+    """Its place in the queue, which stays while other batches leave; 0: the engine has none."""
 
 
 class ConsumerState(msgspec.Struct, frozen=True):
@@ -122,6 +124,8 @@ class QueueState(msgspec.Struct, frozen=True):
     consumers: list[ConsumerState]
     retried: int = 0
     """How many of the messages that count as ready wait for another delivery attempt."""
+    siblings: int = 0
+    """How many more entries than batches it has: each rejection makes an entry of its own."""
 
 
 class OldestSealed(msgspec.Struct, frozen=True):
@@ -343,7 +347,12 @@ class Engine(Protocol):
     def peek_in_memory(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]:
         """Peek without reading from disk; receivers and exchange are left out."""
 
-    async def peek(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]: ...
+    async def peek(
+        self, queue: str, *, batches: int, offset: int = 0, pos: int = 0
+    ) -> list[Peeked]:
+        """Return the batches after the first `offset`. An engine that can find a `Peeked.pos`
+        begins at `pos` instead, unless that is 0."""
+
     async def redrive(
         self, queue: str, *, messages: int | None = None, check: RedriveCheck | None = None
     ) -> int:

@@ -35,7 +35,7 @@ def state_of(queue: Queue, times: Times) -> QueueState:
         for each in queue.consumers
     ]
     retried = queue.parked_messages - queue.delayed if queue.retried else 0
-    return QueueState(_held_up_by(queue), consumers, retried)
+    return QueueState(_held_up_by(queue), consumers, retried, sum(queue.siblings.values()))
 
 
 def states_of(parts: list[Queue], times: Times, *, unconsumed: bool) -> QueueState:
@@ -132,7 +132,7 @@ def _why_parked(queue: Queue) -> str:
     return DELAYED
 
 
-def peeked(entry: QueueEntry, sealed: Sealed | None) -> Peeked:
+def peeked(entry: QueueEntry, sealed: Sealed | None, pos: int = 0) -> Peeked:
     """Describe an entry; without its bytes, by what the broker itself knows."""
     batch = entry.batch
     return Peeked(
@@ -146,6 +146,7 @@ def peeked(entry: QueueEntry, sealed: Sealed | None) -> Peeked:
         unacked=entry.queue.unacked_in(entry) != 0,
         dead=entry.dead,
         due_ms=entry.due_ms,
+        pos=pos,
     )
 
 

@@ -134,7 +134,7 @@ class QueueViews:
             Figure("consumers", info.consumers),
             Figure("owner", info.spec.owner or "administrators", "text"),
         ]
-        first = self._batches(info, query)
+        first = self._batches(name, info.batches + state.siblings, query)
         tables = [
             _consumers(info, state),
             await bindings_of(self._engine, name, query),
@@ -161,10 +161,9 @@ class QueueViews:
             self._history.chart("Messages in the queue", "", lengths),
         ]
 
-    def _batches(self, info: QueueInfo, query: Mapping[str, str]) -> Table:
+    def _batches(self, name: str, total: int, query: Mapping[str, str]) -> Table:
         """Return a page of a queue's batches, the oldest first."""
-        name = info.spec.name
-        page = page_number(query, "batches", info.batches, HTTP_FIRST)
+        page = page_number(query, "batches", total, HTTP_FIRST)
         columns = [
             Column("batch"),
             Column("from"),
@@ -198,9 +197,9 @@ class QueueViews:
             "The oldest batches",
             [replace(column, sortable=False) for column in columns],
             rows,
-            elsewhere if info.batches else "It is empty.",
+            elsewhere if total else "It is empty.",
             note=_SEALED,
-            total=info.batches if rows else 0,
+            total=total if rows else 0,
             paging=Paging("batches", "", page, HTTP_FIRST),
         )
 

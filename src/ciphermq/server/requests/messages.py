@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from itertools import islice
 
@@ -40,10 +41,12 @@ async def peek(context: ServerContext, client: str, frame: Peek) -> list[Row]:
     context.access.require(client, Action.PEEK, context.queue(frame.queue))
     if not 1 <= frame.batches <= limits.MAX_PEEK:
         raise BadRequest(f"can't peek {frame.batches} batches; 1 to {limits.MAX_PEEK} are allowed")
-    offset, skipped = frame.start or (0, 0)
-    if min(offset, skipped) < 0:
-        raise BadRequest(f"can't peek from {frame.start}: no number may be negative")
-    found = await context.engine.peek(frame.queue, batches=frame.batches, offset=offset)
+    offset, skipped, pos = frame.start or (0, 0, 0)
+    if min(offset, skipped, pos) < 0 or offset > sys.maxsize:
+        raise BadRequest(f"can't peek from {frame.start}: a number is out of range")
+    found = await context.engine.peek(frame.queue, batches=frame.batches, offset=offset, pos=pos)
+    if found and found[0].pos != pos:  # the batch that was partly listed has left
+        skipped = 0
     return [
         _peeked(part) if frame.start is None else {**_peeked(part), "next": after}
         for part, after in islice(_parts(found, offset, skipped), frame.batches)
@@ -54,9 +57,10 @@ def _parts(found: list[Peeked], offset: int, skipped: int) -> Iterator[tuple[Pee
     """Yield the batches by reason, each part with the `Peek.start` of what follows it."""
     for at, batch in enumerate(found, offset):
         parts = _by_reason(batch)
+        next_batch = [at + 1, 0, batch.pos + 1 if batch.pos else 0]
         for number, part in enumerate(parts, 1):
             if at > offset or number > skipped:
-                yield part, [at, number] if number < len(parts) else [at + 1, 0]
+                yield part, [at, number, batch.pos] if number < len(parts) else next_batch
 
 
 def _by_reason(found: Peeked) -> list[Peeked]:

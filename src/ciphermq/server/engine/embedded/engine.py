@@ -543,13 +543,15 @@ class EmbeddedEngine:
         """Return the oldest batches with what the broker knows without reading their bytes."""
         return [peeked(entry, None) for entry in self._broker.peek(queue, batches, offset)]
 
-    async def peek(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]:
+    async def peek(
+        self, queue: str, *, batches: int, offset: int = 0, pos: int = 0
+    ) -> list[Peeked]:
         """Return the oldest batches, read from memory or disk."""
-        entries = self._broker.peek(queue, batches, offset)
+        entries = self._broker.peek(queue, batches, offset, pos)
         loading = [self._payloads.load(entry.batch) for entry in entries]
         await asyncio.gather(*loading, return_exceptions=True)
         return [
-            peeked(entry, _bytes_of(future))
+            peeked(entry, _bytes_of(future), entry.pos)
             for entry, future in zip(entries, loading, strict=True)
             if entry.live
         ]
