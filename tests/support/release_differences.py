@@ -19,6 +19,9 @@ from types import ModuleType
 import pytest
 
 INTENDED: dict[str, list[str]] = {
+    "`peek --count` is no longer refused above 100": [
+        "test_peek_shows_what_can_be_seen_without_a_key",
+    ],
     "a value that only doesn't fit its annotation is sent again, as in 2.0.0b3": [
         "test_what_would_change_is_not_sent[wrong type]",
         "test_what_would_change_is_not_sent[undeclared key]",
