@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 import threading
+import time
 
 import asyncpg
 import freezegun
@@ -184,3 +187,31 @@ def test_a_set_clock_stops_no_message_and_no_timeout(setting, where):
         place(service, 3, to="nobody")
         with pytest.raises(WaitTimeout, match="nobody"):
             broker.wait_until_idle(timeout=0.1)
+
+
+@pytest.mark.parametrize("tick", [True, False])
+def test_time_machine_ends_a_delay(tick, file):
+    with (
+        time_machine.travel(time.time(), tick=tick) as traveller,
+        TemporaryBroker() as broker,
+    ):
+        service, handled = own_jobs(broker, file)
+        place(service, 1, delay=200)
+        place(service, 2)
+        broker.wait_until_idle()
+        assert handled == [2]
+        traveller.shift(290)
+        broker.wait_until_idle()
+        assert handled == [2, 1]
+
+
+def test_a_broker_starts_after_the_first_of_its_process_ran_under_freezegun():
+    program = """
+import freezegun
+from ciphermq.testing import TemporaryBroker
+with freezegun.freeze_time("2020-03-01"), TemporaryBroker():
+    pass
+with TemporaryBroker() as broker:
+    print(broker.identity("shop").name)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "shop\n"

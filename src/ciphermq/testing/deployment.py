@@ -65,9 +65,10 @@ class InProcessDeployment:
             self.url = f"cmq://{_HOST}:{port}"
             self.home = Path(directory) / "deployment"
             self._settings = _settings(deployment.Deployment(self.home).server, port, sections)
-            self._files = deployment.make(
-                self.home, now_ms=now_ms(), passphrase=None, hosts=[_HOST], port=port
-            )
+            with real_clock.real_date_classes():
+                self._files = deployment.make(
+                    self.home, now_ms=now_ms(), passphrase=None, hosts=[_HOST], port=port
+                )
             self._ca = self._files.open_authority(None)
             self._loop = running_loop()
             stack.callback(self._loop.stop)

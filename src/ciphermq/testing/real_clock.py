@@ -1,22 +1,28 @@
 """Keeps CipherMQ on the real clock while a test sets its own with freezegun or time-machine.
 
-OpenSSL checks certificates by the real clock, and no timeout would end on a frozen one.
+OpenSSL checks certificates by the real clock, and no timeout would end on a frozen one. Only the
+time of day follows time-machine into the near future, which is how a test ends a message's delay.
 """
 
 from __future__ import annotations
 
 import asyncio
+import datetime as dt
 import sys
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final, cast
+from unittest import mock
 
-from ciphermq._common import clock
+from ciphermq._common import clock, limits
 
 _MONOTONIC: Final = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
 """The clock behind `time.monotonic`, on macOS and elsewhere."""
+
+_MOST_AHEAD_NS: Final = limits.CLOCK_SKEW * 10**9
+"""After a longer jump, a connected client would take its own clock for wrong."""
 
 
 def monotonic() -> float:
@@ -51,9 +57,36 @@ class _RealTime:
         return real
 
 
-_REAL: Final = cast("Any", _RealTime())
+_REAL: Final = _RealTime()
+
+
+class _TestTime(_RealTime):
+    """The real time, or time-machine's time of day if that is in the near future."""
+
+    def time_ns(self) -> int:
+        real: int = _REAL.time_ns()
+        # freezegun, which gives some threads the real time, doesn't replace this function.
+        shown = time.clock_gettime_ns(time.CLOCK_REALTIME)
+        return shown if 0 < shown - real < _MOST_AHEAD_NS else real
+
+    def time(self) -> float:
+        return self.time_ns() / 10**9
+
+
+_SOURCE: Final = cast("Any", _TestTime())
 _lock = threading.Lock()
 _users = 0
+
+
+@contextmanager
+def real_date_classes() -> Iterator[None]:
+    """Undo freezegun's classes for the block. cryptography remembers the `datetime` class at its
+    first certificate, and with freezegun's it would refuse the dates of all later tests."""
+    if (api := sys.modules.get("freezegun.api")) is None:
+        yield
+        return
+    with mock.patch.multiple(dt, datetime=api.real_datetime, date=api.real_date):
+        yield
 
 
 @contextmanager
@@ -63,11 +96,11 @@ def in_use() -> Iterator[None]:
     with _lock:
         _users += 1
         if clock.source is time:
-            clock.source = _REAL
+            clock.source = _SOURCE
     try:
         yield
     finally:
         with _lock:
             _users -= 1
-            if not _users and clock.source is _REAL:
+            if not _users and clock.source is _SOURCE:
                 clock.source = time
