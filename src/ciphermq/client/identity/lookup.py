@@ -54,8 +54,13 @@ def find(selector: str | None, home: Path) -> Path:
 def _how_to_make(selector: str, home: Path) -> str:
     if not ids.is_client_id(selector):
         return ""
-    first = "" if home.is_dir() else "`ciphermq init` and then "
-    return f". To make it, run {first}`ciphermq identity add {selector}`"
+    add = f"`ciphermq identity add {selector}`"
+    if home.is_dir():
+        return f". To make it, run {add}"
+    return (
+        f". To make it, run `ciphermq init` and then {add}. For development, "
+        "`ciphermq dev MODULE` does both for a service and its senders"
+    )
 
 
 def find_for_client(selector: str | None, home: Path) -> Path:

@@ -1,0 +1,29 @@
+"""A beginner's first commands fail with a message that names the command that works."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from ciphermq.cli.main import run
+from ciphermq.client.identity.lookup import find
+from ciphermq.errors import IdentityNotFound
+
+
+@pytest.mark.parametrize("line", ["from first_blog import db", "from . import db"])
+def test_a_path_into_a_package_gets_the_name_of_the_module(
+    tmp_path: Path, monkeypatch, capsys, line: str
+) -> None:
+    (package := tmp_path / "first_blog").mkdir()
+    (package / "first_jobs.py").write_text(line)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [each for each in sys.path if each])
+    assert run(["run", "first_blog/first_jobs.py"]) == 1
+    assert "write first_blog.first_jobs:service" in capsys.readouterr().err
+
+
+def test_a_program_that_runs_before_any_deployment_names_dev(tmp_path: Path) -> None:
+    with pytest.raises(IdentityNotFound, match="ciphermq dev"):
+        find("first-shop", tmp_path / "ciphermq")
