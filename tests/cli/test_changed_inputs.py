@@ -73,3 +73,41 @@ def test_a_half_written_line_waits_or_is_reported(
     assert receive("--json") == 0
     rows = map(json.loads, capsys.readouterr().out.splitlines())
     assert [row["payload"] for row in rows] == messages
+
+
+@pytest.mark.parametrize("suffix", [".1", "-20261230", ".2026-12-30_06"])
+def test_each_line_of_a_rotated_log_is_sent_once(
+    broker: Broker, tmp_path: Path, capsys: pytest.CaptureFixture[str], suffix: str
+) -> None:
+    log = tmp_path / "worker-2"
+    rotated = tmp_path / f"worker-2{suffix}"
+    outbox = ("--outbox", tmp_path / "outbox")
+    for day in "ab":
+        log.write_text(f"{day}1\n")
+        assert send("bob", log, *outbox) == 0
+        rotated.write_text(f"{day}1\n{day}2\n")
+        log.write_text("")
+        assert send("bob", log, *outbox) == 6
+        for _ in range(2):
+            assert send("bob", rotated, *outbox) == 0
+    assert receive("--raw", "--to", tmp_path / "out") == 0
+    assert (tmp_path / "out").read_text() == "a1\na2\nb1\nb2\n"
+    assert capsys.readouterr().err.count("only its rest") == 2
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "first_stays"),
+    [("in.1", "one\n", True), ("in.1", "two\n", False), ("in.new", "one\n", False)],
+    ids=["a copy", "other content", "no name of a rotated file"],
+)
+def test_a_file_that_only_resembles_a_rotated_one_is_sent_whole(
+    broker: Broker, tmp_path: Path, name: str, content: str, first_stays: bool
+) -> None:
+    (first := tmp_path / "in").write_text("one\n")
+    assert send("bob", first, "--outbox", tmp_path / "outbox") == 0
+    if not first_stays:
+        first.unlink()
+    (tmp_path / name).write_text(content)
+    assert send("bob", tmp_path / name, "--outbox", tmp_path / "outbox") == 0
+    assert receive("--raw", "--to", tmp_path / "out") == 0
+    assert (tmp_path / "out").read_text() == "one\n" + content

@@ -46,6 +46,10 @@ _CREATE_CHECKSUMS: Final = """
         checksum INTEGER NOT NULL
     )
 """
+_MOVE: Final = (
+    "UPDATE OR REPLACE ciphermq_inputs SET source = ? WHERE source = ?",
+    "UPDATE OR REPLACE ciphermq_input_checksums SET source = ? WHERE source = ?",
+)
 
 
 class InputPosition:
@@ -101,6 +105,12 @@ class InputPosition:
             with self._outbox.transaction() as database:
                 self._store_checksum(database)
 
+    def move_to(self, other: InputPosition) -> None:
+        """Store this position in place of `other`. This input then begins anew."""
+        with self._outbox.transaction() as database:
+            for statement in _MOVE:
+                database.execute(statement, (other._source, self._source))
+
     def _store_checksum(self, database: sqlite3.Connection) -> None:
         database.execute(
             "INSERT OR REPLACE INTO ciphermq_input_checksums VALUES (?, ?, ?)",
@@ -140,6 +150,7 @@ class InputPosition:
         """The error for an input that differs from the one that an earlier run read."""
         name = source.name if source.regular else "standard input"
         return StoreError(
-            f"{name} has changed since an earlier run with this --outbox: {why}. To send another "
-            "input, or this one again, use another --outbox"
+            f"{name} has changed since an earlier run with this --outbox: {why}. If it is a log "
+            "that was rotated, send the rotated file first. To send another input, or this one "
+            "again, use another --outbox"
         )

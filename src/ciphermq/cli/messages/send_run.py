@@ -22,6 +22,7 @@ from ciphermq._common.extensions import Seam
 from ciphermq.cli.messages.input import STANDARD_INPUT
 from ciphermq.cli.messages.input_position import InputPosition
 from ciphermq.cli.messages.lines import InputLines, read_whole
+from ciphermq.cli.messages.rotated_input import follow_rotation
 from ciphermq.errors import WaitTimeout
 from ciphermq.protocol.message import OutgoingMessage
 
@@ -164,8 +165,7 @@ class SendRun:
         async with client.relay(outbox, patient=False, progress=self._confirmed_so_far) as relay:
             # Only once the relay has locked the Outbox: until then another run could change the
             # position.
-            position = InputPosition(outbox, self._source_key())
-            await position.find(self._source)
+            position = await self._resume(outbox)
             self.total = position.messages
             lines = InputLines(self._source, offset=position.offset, count=position.messages)
             unsent = 0
@@ -179,6 +179,19 @@ class SendRun:
                     await self._drained(relay, client)
                     unsent = 0
             await self._drained(relay, client)
+
+    async def _resume(self, outbox: Outbox) -> InputPosition:
+        """Move the input to where earlier runs have stopped."""
+
+        def position_of(path: str) -> InputPosition:
+            return InputPosition(outbox, self._source_key(path))
+
+        name = self._source.name
+        if not self._plan.whole and (former := await follow_rotation(name, position_of)):
+            _warn(f"{name} was sent as {former} before its rotation, so only its rest is sent")
+        position = position_of(name)
+        await position.find(self._source)
+        return position
 
     async def _next_of(self, lines: InputLines, position: InputPosition) -> list[bytes]:
         """Read the next messages for the Outbox; none at the end."""
@@ -274,11 +287,11 @@ class SendRun:
             sent_ms = time.time_ns() // 1_000_000
             yield OutgoingMessage(payload, plan.headers, plan.content_type, sent_ms)
 
-    def _source_key(self) -> str:
-        """The key that identifies this input and its destination in an Outbox."""
+    def _source_key(self, name: str) -> str:
+        """The key that identifies an input and its destination in an Outbox."""
         plan = self._plan
         where = [list(plan.to), plan.queue, plan.exchange, plan.key, plan.whole]
-        return json.dumps([self._source.name, *where])
+        return json.dumps([name, *where])
 
 
 @dataclass(frozen=True)

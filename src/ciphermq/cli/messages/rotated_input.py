@@ -1,0 +1,45 @@
+"""Lets a rotated file, such as ``app.log.1``, resume at the position of its former name.
+
+The file is recognised by its name and its content. An inode would not do: ``copytruncate`` makes a
+new one, and a file system uses a deleted file's number again.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from contextlib import closing
+from typing import Final
+
+from ciphermq.cli.messages.input import Input
+from ciphermq.cli.messages.input_position import InputPosition
+from ciphermq.errors import StoreError, UsageError
+
+_SUFFIX: Final = re.compile(r"[.-](?=\d[\d._-]*$)")
+"""Where the number or date may begin that logrotate and Python's log handlers append."""
+
+
+async def follow_rotation(path: str, position_of: Callable[[str], InputPosition]) -> str | None:
+    """If `path` was sent under a former name, move that position to it, and return that name."""
+    for suffix in _SUFFIX.finditer(path):
+        former = path[: suffix.start()]
+        sent = await _bytes_sent(path, position_of(former))
+        if not sent or await _bytes_sent(former, position_of(former)):
+            continue  # another file, or a copy of one that is still there
+        if sent > await _bytes_sent(path, position_of(path)):
+            position_of(former).move_to(position_of(path))
+            return former
+    return None
+
+
+async def _bytes_sent(path: str, position: InputPosition) -> int:
+    """The offset of `position` if the file begins with the bytes before it, and otherwise 0."""
+    if not position.begun or not os.path.isfile(path):  # noqa: ASYNC240, PTH113 - it never raises
+        return 0
+    try:
+        with closing(Input(path)) as source:
+            await position.find(source)
+    except (StoreError, UsageError):
+        return 0
+    return position.offset
