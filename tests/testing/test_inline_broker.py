@@ -253,7 +253,8 @@ def test_handlers_that_never_end_fail_the_test(inline, billing, monkeypatch):
         inline.run_until_idle(billing, allow_errors=True)
 
 
-def test_an_inner_broker_has_its_own_messages_and_the_outer_database(shop, tmp_path):
+def test_an_inner_broker_has_its_own_messages_and_the_outer_database(shop, tmp_path, monkeypatch):
+    monkeypatch.setenv("CIPHERMQ_HOME", str(tmp_path / "ciphermq"))
     with InlineBroker() as outer:
         outer.use(shop, database=tmp_path / "other.db")
         with InlineBroker() as inner:
@@ -262,8 +263,9 @@ def test_an_inner_broker_has_its_own_messages_and_the_outer_database(shop, tmp_p
         send(shop, "outer")
         assert [each.text for each in outer.sent(shop)] == ["outer"]
     assert not (tmp_path / "shop.db").exists()
-    with pytest.raises(IdentityError, match=r"ciphermq dev.*InlineBroker"):
+    with pytest.raises(IdentityError, match=r"ciphermq dev.*InlineBroker") as caught:
         send(shop, "real")
+    assert str(caught.value).count("ciphermq dev") == 1
     with pytest.raises(UsageError):
         outer.sent(shop)
 

@@ -564,8 +564,7 @@ def _identity_of(name: str, who: Identity | str | Path | None) -> Identity:
         if who is not None:
             raise
         raise IdentityNotFound(
-            f"{error}. For development, run `ciphermq dev MODULE` in this directory instead. "
-            "Tests need no identity under `ciphermq.testing.InlineBroker`"
+            f"{error}. Tests need no identity under `ciphermq.testing.InlineBroker`"
         ) from None
     if identity.name != name:
         raise UsageError(
