@@ -58,9 +58,12 @@ def test_rows_of_another_deployment_hold_up_only_their_own_key(where, caplog):
 
         url = f"sqlite:///{where}" if Path(where).is_absolute() else where
         command = [sys.executable, "-m", "ciphermq", "outbox", "cancel-foreign", url]
+        wrong = [*command, "--identity", broker.identity("ledger")]
+        mistaken = subprocess.run(wrong, input="", capture_output=True, text=True)
+        assert "is ledger. Discard 303 messages of billing, for good?" in mistaken.stderr
         command += ["--identity", broker.identity("billing")]
         unasked = subprocess.run(command, input="", capture_output=True, text=True)
-        assert "300 messages" in unasked.stderr
+        assert "300 messages of billing in another deployment" in unasked.stderr
         assert count(service, "waiting") == 303
         assert "300 messages" in subprocess.check_output([*command, "--yes"], text=True)
         broker.wait_until_idle()

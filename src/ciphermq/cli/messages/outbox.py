@@ -370,11 +370,16 @@ def cancel_foreign(
     identity = load_identity(access)
     with _open(database) as outbox:
         store = store_of(outbox)
-        rows = store.read(foreign_rows.find(identity))
-        if rows:
-            found = counted(sum(rows.values()), "message")
-            confirm(f"Discard {found} that {identity.path} has not added, for good?", yes=yes)
-        count = foreign_rows.cancel(store, rows)
+        by_owner = store.read(foreign_rows.find(identity))
+        found = " and ".join(
+            f"{counted(sum(rows.values()), 'message')} of {printable(owner)}"
+            + (" in another deployment" if owner == identity.name else "")
+            for owner, rows in sorted(by_owner.items())
+        )
+        if found:
+            given = f"The identity {identity.path} is {identity.name}."
+            confirm(f"{given} Discard {found}, for good?", yes=yes)
+        count = sum(foreign_rows.cancel(store, rows) for rows in by_owner.values())
     report(f"{counted(count, 'message')} cancelled", {"messages": count}, as_json=as_json)
 
 

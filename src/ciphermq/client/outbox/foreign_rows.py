@@ -66,21 +66,30 @@ def mark_unsent(key_id: bytes) -> Operation[None]:
     )
 
 
-def find(identity: Identity) -> Operation[dict[bytes, int]]:
-    """The ids of the foreign rows that wait or have failed, each with its number of messages."""
+def find(identity: Identity) -> Operation[dict[str, dict[bytes, int]]]:
+    """The ids of the foreign rows that wait or have failed, each with its number of messages,
+    by the name that their data key claims."""
     tables = ["ciphermq_outbox_waiting"]
     if (yield from failed_payloads.has_table()):
         tables.append("ciphermq_outbox_retained")
-    found: dict[bytes, int] = {}
+    found: dict[str, dict[bytes, int]] = {}
     for table in tables:
         keys = yield from keys_in(identity, table)
-        rows = yield Sql(f"SELECT id, count FROM {table} WHERE data_key = ANY ($1::bytea[])", keys)
-        found.update((base_id, count) for base_id, count in rows)
+        sealed_keys = yield Sql(
+            "SELECT id, sealed FROM ciphermq_outbox_key WHERE id = ANY ($1::bytea[])", keys
+        )
+        owners = {key_id: envelope.parse(sealed).header.sender for key_id, sealed in sealed_keys}
+        rows = yield Sql(
+            f"SELECT data_key, id, count FROM {table} WHERE data_key = ANY ($1::bytea[])",
+            list(owners),
+        )
+        for key_id, base_id, count in rows:
+            found.setdefault(owners[key_id], {})[base_id] = count
     return found
 
 
 def cancel(store: OutboxStore[Any], rows: dict[bytes, int]) -> int:
-    """Cancel the rows that `find` has returned. Returns how many messages."""
+    """Cancel one owner's rows from `find`. Returns how many messages."""
     cancelled = 0
     for some in key_order.pages(list(rows)):
         messages = (ids.message_id(base, index) for base in some for index in range(rows[base]))
