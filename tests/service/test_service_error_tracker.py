@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 import secrets
 import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from ciphermq import Service
 from support.services import Order, place
 from support.waiting import until
 
-PROGRAM = """
+SERVICE = """
 import functools, logging, os, threading
 import sentry_sdk
 import ciphermq
@@ -37,7 +40,8 @@ sentry_sdk.init = functools.partial(
 )
 SET_UP
 service = ciphermq.Service("billing", database="billing.db")
-
+"""
+PROGRAM = """
 def look_up_price(card):
     try:
         {}["price"]
@@ -71,16 +75,102 @@ def main():
 
 main()
 """
+DECODING = """
+import dataclasses, enum, msgspec, pydantic
+
+class Brand(enum.Enum):
+    VISA = "visa"
+
+class Struct(msgspec.Struct):
+    card: Brand
+
+class Model(pydantic.BaseModel):
+    card: int
+
+@dataclasses.dataclass
+class Checked:
+    card: str
+    def __post_init__(self):
+        int(self.card)
+
+class Validated(pydantic.BaseModel):
+    card: str
+    @pydantic.field_validator("card")
+    def look_up(cls, card):
+        return {}[card]
+
+card = os.environ["CARD"]
+checked = Checked("1")
+checked.card = card
+values = [Struct(card), checked, *(it.model_construct(card=card) for it in (Model, Validated))]
+sends = []
+for number, value in enumerate(values):
+    def handle(order: type(value), db):
+        pass
+    service.handler(senders="billing", queue=f"q{number}", batch=4, key=repr)(handle)
+    sends += [(f"q{number}", it) for it in ({"card": card}, {card: 1}, card, card.encode("utf-16"))]
+    sends.append(("billing", [number]))
+
+@service.handler(senders="billing")
+def forward(numbers: list[int], db):  # `send` decodes a value to check it
+    service.send(db, values[numbers[0]], to="billing")
+    raise LookupError
+
+with TemporaryBroker() as broker:
+    client = broker.connect_sync("billing")
+    client.update_queue("billing", max_tries=1)
+    for number in range(len(values)):
+        client.declare_queue(f"q{number}")
+    broker.run(service, database="billing.db")
+    with service.transaction() as db:
+        sent = [service.send(db, it, to="billing", queue=queue) for queue, it in sends]
+    for each in sent:
+        wait_while(lambda: None if service.state(each).status == "rejected" else "waits", 120)
+"""
+FATAL = """
+import logging.config
+logging.config.dictConfig({"version": 1})
+
+@service.on_start
+def fail(db):
+    card = os.environ["CARD"]
+    raise LookupError("no prices")
+"""
 GUIDE = Path(__file__).resolve().parents[2] / "docs" / "guides" / "error-tracker.md"
-CARD = secrets.token_hex(8)
+CARD = f"card{secrets.token_hex(8)}"
 
 
-def test_sentry_gets_first_and_last_failures_without_variables(tmp_path, monkeypatch):
+def run_with_sentry(directory, program, *arguments):
     (set_up,) = re.findall(r"(?s)```python\n(.*?)```", GUIDE.read_text())
-    (tmp_path / "app.py").write_text(PROGRAM.replace("SET_UP", set_up))
-    monkeypatch.setenv("CARD", CARD)
-    output = subprocess.check_output([sys.executable, "app.py"], cwd=tmp_path, text=True)
-    uploads = [json.loads(line) for line in output.splitlines()]
+    (directory / "app.py").write_text(SERVICE.replace("SET_UP", set_up) + program)
+    command = [sys.executable, *arguments]
+    variables = os.environ | {"CARD": CARD}
+    return subprocess.run(command, cwd=directory, env=variables, capture_output=True, text=True)
+
+
+def test_sentry_gets_no_content_of_a_payload_that_cant_be_decoded(tmp_path):
+    ended = run_with_sentry(tmp_path, DECODING, "app.py")
+    assert ended.returncode == 0, ended.stderr
+    assert "invalid-payload" in ended.stdout
+    assert '"UsageError"' in ended.stdout
+    assert [it for it in re.split(r"[,\n]", ended.stdout + ended.stderr) if CARD in it] == []
+
+
+@pytest.mark.parametrize("name", ["LookupError", "IdentityNotFound"])
+def test_sentry_gets_the_error_that_ends_the_command(name, broker, tmp_path):
+    identity = broker.identity("billing") if name == "LookupError" else tmp_path / "missing"
+    ended = run_with_sentry(tmp_path, FATAL, "-m", "ciphermq", "run", "app", "--identity", identity)
+    (event,) = [it for it in map(json.loads, ended.stdout.splitlines()) if "logentry" in it]
+    assert event["exception"]["values"][-1]["type"] == name
+    assert '"vars"' not in ended.stdout
+    assert ended.returncode != 0
+    assert ended.stderr.count("Traceback") == (name == "LookupError")
+
+
+def test_sentry_gets_first_and_last_failures_without_variables(tmp_path):
+    ended = run_with_sentry(tmp_path, PROGRAM, "app.py")
+    assert ended.returncode == 0, ended.stderr
+    uploads = [json.loads(line) for line in ended.stdout.splitlines()]
     *events, own = [each for each in uploads if "logentry" in each]
 
     def exceptions(event):

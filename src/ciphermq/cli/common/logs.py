@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from ciphermq._common.telemetry.formats import ConsoleFormatter
-from ciphermq._common.telemetry.logger import ROOT
+from ciphermq._common.telemetry.logger import ROOT, get_logger
 
 
 @contextmanager
@@ -23,10 +23,7 @@ def logging_to_stderr() -> Iterator[None]:
         streams = [getattr(each, "stream", None) for each in others - {handler}]
         return sys.stderr not in streams and sys.stdout not in streams
 
-    # By default, `logging.config.dictConfig` disables every logger that exists already.
-    for name, each in list(logging.root.manager.loggerDict.items()):
-        if name.partition(".")[0] == ROOT and isinstance(each, logging.Logger):
-            each.disabled = False
+    _enable_loggers()
     former = logger.level
     logger.setLevel(former or logging.INFO)
     handler.addFilter(is_not_printed)
@@ -54,6 +51,25 @@ def showing_application_log() -> Iterator[None]:
     finally:
         logging.lastResort = former[0]
         logging.root.setLevel(former[1])
+
+
+def log_service_failure(error: Exception) -> None:
+    """Log an error only for the application's handlers and tracker: the command prints it."""
+    _enable_loggers()
+    logger = logging.getLogger(ROOT)
+    handler = logging.NullHandler()  # without any handler, the record would be printed
+    logger.addHandler(handler)
+    try:
+        get_logger("client").error("the service has failed", exc_info=error)
+    finally:
+        logger.removeHandler(handler)
+
+
+def _enable_loggers() -> None:
+    """By default, `logging.config.dictConfig` disables every logger that exists already."""
+    for name, each in list(logging.root.manager.loggerDict.items()):
+        if name.partition(".")[0] == ROOT and isinstance(each, logging.Logger):
+            each.disabled = False
 
 
 def _console() -> logging.Handler:

@@ -61,7 +61,7 @@ def running_application() -> Iterator[None]:
     """Show the application's log during the block, and its part of an error's traceback."""
     import traceback
 
-    from ciphermq.cli.common.logs import showing_application_log
+    from ciphermq.cli.common.logs import log_service_failure, showing_application_log
 
     try:
         with showing_application_log():
@@ -70,6 +70,7 @@ def running_application() -> Iterator[None]:
         raise
     except Exception as error:
         frames = _application_frames(error)
+        log_service_failure(error)
         if not isinstance(error, CipherMQError):
             if frames is None and not isinstance(error, SyntaxError):  # which names its own line
                 frames = error.__traceback__
@@ -110,13 +111,8 @@ def load_service(target: str) -> Service:
     sys.path.insert(0, str(directory))
     try:
         loaded = _import_application(module)
-    except ImportError as error:
-        is_missing = isinstance(error, ModuleNotFoundError)
-        if not is_missing or not f"{module}.".startswith(f"{error.name}."):
-            if directory != Path.cwd() and directory.is_relative_to(Path.cwd()):
-                dotted = ".".join([*directory.relative_to(Path.cwd()).parts, module])
-                if all(map(str.isidentifier, dotted.split("."))):
-                    error.add_note(f"If the file is part of a package, write {dotted}:{name}")
+    except ModuleNotFoundError as error:
+        if not f"{module}.".startswith(f"{error.name}."):
             raise
         parent, _, last = module.rpartition(".")
         remedy = "run this in the module's directory, or give the file's path"
