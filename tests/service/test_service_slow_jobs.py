@@ -6,13 +6,14 @@ import asyncio
 import re
 import sys
 import threading
+import time
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 
 from ciphermq import Service
-from ciphermq.client.receiving import backlog_sharing
+from ciphermq.client.receiving import backlog_sharing, call_groups
 from ciphermq.client.receiving.queue_evidence import QueueEvidence
 from support.services import Order, bill, place
 from support.waiting import until
@@ -59,7 +60,8 @@ def queue(database, broker, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("is_async", "batch", "sends", "size"), [(False, 1, 1, 50), (True, 1, 12, 1), (False, 2, 1, 20)]
+    ("is_async", "batch", "sends", "size"),
+    [(False, 1, 1, 50), (True, 1, 12, 1), (False, 64, 1, 50)],
 )
 def test_added_workers_get_prefetched_jobs(
     is_async, batch, sends, size, queue, database, broker, shop
@@ -74,7 +76,7 @@ def test_added_workers_get_prefetched_jobs(
         until(lambda: len(workers[-1].started) == 2)
 
     # Each worker holds only what it runs, and takes another job for each that it ends.
-    until(lambda: queue()[1] == 4 + 2 * batch)
+    until(lambda: queue()[1] == 6)
     for started in (3, 4):
         workers[1].permits.release()
         until(lambda started=started: len(workers[1].started) == started)
@@ -84,6 +86,30 @@ def test_added_workers_get_prefetched_jobs(
     broker.wait_until_idle()
     assert sorted(database.rows("SELECT id FROM invoices")) == [(each,) for each in range(count)]
     assert sum(len(each.started) for each in workers) == count
+
+
+def test_groups_grow_for_fast_jobs_and_begin_small_in_the_next_backlog(
+    queue, database, broker, shop
+):
+    first = Worker(broker, database, batch=16)
+    largest = "SELECT count(*) FROM invoices GROUP BY xmin::text ORDER BY 1 DESC LIMIT 1"
+
+    def has_filled_a_group():
+        first.permits.release(100)
+        place(shop, *range(100))
+        broker.wait_until_idle()
+        return database.rows(largest) == [(16,)]
+
+    until(has_filled_a_group)
+    expiry = time.monotonic() + call_groups._SIZE_LIFETIME
+    until(lambda: time.monotonic() > expiry)
+    place(shop, *range(10))
+    until(lambda: queue() == (0, 10))
+    added = Worker(broker, database, batch=16)
+    until(lambda: len(added.started) == 2)
+    for worker in (first, added):
+        worker.permits.release(10)
+    broker.wait_until_idle()
 
 
 def test_a_lone_worker_releases_nothing(queue, database, broker, shop, monkeypatch):

@@ -5,6 +5,9 @@ returns to its place here, and after a failure gets a call of its own, which cou
 
 Only first deliveries join a group. So after a crash or a timeout each message is handled singly,
 and only the message at fault fails again.
+
+A group's transaction locks the Inbox's entries of all its messages, so no other worker can take
+those that wait behind a slow call. So groups begin small, and grow while their calls are fast.
 """
 
 from __future__ import annotations
@@ -31,6 +34,15 @@ GROUP_COMMIT_PAUSE: Final = 30.0  # limit
 one. PostgreSQL takes a second to find each deadlock."""
 
 _PAUSE_IN_TIMEOUTS: Final = 10
+
+_UNMEASURED_CALL: Final = 0.1
+"""Seconds that a call is assumed to take at the start of a backlog."""
+
+_SIZE_LIFETIME: Final = 1.0
+"""Seconds for which a measured size holds. The next backlog may have slower jobs."""
+
+_SLOW_CALL: Final = 1.0
+"""Seconds of a single call that a slow commit doesn't explain."""
 
 _log = get_logger("client")
 
@@ -90,16 +102,21 @@ class GroupingScheduler(HandlerScheduler):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self._size = self._settler.group_size
+        fitting = math.ceil(GROUP_COMMIT_TIME / _UNMEASURED_CALL)
+        self._first_size = min(fitting, self._settler.group_size)
+        self._measured_at = -math.inf
+        self._size = self._first_size
         """Shrinks for slow calls, whose group would keep messages from idle slots."""
         self._single_until = self._regroup_at = -math.inf
-        self._buffer.open_together(self._size)
+        self._buffer.open_together(self._settler.group_size)
 
     def next_call(self) -> HandlerCall | None:
         """See `HandlerScheduler.next_call`."""
         first = super().next_call()
         if first is None or first.began < self._single_until or not may_join(first.message):
             return first
+        if first.began > self._measured_at + _SIZE_LIFETIME:
+            self._size = min(self._size, self._first_size)
         if not (others := self._take_more(first, self._size - 1)):
             return first
         group = CallGroup([first, *others], self._context.copy(), self._is_ending)
@@ -113,8 +130,12 @@ class GroupingScheduler(HandlerScheduler):
         else:
             super().returned(call, result)
             # A single call's time includes its commit, so slow calls get another group in time.
-            if call.ended - call.began < GROUP_COMMIT_TIME or call.ended > self._regroup_at:
-                self._size = max(self._size, 2)
+            took = call.ended - call.began
+            may_retry = took < _SLOW_CALL and call.ended > self._regroup_at
+            with self._buffer.lock:
+                if self._size < 2 and (took < GROUP_COMMIT_TIME or may_retry):
+                    self._size = 2
+                    self._measured_at = call.ended
 
     def raised(
         self, call: HandlerCall, error: BaseException, failure: HandlerFailure | None
@@ -154,6 +175,7 @@ class GroupingScheduler(HandlerScheduler):
     def _end_group(self, group: CallGroup) -> None:
         with self._buffer.lock:
             self._end(group)
+            self._measured_at = group.ended
             left = []
             for member in group.members:
                 settling, bits = member.message.settling, member.message.bits
