@@ -9,7 +9,7 @@ import pytest
 
 from ciphermq import Service
 from ciphermq._common import limits
-from ciphermq.client.receiving import handling
+from ciphermq.client.receiving import call_groups, handling
 from ciphermq.testing import TemporaryBroker
 
 
@@ -39,3 +39,9 @@ def shop(file: Path, broker: TemporaryBroker) -> Service:
     service = Service("shop", database="unused.db")
     broker.run(service, database=file.with_name("shop.db"))
     return service
+
+
+@pytest.fixture
+def full_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With `batch`, even the first few messages share a transaction."""
+    monkeypatch.setattr(call_groups, "_UNMEASURED_CALL", 1e-6)

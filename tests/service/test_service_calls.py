@@ -340,6 +340,7 @@ def test_a_changed_max_tries_reaches_a_keyed_receiver(broker):
 
 
 @pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.usefixtures("full_groups")
 def test_calls_that_share_a_transaction_keep_their_own_traces(
     is_async, database, broker, shop, monkeypatch
 ):

@@ -33,6 +33,7 @@ def lookups(monkeypatch):
     return found
 
 
+@pytest.mark.usefixtures("full_groups")
 @pytest.mark.parametrize("batch", [1, 8])
 @pytest.mark.parametrize("key", [None, lambda order: 0], ids=["unkeyed", "keyed"])
 def test_duplicates_are_acked_and_reused_ids_refused(batch, key, where, broker, shop, lookups):

@@ -11,6 +11,7 @@ from support.services import Order, bill, billing_service, invoices, place
 from support.waiting import until
 
 
+@pytest.mark.usefixtures("full_groups")
 @pytest.mark.parametrize("batch", [1, 8])
 def test_retries_and_rejections_keep_each_keys_order(where, broker, shop, batch):
     billing, calls = billing_service(), []

@@ -180,6 +180,7 @@ async def test_a_dependency_of_fastapi_serves_more_requests_than_it_has_threads(
     assert anyio.to_thread.current_default_thread_limiter().total_tokens == 3
 
 
+@pytest.mark.usefixtures("full_groups")
 @pytest.mark.parametrize("batch", [1, 8])
 def test_a_deferred_constraint_fails_only_its_own_message(batch, file, broker, shop, caplog):
     service = Service("billing", database=file)

@@ -197,6 +197,7 @@ def stack(request):
 
 # SQLAlchemy and psycopg warn of some of the mistakes that these handlers make.
 @pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")
+@pytest.mark.usefixtures("full_groups")
 @pytest.mark.parametrize("batch", [1, 2])
 async def test_effects_sends_and_the_senders_state_agree(
     batch, stack, place, broker, file, monkeypatch

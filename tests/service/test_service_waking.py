@@ -63,6 +63,7 @@ def test_a_transaction_wakes_its_own_relay(where, no_polls, sleeping, broker):
     arrives(broker, "billing")
 
 
+@pytest.mark.usefixtures("full_groups")
 @pytest.mark.parametrize("batch", [1, 8])
 @pytest.mark.parametrize("name", ["sqlite", "url", "url async"])
 async def test_a_handlers_commit_wakes_its_own_relay(
