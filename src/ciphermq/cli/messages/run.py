@@ -111,8 +111,13 @@ def load_service(target: str) -> Service:
     sys.path.insert(0, str(directory))
     try:
         loaded = _import_application(module)
-    except ModuleNotFoundError as error:
-        if not f"{module}.".startswith(f"{error.name}."):
+    except ImportError as error:
+        is_missing = isinstance(error, ModuleNotFoundError)
+        if not is_missing or not f"{module}.".startswith(f"{error.name}."):
+            if directory != Path.cwd() and directory.is_relative_to(Path.cwd()):
+                dotted = ".".join([*directory.relative_to(Path.cwd()).parts, module])
+                if all(map(str.isidentifier, dotted.split("."))):
+                    error.add_note(f"If the file is part of a package, write {dotted}:{name}")
             raise
         parent, _, last = module.rpartition(".")
         remedy = "run this in the module's directory, or give the file's path"
