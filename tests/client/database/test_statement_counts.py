@@ -199,7 +199,7 @@ def test_a_relays_queries_dont_read_through_a_backlog(box: AnyOutbox, tables: Ou
     for operation in (
         outcomes.routes_where("again_ms = 0"),
         overdue.routes_to_review(dict.fromkeys((1, 2), Evidence(0, True)), now_ms()),
-        row_reader._oldest(1, 8, "true"),
+        row_reader._oldest(1, 8, []),
     ):
         statement = next(operation)
         explain = query(
