@@ -83,7 +83,8 @@ class Peer:
 
     def close(self) -> None:
         """Close the TCP connection cleanly."""
-        self.writer.close()
+        if not self.writer.is_closing():  # or a later `abort` fails on Python 3.11.2
+            self.writer.close()
 
     def reset(self) -> None:
         """End with a reset."""

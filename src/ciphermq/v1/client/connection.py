@@ -117,7 +117,8 @@ class V1ClientConnection:
         with contextlib.suppress(OSError, TimeoutError):
             async with asyncio.timeout(_CLOSE):
                 await self._writer.drain()
-                self._writer.close()
+                if not self._writer.is_closing():  # or `abort` fails on Python 3.11.2
+                    self._writer.close()
                 await self._writer.wait_closed()
         self._writer.transport.abort()
 
