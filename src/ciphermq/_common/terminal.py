@@ -25,3 +25,13 @@ def can_ask() -> bool:
     Such questions use the terminal itself, so standard input may be a pipe with the data to send.
     """
     return sys.stdin.isatty() or (sys.stderr.isatty() and has_terminal())
+
+
+def discard_unwritable_log() -> None:
+    """Call this before exiting. Python would end with status 120 if standard error still has log
+    lines for a terminal that is closed."""
+    try:
+        if sys.stderr is not None and not sys.stderr.closed:
+            sys.stderr.flush()
+    except OSError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stderr.fileno())

@@ -11,6 +11,7 @@ from typing import Annotated, Final
 import typer
 
 from ciphermq._common import textfile
+from ciphermq._common.terminal import discard_unwritable_log
 from ciphermq.cli import commands
 from ciphermq.cli.common import plain_values
 from ciphermq.cli.common.errors import ending
@@ -103,4 +104,6 @@ def _with_home(word: str) -> str:
 
 def main() -> None:
     """Entry point of the installed command."""
-    sys.exit(run(sys.argv[1:]))
+    status = run(sys.argv[1:])
+    discard_unwritable_log()
+    sys.exit(status)

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from ciphermq._common.installed import missing_extension, needing
 from ciphermq._common.quantities import parse_duration
-from ciphermq._common.terminal import has_terminal
+from ciphermq._common.terminal import discard_unwritable_log, has_terminal
 from ciphermq.crypto import fips
 from ciphermq.errors import CipherMQError, ConfigError, NotInstalled, UsageError
 from ciphermq.proxy import compiled, limits
@@ -377,6 +377,7 @@ def _run(
             uvloop.run(serve())
         finally:
             writer.stop()
+            discard_unwritable_log()
     except CipherMQError as error:
         sys.stderr.write(f"{parser.prog}: {error}\n")
         sys.exit(1)
