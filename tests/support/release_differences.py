@@ -42,6 +42,15 @@ INTENDED: dict[str, list[str]] = {
     "2.0.0b3 ignored `PRAGMA foreign_keys` in a transaction, so it only warns": [
         "test_foreign_keys_that_would_stay_off_are_refused",
     ],
+    "`receive --inbox` keeps bytes that it has not written, and goes on after a rotation": [
+        "test_bytes_beyond_the_known_length_are_cut_off",
+        "test_a_file_that_lost_something_is_refused",
+    ],
+    "the internal `RelayMonitor` and `row_reader._oldest` take other arguments": [
+        "test_an_absent_receiver_holds_only_its_own_copies[*]",
+        "test_the_others_get_their_messages_and_the_reader_is_named[*]",
+        "test_a_relays_queries_dont_read_through_a_backlog",
+    ],
 }
 """By reason, the names of tests. `*` stands for any text. A release empties this list."""
 
