@@ -117,6 +117,8 @@ def _context(
 ) -> ssl.SSLContext:
     fips.check()
     context = ssl.SSLContext(side)
+    # Python 3.11.2 sets this option, with which an attacker's cut looks like the peer's close.
+    context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     if offered := list(protocols):
         context.set_alpn_protocols(offered)
