@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Self
 
 from ciphermq._common import limits
+from ciphermq._common.clock import from_source
 from ciphermq._common.quantities import Seconds
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.base import OutboxBase
@@ -65,7 +66,7 @@ class PostgresOutbox(OutboxBase):
             raise UsageError("an Outbox in PostgreSQL encrypts its rows: give it an `identity`")
         policy = receipts_policy(receipts, identity)
         store = PostgresOutboxStore(
-            database, identity, policy, timeout=timeout, now=clock, prepare=prepare
+            database, identity, policy, timeout=timeout, now=from_source(clock), prepare=prepare
         )
         super().__init__(store)
 

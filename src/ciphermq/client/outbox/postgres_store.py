@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -59,7 +58,7 @@ class PostgresOutboxStore(OutboxStore[object]):
         receipts: Receipts | None,
         *,
         timeout: Seconds = limits.STORE_TIMEOUT,
-        now: Callable[[], float] = time.time,
+        now: Callable[[], float] | None = None,
         prepare: bool = False,
     ) -> None:
         """`PostgresOutbox` explains the arguments."""

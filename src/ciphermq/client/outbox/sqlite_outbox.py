@@ -36,6 +36,7 @@ from pathlib import Path
 from typing import Self
 
 from ciphermq._common import arguments, limits
+from ciphermq._common.clock import from_source
 from ciphermq._common.quantities import Seconds
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.base import OutboxBase
@@ -103,7 +104,8 @@ class Outbox(OutboxBase):
             failure=StoreError,
             timeout=arguments.seconds("timeout", timeout),
         )
-        super().__init__(SqliteOutboxStore(db.path, lambda: nullcontext(db), keys, policy, clock))
+        now = from_source(clock)
+        super().__init__(SqliteOutboxStore(db.path, lambda: nullcontext(db), keys, policy, now))
 
     def close(self) -> None:
         """Close the file. An application's own connection stays open."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -40,7 +39,7 @@ class SqliteOutboxStore(OutboxStore[SqliteStore]):
         connect: Callable[[], AbstractContextManager[SqliteStore]],
         keys: AddingKey | None,
         receipts: Receipts | None,
-        now: Callable[[], float] = time.time,
+        now: Callable[[], float] | None = None,
     ) -> None:
         """`connect` gives the connection for `read` and `write`. No `path`: it is in memory."""
         super().__init__(keys, receipts, now)

@@ -119,12 +119,12 @@ class OutboxStore(ABC, Generic[Db]):
     """Adds encrypted rows on a caller's connection, a `Db`, and does all else on its own."""
 
     def __init__(
-        self, keys: AddingKey | None, receipts: Receipts | None, now: Callable[[], float]
+        self, keys: AddingKey | None, receipts: Receipts | None, now: Callable[[], float] | None
     ) -> None:
         self.keys = keys
         """None: the Outbox was opened without an identity."""
         self.receipts = receipts
-        self._clock = clock.from_source(now)
+        self._clock = now or clock.source.time
         self._capacity = OutboxCapacity()
         self._held_key = b""
         """The sealing key that was the current one at the last `hold_sealing_keys`."""
