@@ -38,8 +38,10 @@ COUNTING_OPTIONS = {
     "max_messages",
     "max_tries",
     "messages",
+    "most_keys",
     "port",
     "prefetch",
+    "skip",
 }
 QUANTITY_METAVARS = {"DAYS", "DURATION", "SECONDS", "SIZE", "TIME"}
 QUANTITY_NAME = re.compile(
