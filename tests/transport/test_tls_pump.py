@@ -197,8 +197,9 @@ def test_a_handshake_byte_by_byte(certificates: Certificates) -> None:
 def test_an_end_without_notice(pair: tuple[TlsPump, TlsPump]) -> None:
     _, server = pair
     server.receive_eof()
-    with pytest.raises(ssl.SSLEOFError):
+    with pytest.raises(ssl.SSLError) as caught:
         server.fill(memoryview(bytearray(10)))
+    assert explain(caught.value, Role.CLIENT, "there").unfinished
 
 
 @pytest.mark.parametrize("cut", [1000, RECORD, CHUNK + 1, 4 * CHUNK, 10**7])

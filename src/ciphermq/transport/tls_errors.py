@@ -92,14 +92,18 @@ _RECORD_START: Final = re.compile(rb"[\x14-\x17]\x03")
 
 _OLD_TLS: Final = frozenset({"UNSUPPORTED_PROTOCOL", "VERSION_TOO_LOW"})
 _NEEDS_TLS_1_3: Final = "doesn't speak TLS 1.3, which is required"
-_TLS_EOF: Final = ssl.SSLEOFError | ssl.SSLZeroReturnError
-"""The peer has ended the connection. Which of the two a handshake raises depends on the Python."""
+
+
+def _is_tls_eof(error: BaseException) -> bool:
+    """Whether the peer has ended the connection. Which error says so depends on the Python."""
+    is_cut = getattr(error, "reason", None) == "UNEXPECTED_EOF_WHILE_READING"
+    return is_cut or isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError)
 
 
 def explain(error: BaseException, peer: Role, where: str) -> TlsFailed:
     """The `TlsFailed` for `error`, raised in the handshake or later, with the `peer` at `where`."""
     failure = TlsFailed(f"TLS with the {peer.value} at {where} failed: {_sentence(error, peer)}")
-    failure.unfinished = isinstance(error, ConnectionError | EOFError | _TLS_EOF)
+    failure.unfinished = isinstance(error, ConnectionError | EOFError) or _is_tls_eof(error)
     return failure
 
 
@@ -150,7 +154,7 @@ def _explain_ssl_error(error: ssl.SSLError, peer: Role) -> str:
         return f"{who} {_NEEDS_TLS_1_3}"
     if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
         return f"{who} sent no certificate, which is required"
-    if reason == "UNEXPECTED_EOF_WHILE_READING" or isinstance(error, _TLS_EOF):
+    if _is_tls_eof(error):
         return f"{who} ended the connection{where_to_look(peer)}"
     return f"{who}: {reason.lower().replace('_', ' ') or error}"
 

@@ -50,6 +50,7 @@ class StandInContext:
     """Stands for `ssl.SSLContext`. OpenSSL still loads each new file once, and may refuse it."""
 
     def __init__(self, side: int) -> None:
+        self.options = 0
         self.verify_flags = ssl.VERIFY_DEFAULT
         self.trust = TrustStore()
         self._side = side
