@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -69,3 +70,9 @@ def compiled_in(wheel: Path) -> set[str]:
         names = [Path(name).name for name in packed.namelist()]
     assert not [name for name in names if name.endswith(".c")]
     return {name.partition(".")[0] for name in names if name.endswith(".so")}
+
+
+def test_the_sources_avoid_what_later_headers_break_for_python_3_11() -> None:
+    """Those of 3.12 count no reference in `Py_RETURN_NONE`, and those of 3.13 break `#` formats."""
+    for source in SOURCES:
+        assert re.findall(r"Py_RETURN_\w+|[syzuU]#", source.read_text()) == [], source

@@ -72,7 +72,7 @@ next_frame(PyObject *Py_UNUSED(module), PyObject *arguments)
     data = (const uint8_t *)PyByteArray_AsString(held);
     length = whole_frame(data, PyByteArray_Size(held), limit, limit);
     if (length < 0)
-        Py_RETURN_NONE;
+        return Py_NewRef(Py_None);
     type = data[0];
     channel = data[1] << 8 | data[2];
     frame = take(held, (Py_ssize_t)length + OVERHEAD);
@@ -99,7 +99,7 @@ next_method(PyObject *Py_UNUSED(module), PyObject *arguments)
     data = (const uint8_t *)PyByteArray_AsString(held);
     length = whole_frame(data, PyByteArray_Size(held), limit, limit);
     if (length < 4 || data[0] != METHOD || data[1] || data[2])
-        Py_RETURN_NONE;
+        return Py_NewRef(Py_None);
     key = PyBytes_FromStringAndSize((const char *)data + 7, 4);
     if (key == NULL)
         return NULL;
@@ -108,7 +108,7 @@ next_method(PyObject *Py_UNUSED(module), PyObject *arguments)
     if (value == NULL) {
         if (PyErr_Occurred())
             return NULL;
-        Py_RETURN_NONE;
+        return Py_NewRef(Py_None);
     }
     frame = take(held, (Py_ssize_t)length + OVERHEAD);
     return frame == NULL ? NULL : Py_BuildValue("ON", value, frame);

@@ -8,16 +8,22 @@
 #include <Python.h>
 #include "_fields.h"
 
+static PyObject *
+as_bytes(Rest part)
+{
+    return PyBytes_FromStringAndSize((const char *)part.at, part.end - part.at);
+}
+
 /* Puts one field into `found`. */
 static bool
 add_field(PyObject *found, PyObject *make, Rest name, uint8_t type, Rest value)
 {
-    PyObject *key = PyBytes_FromStringAndSize((const char *)name.at, name.end - name.at);
+    PyObject *key = as_bytes(name);
     PyObject *field = NULL;
     bool added = false;
 
     if (key != NULL)
-        field = PyObject_CallFunction(make, "OCy#", key, type, value.at, value.end - value.at);
+        field = PyObject_CallFunction(make, "OCN", key, type, as_bytes(value));
     if (field != NULL)
         added = PyDict_SetItem(found, key, field) == 0;
     Py_XDECREF(field);
@@ -34,19 +40,18 @@ PyDoc_STRVAR(read_start_ok_doc,
 static PyObject *
 read_start_ok(PyObject *Py_UNUSED(module), PyObject *arguments)
 {
-    const char *payload;
-    Py_ssize_t size, max_fields;
-    PyObject *make, *found;
+    Py_ssize_t max_fields;
+    PyObject *payload, *make, *found;
     Rest rest, method, properties, mechanism, response, locale, table, name, type, value;
 
-    if (!PyArg_ParseTuple(arguments, "y#On:read_start_ok", &payload, &size, &make, &max_fields))
+    if (!PyArg_ParseTuple(arguments, "SOn:read_start_ok", &payload, &make, &max_fields))
         return NULL;
-    rest.at = (const uint8_t *)payload;
-    rest.end = rest.at + size;
+    rest.at = (const uint8_t *)PyBytes_AsString(payload);
+    rest.end = rest.at + PyBytes_Size(payload);
     if (!take(&rest, 4, &method) || !take_text(&rest, 4, &properties)
             || !take_text(&rest, 1, &mechanism) || !take_text(&rest, 4, &response)
             || !take_text(&rest, 1, &locale) || rest.at != rest.end)
-        Py_RETURN_NONE;
+        return Py_NewRef(Py_None);
 
     found = PyDict_New();
     if (found == NULL)
@@ -55,18 +60,15 @@ read_start_ok(PyObject *Py_UNUSED(module), PyObject *arguments)
         if (max_fields <= 0 || !take_text(&table, 1, &name) || !take(&table, 1, &type)
                 || !take_value(&table, *type.at, &value)) {
             Py_DECREF(found);
-            Py_RETURN_NONE;
+            return Py_NewRef(Py_None);
         }
         if (!add_field(found, make, name, *type.at, value)) {
             Py_DECREF(found);
             return NULL;
         }
     }
-    return Py_BuildValue("y#y#y#y#N",
-                         properties.at, properties.end - properties.at,
-                         mechanism.at, mechanism.end - mechanism.at,
-                         response.at, response.end - response.at,
-                         locale.at, locale.end - locale.at, found);
+    return Py_BuildValue("NNNNN", as_bytes(properties), as_bytes(mechanism), as_bytes(response),
+                         as_bytes(locale), found);
 }
 
 static PyMethodDef functions[] = {

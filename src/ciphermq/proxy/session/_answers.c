@@ -178,7 +178,7 @@ answers_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUS
     char *data, *bytes;
 
     if (self->buffer == NULL || self->steps == NULL || self->otherwise == NULL)
-        Py_RETURN_NONE;
+        return Py_NewRef(Py_None);
     if (self->max_size < 1 || self->max_size > PyByteArray_Size(self->buffer)) {
         PyErr_SetString(PyExc_ValueError, "the buffer is smaller");
         return NULL;
@@ -186,7 +186,7 @@ answers_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUS
     data = PyByteArray_AsString(self->buffer);
     size = recv(self->file, data, (size_t)self->max_size, 0);
     if (size < 0 && (errno == EAGAIN || errno == EINTR))
-        Py_RETURN_NONE;
+        return Py_NewRef(Py_None);
     if (size <= 0)
         return PyObject_CallFunction(self->otherwise, "nny", (Py_ssize_t)0,
                                      size ? -(Py_ssize_t)errno : 0, "");
@@ -203,13 +203,13 @@ answers_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUS
         self->written += length;
         self->moved = monotonic();
         if (sent < length)
-            return PyObject_CallFunction(self->otherwise, "nny#", at, size, bytes + sent,
-                                         length - sent);
+            return PyObject_CallFunction(self->otherwise, "nnN", at, size,
+                                         PyBytes_FromStringAndSize(bytes + sent, length - sent));
     }
     if (taken < 0)
         return NULL;
     if (at == size)
-        Py_RETURN_NONE;
+        return Py_NewRef(Py_None);
     return PyObject_CallFunction(self->otherwise, "nny", at, size, "");
 }
 

@@ -119,7 +119,7 @@ relay_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUSED
     char *data;
 
     if (self->buffer == NULL || self->otherwise == NULL)
-        Py_RETURN_NONE;
+        return Py_NewRef(Py_None);
     if (self->max_size > PyByteArray_Size(self->buffer)) {
         PyErr_SetString(PyExc_ValueError, "the buffer has become smaller");
         return NULL;
@@ -127,7 +127,7 @@ relay_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUSED
     data = PyByteArray_AsString(self->buffer);
     size = recv(self->source, data, (size_t)self->max_size, 0);
     if (size < 0 && (errno == EAGAIN || errno == EINTR))
-        Py_RETURN_NONE;
+        return Py_NewRef(Py_None);
     if (size <= 0)
         return PyObject_CallFunction(self->otherwise, "OnO", self, size ? -(Py_ssize_t)errno : 0,
                                      Py_None);
@@ -142,7 +142,7 @@ relay_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUSED
         self->frames += frames;
         if (!closing || self->closing) {
             self->closing = closing ? closing : self->closing;
-            Py_RETURN_NONE;
+            return Py_NewRef(Py_None);
         }
         self->closing = closing;
     }
