@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Any, Final
 
 import ciphermq
 from ciphermq.client.receiving.settler import Settler
@@ -72,6 +72,11 @@ class SlowJobs(Feature):
     def programs(self) -> Iterable[Application]:
         workers = [Worker(self.world, f"worker-{each}", NAME) for each in range(3)]
         return JobSender(self.world, NAME), *workers
+
+    def connect_options(self, application: Application, options: dict[str, Any]) -> None:
+        if not self.world.busy:
+            # On a slow disk, the second trial's confirm waits behind all acks of the first.
+            options["send_timeout"] = 60
 
     async def conclude(self) -> None:
         async with Application(self.world, NAME).connected() as client:
