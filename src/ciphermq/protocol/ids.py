@@ -32,6 +32,8 @@ _GROUP: Final = re.compile(rf"({_CLIENT_ID.pattern})/(?!replies-|payload-){_CLIE
 """Queues for replies and for large payloads have the same form; their second parts are reserved."""
 _REPLY_QUEUE: Final = re.compile(rf"({_CLIENT_ID.pattern})/replies-[0-9a-f]{{24}}")
 _RECEIPT_QUEUE: Final = re.compile(rf"({_CLIENT_ID.pattern})/receipts-[0-9a-f]{{24}}")
+_TOPIC_QUEUE: Final = re.compile(rf"({_CLIENT_ID.pattern})/topic:{_CLIENT_ID.pattern}")
+"""No group's name has a colon."""
 
 
 def is_client_id(name: str) -> bool:
@@ -100,6 +102,27 @@ def receipt_queue_owner(queue: str) -> str | None:
     """The client whose receipts go to the queue of that name; None when it is no such queue."""
     found = _RECEIPT_QUEUE.fullmatch(queue)
     return found[1] if found else None
+
+
+def check_topic(name: str) -> str:
+    """Return `name`, or raise `UsageError` with the rule that it breaks."""
+    if _CLIENT_ID.fullmatch(name) is None:
+        raise UsageError(
+            f"{name!r} can't be a `topic`: 1 to {limits.MAX_CLIENT_ID} letters of a to z or "
+            "A to Z, digits, '.', '_' or '-', without wildcards"
+        )
+    return name
+
+
+def topic_queue(subscriber: str, topic: str) -> str:
+    """The queue in which a client gets the messages of a topic."""
+    return f"{subscriber}/topic:{topic}"
+
+
+def topic_subscriber(queue: str) -> str | None:
+    """The client that gets a topic in the queue of that name; None when it is no such queue."""
+    found = _TOPIC_QUEUE.fullmatch(queue)
+    return found[1] if found is not None and is_client_id(found[1]) else None
 
 
 def new_batch_id(now_ms: int) -> bytes:

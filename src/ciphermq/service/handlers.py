@@ -70,6 +70,7 @@ def define(
     inbox: str,
     *,
     senders: object,
+    topic: object,
     queue: object,
     group: object,
     exchange: object,
@@ -94,6 +95,13 @@ def define(
         raise arguments.wrong("batch", "a number of messages, such as 64", batch)
     if (together := arguments.count("batch", batch, 1)) > SERVICE_MAX_BATCH:
         raise arguments.wrong("batch", f"at most {SERVICE_MAX_BATCH}", batch)
+    if topic is not None:
+        if queue is not None or group is not None or exchange or routing_key:
+            raise UsageError(
+                "a `topic` has a queue of its own: leave out `queue`, `group`, `exchange` and "
+                "`routing_key`"
+            )
+        queue = ids.topic_queue(inbox, ids.check_topic(arguments.name("topic", topic)))
     definition = HandlerDefinition(
         function=function,
         decode=decoder_for(_payload_type(function)),

@@ -113,6 +113,7 @@ class Service:
         self,
         *,
         senders: Senders,
+        topic: str | None = None,
         queue: str | None = None,
         group: str | None = None,
         exchange: str | None = None,
@@ -133,6 +134,8 @@ class Service:
         Args:
             senders: The senders to accept: clients, groups whose members count, and patterns such
                 as `"web-*"`. `"*"` accepts every client of the CA.
+            topic: Handle what is sent to this service with that `topic`, in the queue
+                `NAME/topic:TOPIC`. It excludes `queue`, `group` and `exchange`.
             queue: A named queue, which is declared unless it exists.
             group: A group of which the service is a member, instead of `queue`.
             exchange: An exchange to bind the queue to, and to accept messages from.
@@ -160,6 +163,7 @@ class Service:
                     function,
                     self.name,
                     senders=senders,
+                    topic=topic,
                     queue=queue,
                     group=group,
                     exchange=exchange,
@@ -173,7 +177,7 @@ class Service:
                 if (first := self._handlers.setdefault(new.queue, new)) is not new:
                     raise UsageError(
                         f"the queue {new.queue!r} has the handler `{first.name}` already: take a "
-                        "tagged union in one handler, or give this one another `queue`"
+                        "tagged union in one handler, or give this one another `topic`"
                     )
             self._hint.expect_run(function)
             return function
@@ -263,6 +267,7 @@ class Service:
         payload: object,
         *,
         to: str | Iterable[str],
+        topic: str | None = None,
         queue: str | None = None,
         exchange: str = "",
         routing_key: str = "",
@@ -282,7 +287,9 @@ class Service:
             db: A handler's `db`, or any other blocking connection to the service's database.
             payload: Bytes or text, which are sent as they are. Anything else is sent as JSON.
             to: The client or group that can open the message, or up to 32 of them. Without
-                `queue` and `exchange`, the message goes to the inbox queue of each.
+                `topic`, `queue` and `exchange`, the message goes to the inbox queue of each.
+            topic: Send to each client's handler for this topic. An empty `to` then sends nothing.
+                It excludes groups, `queue`, `exchange` and `receipts=False`.
             queue: The queue to send to instead.
             exchange: The exchange to send through instead. It needs `receipts=False`.
             routing_key: The routing key for `exchange`.
@@ -308,8 +315,8 @@ class Service:
             IdentityError: The identity can't be opened, or its certificate is not valid.
         """
         message = encoded_message(payload, headers, content_type)
-        asks = _asks_for_receipt(receipts, exchange, key)
-        options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at, key, asks)
+        asks = _asks_for_receipt(receipts, exchange, key, topic)
+        options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at, key, asks, topic)
         return (self._stand_in() or self._database).add(db, message, options)
 
     @db_first
@@ -320,6 +327,7 @@ class Service:
         payload: object,
         *,
         to: str | Iterable[str],
+        topic: str | None = None,
         queue: str | None = None,
         exchange: str = "",
         routing_key: str = "",
@@ -337,7 +345,9 @@ class Service:
             db: A handler's `db`, or any other asynchronous connection to the service's PostgreSQL.
             payload: Bytes or text, which are sent as they are. Anything else is sent as JSON.
             to: The client or group that can open the message, or up to 32 of them. Without
-                `queue` and `exchange`, the message goes to the inbox queue of each.
+                `topic`, `queue` and `exchange`, the message goes to the inbox queue of each.
+            topic: Send to each client's handler for this topic. An empty `to` then sends nothing.
+                It excludes groups, `queue`, `exchange` and `receipts=False`.
             queue: The queue to send to instead.
             exchange: The exchange to send through instead. It needs `receipts=False`.
             routing_key: The routing key for `exchange`.
@@ -366,8 +376,8 @@ class Service:
             The message may have been stored: roll the transaction back.
         """
         message = encoded_message(payload, headers, content_type)
-        asks = _asks_for_receipt(receipts, exchange, key)
-        options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at, key, asks)
+        asks = _asks_for_receipt(receipts, exchange, key, topic)
+        options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at, key, asks, topic)
         return await (self._stand_in() or self._database).add_async(db, message, options)
 
     def state(self, message_id: str) -> MessageState:
@@ -582,11 +592,16 @@ def encoded_message(
     return outgoing_message(data, headers, media_type if content_type is None else content_type)
 
 
-def _asks_for_receipt(receipts: object, exchange: object, key: object) -> bool:
-    # With a key, `receipts=False` is no remedy, and the Outbox says so.
-    if (asks := arguments.flag("receipts", receipts)) and exchange and key is None:
+def _asks_for_receipt(receipts: object, exchange: object, key: object, topic: object) -> bool:
+    # With a key or a topic, `receipts=False` is no remedy, and the Outbox says so.
+    if (
+        (asks := arguments.flag("receipts", receipts))
+        and exchange
+        and key is None
+        and topic is None
+    ):
         raise UsageError(
             "nobody owes a receipt for a message through an `exchange`, so it is lost if the "
-            "broker loses it: give `receipts=False` to accept that, or name each receiver in `to`"
+            "broker loses it: give `receipts=False` to accept that, or give a `topic` instead"
         )
     return asks

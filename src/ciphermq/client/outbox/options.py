@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from ciphermq._common import limits
+from ciphermq._common import arguments, limits
 from ciphermq._common.quantities import Seconds
 from ciphermq.client.outbox import key_order
 from ciphermq.client.outbox.key_order import OrderKey
@@ -14,6 +14,7 @@ from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.sending.outgoing import due_ms, expiry_ms
 from ciphermq.client.sending.sealing import Route
 from ciphermq.errors import UsageError
+from ciphermq.protocol import ids
 from ciphermq.protocol.body import Body, encoded_size
 from ciphermq.protocol.message import OutgoingMessage
 
@@ -45,28 +46,58 @@ class SendOptions(NamedTuple):
     key: OrderKey | None = None
     receipts: bool = True
     """False: even an Outbox with receipts asks for none."""
+    topic: str | None = None
 
     def checked(self, policy: Receipts | None, now_ms: int) -> Addition:
         """Check the options for an Outbox whose settings of receipts are `policy`."""
         asked = policy if self.receipts else None
-        route = Route.of(
-            self.to, queue=self.queue, exchange=self.exchange, routing_key=self.routing_key
-        )
+        routes = self._routes(receipts=bool(asked))
         key = None
-        if self.key is not None:
+        if self.key is not None and routes:
             expires = self.ttl is not None
-            key = key_order.checked(self.key, route, receipts=bool(asked), expires=expires)
-        if asked and route.exchange:
+            key = key_order.checked(self.key, routes[0], receipts=bool(asked), expires=expires)
+        if asked and self.exchange:
             raise UsageError(
                 "a sender can't know who owes a receipt for a message through an exchange: send "
                 "it to inboxes or a queue, or through an Outbox without receipts"
             )
         expires_ms = expiry_ms(now_ms, self.ttl)
         due = due_ms(now_ms, self.delay, self.at, expires_ms)
-        # Each inbox gets a row of its own, so that one receiver's absence concerns no other.
-        apart = asked and not route.routing_key
-        routes = [Route(name) for name in route.to] if apart else [route]
         return Addition(routes, expires_ms, due, asked, key)
+
+    def _routes(self, *, receipts: bool) -> list[Route]:
+        """The route of each row."""
+        if self.topic is not None:
+            return self._topic_routes(receipts=receipts)
+        route = Route.of(
+            self.to, queue=self.queue, exchange=self.exchange, routing_key=self.routing_key
+        )
+        # Each inbox gets a row of its own, so that one receiver's absence concerns no other.
+        apart = receipts and not (route.exchange or route.routing_key)
+        return [Route(name) for name in route.to] if apart else [route]
+
+    def _topic_routes(self, *, receipts: bool) -> list[Route]:
+        topic = ids.check_topic(arguments.name("topic", self.topic))
+        if self.queue is not None or self.exchange or self.routing_key:
+            raise UsageError(
+                "a `topic` names a queue for each subscriber: leave out `queue`, `exchange` and "
+                "`routing_key`"
+            )
+        if not receipts:
+            raise UsageError("a `topic` needs receipts: leave out `receipts=False`")
+        subscribers = dict.fromkeys(arguments.names("to", self.to))
+        if len(subscribers) > limits.MAX_RECEIVERS:
+            raise UsageError(
+                f"`to` has {len(subscribers)} subscribers, and one call takes at most "
+                f"{limits.MAX_RECEIVERS}: send to the others with further calls"
+            )
+        for name in subscribers:
+            if ids.group_owner(name) is not None:
+                raise UsageError(
+                    f"the group {name!r} has only one queue, so it can't subscribe to a `topic`: "
+                    "name each service in `to`, or send to the group without `topic`"
+                )
+        return [Route(name, "", ids.topic_queue(name, topic)) for name in subscribers]
 
 
 def single_body(message: OutgoingMessage) -> Body:

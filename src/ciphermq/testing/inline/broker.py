@@ -130,6 +130,7 @@ class InlineBroker:
         payload: object,
         *,
         sender: str,
+        topic: str | None = None,
         queue: str | None = None,
         routing_key: str | None = None,
         headers: Mapping[str, str] | None = None,
@@ -141,6 +142,7 @@ class InlineBroker:
             service: The receiver.
             payload: What `Service.send` takes. It is encoded, and decoded for the handler.
             sender: The client that the message is from.
+            topic: The handler's topic, instead of `queue`.
             queue: The handler's queue or group. The default is the service's only handler, or else
                 that of its inbox.
             routing_key: Makes the message come through the handler's exchange, with this key.
@@ -156,7 +158,9 @@ class InlineBroker:
         from ciphermq.testing.inline.services import finish
 
         dispatcher = InlineDispatcher(self._opened, [service], self.groups, blocks=True)
-        finish(dispatcher.deliver(payload, sender, queue, routing_key, headers, content_type))
+        finish(
+            dispatcher.deliver(payload, sender, topic, queue, routing_key, headers, content_type)
+        )
 
     async def deliver_async(
         self,
@@ -164,6 +168,7 @@ class InlineBroker:
         payload: object,
         *,
         sender: str,
+        topic: str | None = None,
         queue: str | None = None,
         routing_key: str | None = None,
         headers: Mapping[str, str] | None = None,
@@ -175,6 +180,7 @@ class InlineBroker:
             service: The receiver.
             payload: What `Service.send` takes.
             sender: The client that the message is from.
+            topic: The handler's topic, instead of `queue`.
             queue: The handler's queue or group.
             routing_key: Makes the message come through the handler's exchange, with this key.
             headers: Application headers.
@@ -190,7 +196,7 @@ class InlineBroker:
         from ciphermq.testing.inline.dispatch import InlineDispatcher
 
         dispatcher = InlineDispatcher(self._opened, [service], self.groups)
-        await dispatcher.deliver(payload, sender, queue, routing_key, headers, content_type)
+        await dispatcher.deliver(payload, sender, topic, queue, routing_key, headers, content_type)
 
     def __enter__(self) -> Self:
         return self.start()

@@ -46,7 +46,7 @@ class InlineCall(HandlerCaller):
             batch_id=send.batch_id,
             count=1,
             exchange=sent.exchange,
-            routing_key=sent.queue or sent.routing_key,
+            routing_key=handler.queue if sent.topic else sent.queue or sent.routing_key,
             redeliveries=copy.deliveries,
             redelivered=copy.deliveries > 0,
         )

@@ -70,6 +70,7 @@ class InlineDispatcher:
         self,
         payload: object,
         sender: str,
+        topic: str | None,
         queue: str | None,
         routing_key: str | None,
         headers: Mapping[str, str] | None,
@@ -79,7 +80,11 @@ class InlineDispatcher:
         (service,) = self._services
         if not ids.is_client_id(arguments.name("sender", sender)):
             raise arguments.wrong("sender", "a client id, such as 'shop'", sender, quote=True)
-        if queue is None:
+        if topic is not None:
+            if queue is not None or routing_key is not None:
+                raise UsageError("a `topic` has its own queue: leave out `queue` and `routing_key`")
+            queue = ids.topic_queue(service.name, ids.check_topic(arguments.name("topic", topic)))
+        elif queue is None:
             queue = next(iter(service.handlers)) if len(service.handlers) == 1 else service.name
         if (handler := service.handlers.get(queue)) is None:
             raise UsageError(_no_handler(service, queue))
@@ -154,7 +159,7 @@ class InlineDispatcher:
                 if (copy := send.copy_for(handler)) is not None:
                     found.setdefault(queue, _InlineDelivery(send, copy, service, handler, depth))
         for service in self._services:
-            queue = send.sent.queue or service.name
+            queue = send.queue_of(service.name)
             waits = queue in send.copies and send.copies[queue].outcome is None
             if waits and service.name in send.sent.to and queue not in found:
                 raise AssertionError(_no_handler(service, queue))
@@ -205,5 +210,5 @@ class InlineDispatcher:
 def _no_handler(service: InlineService, queue: str) -> str:
     return (
         f"the service {service.name!r} has no handler for the queue {queue!r}, only for "
-        f"{list(service.handlers)}: correct `queue`, or import the handler's module"
+        f"{list(service.handlers)}: correct `topic` or `queue`, or import the handler's module"
     )

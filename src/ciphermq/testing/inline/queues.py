@@ -40,11 +40,16 @@ class RecordedSend:
         self.has_receipts = addition.receipts is not None
         self.due_ms = addition.due_ms and addition.due_ms + offset_ms
         self.expires_ms = addition.expires_ms and addition.expires_ms + offset_ms
-        named = () if sent.exchange else (sent.queue,) if sent.queue else sent.to
+        named = () if sent.exchange else map(self.queue_of, sent.to)
         self.copies = {queue: QueuedCopy(self.due_ms) for queue in named}
         self.mark = SendMark(CommitStatus.COMMITTED)
         self.is_in_test_transaction = False
         """Whether it was sent inside the transaction that a test rolls back at its end."""
+
+    def queue_of(self, receiver: str) -> str:
+        """The queue in which a receiver gets it, unless it goes through an exchange."""
+        sent = self.sent
+        return ids.topic_queue(receiver, sent.topic) if sent.topic else sent.queue or receiver
 
     def copy_for(self, handler: HandlerDefinition) -> QueuedCopy | None:
         """Its copy in the handler's queue. Each exchange routes as a topic exchange does."""
@@ -59,10 +64,10 @@ class RecordedSend:
         """What an Outbox would know, without signed receipts."""
         sent = self.sent
         marks.refresh([self.mark])
-        if not (self.has_receipts and self.is_committed):
+        if not (sent.to and self.has_receipts and self.is_committed):
             return MessageState(sent.id, "unknown")
-        if waiting := [queue for queue, copy in self.copies.items() if copy.outcome is None]:
-            return MessageState(sent.id, "waiting", owing=sent.to if sent.queue else (*waiting,))
+        if owing := [name for name in sent.to if self.copies[self.queue_of(name)].outcome is None]:
+            return MessageState(sent.id, "waiting", owing=tuple(owing))
         outcomes = {copy.outcome for copy in self.copies.values()}
         if "failed" in outcomes:
             return MessageState(sent.id, "failed", code="expired")
@@ -105,7 +110,6 @@ def not_rolled_back(sends: list[RecordedSend]) -> list[RecordedSend]:
 def _shown(
     batch_id: bytes, sender: str, message: OutgoingMessage, options: SendOptions, addition: Addition
 ) -> SentMessage:
-    route = addition.routes[0]
     return SentMessage(
         id=ids.message_id(batch_id, 0),
         sender=sender,
@@ -113,9 +117,10 @@ def _shown(
         payload=message.payload,
         headers=dict(message.headers),
         content_type=message.content_type,
-        queue=None if route.exchange else route.routing_key or None,
-        exchange=route.exchange,
-        routing_key=route.routing_key if route.exchange else "",
+        queue=None if options.exchange else options.queue or options.routing_key or None,
+        exchange=options.exchange or "",
+        routing_key=options.routing_key if options.exchange else "",
+        topic=options.topic,
         key=options.key,
         due_at=_time(addition.due_ms),
         expires_at=_time(addition.expires_ms),

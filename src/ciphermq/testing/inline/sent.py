@@ -20,12 +20,13 @@ class SentMessage:
         payload: The encoded payload.
         headers: The application's headers.
         content_type: The payload's media type, or None.
-        queue: The named queue that it goes to; None for inboxes and exchanges.
+        queue: The named queue that it goes to; None for inboxes, topics and exchanges.
         exchange: The exchange that it goes through, or empty text.
         routing_key: Its routing key in that exchange.
         key: The `key` that orders it, or None.
         due_at: When a delayed message is due, in UTC; otherwise None.
         expires_at: When its time to live ends, in UTC, or None.
+        topic: Its `topic`, or None.
     """
 
     id: str
@@ -40,6 +41,7 @@ class SentMessage:
     key: object
     due_at: datetime | None
     expires_at: datetime | None
+    topic: str | None = None
 
     @property
     def text(self) -> str:
