@@ -16,8 +16,8 @@ from ciphermq.client.connection.reconnect import ReconnectingConnection
 from ciphermq.errors import CipherMQError, ConnectionLost, Refused, WaitTimeout
 
 MAINTENANCE_INTERVAL: Final = 3600.0  # limit
-"""How often a connected client asks for a newer CRL and checks whether it must renew its key
-record."""
+"""How often a connected client reloads its files, gives the broker a newer CRL, and checks
+whether it must renew its key record."""
 
 _ROUNDS_A_DAY: Final = round(limits.DAY / MAINTENANCE_INTERVAL)
 

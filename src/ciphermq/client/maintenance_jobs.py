@@ -56,7 +56,7 @@ def schedule_of(context: ClientContext, groups: Groups) -> Schedule:
         delete, enforce = retention.check, retention.check_without_broker
         jobs.append(Job("delete old keys", start | hourly, delete, needs_broker=False))
         jobs.append(Job("enforce hard limit", Trigger.EARLY_CLOSE, enforce, needs_broker=False))
-    watches = []
+    watches = [context.crls.watch]
     if identity.directory.mounted:
         from ciphermq.client.connection.mount_watch import MountWatch
 

@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
-from hashlib import sha256
 from typing import Final, NamedTuple
 
 from ciphermq._common import limits
@@ -23,6 +22,7 @@ from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto import group_records, key_records
 from ciphermq.crypto.pki import names
+from ciphermq.crypto.pki.crl import crl_digest
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
     AccessRefused,
@@ -104,16 +104,19 @@ class KeyDirectory:
         """The newest CRL's number."""
         return self._verifier().crl_number
 
-    def crl(self, known: Collection[bytes] = ()) -> bytes:
+    def crl(self, known: Collection[bytes] = (), *, only_new: bool = False) -> bytes:
         """Return the newest CRL in use (DER); raise `NotFound` if there is none.
 
         If its SHA-256 is `known`, return another that is in use or set aside, while any is left.
+        `only_new`: return no bytes in place of a known CRL or of that error.
         """
         in_use = sorted(self._verifier().revocation_lists, key=lambda crl: -crl.number)
-        if not in_use:
+        if not in_use and not only_new:
             raise NotFound("this broker has no CRL")
-        ders = (der for crl in in_use for der in crl.ders)
-        return next((der for der in ders if sha256(der).digest() not in known), in_use[0].der)
+        for der in (der for crl in in_use for der in crl.ders):
+            if crl_digest(der) not in known:
+                return der
+        return b"" if only_new else in_use[0].der
 
     async def put(self, client: str, record: bytes, now_ms: int) -> None:
         """Verify and store `client`'s own record, and create its inbox.

@@ -161,7 +161,7 @@ class Groups(Feature):
             self._seen[sent.number] = max([application.seen_version, *versions])
 
     def _is_old(self, removal: _Removal, sender: Clerk) -> bool:
-        """Whether an honest broker has had it for the five minutes in which senders ask again."""
+        """Whether an honest broker has had it for the time in which senders ask again."""
         world = self.world
         is_undisturbed = not {"restore", "wrong-clock"} & {*world.plan.features}
         days_ago = is_undisturbed and removal.slept < world.operator.machine.slept

@@ -20,6 +20,7 @@ from unittest.mock import patch
 
 import ciphermq
 from ciphermq.client import maintenance
+from ciphermq.client.connection import crl_updates
 from ciphermq.client.outbox import relay
 from ciphermq.client.peer_keys.key_cache import KeyCache
 from ciphermq.crypto.keystore.interface import Opener
@@ -59,7 +60,7 @@ GRACE: Final = 1.0
 """Seconds in which the broker notices a changed file."""
 RELOAD: Final = 0.25
 _SHORT: Final = 1.0
-"""Seconds that stand for the hour, the five minutes of the key cache, and an Outbox's pause."""
+"""Seconds that stand for the hour, the key cache's lifetime, a CRL poll, and an Outbox's pause."""
 
 
 class Office(Feature):
@@ -110,6 +111,7 @@ class Office(Feature):
     def prepare(self) -> None:
         changes: list[tuple[object, str, object]] = [
             (KeyCache.__init__, "__defaults__", (_SHORT,)),
+            (crl_updates, "CRL_POLL", _SHORT),
             (relay, "OUTBOX_HOLD", _SHORT),
         ]
         if self.hours_pass:

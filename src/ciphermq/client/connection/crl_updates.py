@@ -6,6 +6,7 @@ identity's CAs has signed it, and it is newer than all that the identity has see
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
@@ -17,7 +18,7 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.connection import broker_crls
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.identity.identity import Identity
-from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.crypto.pki.crl import RevocationList, crl_digest
 from ciphermq.errors import (
     CipherMQError,
     IdentityError,
@@ -29,6 +30,9 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.body import Messages
 from ciphermq.protocol.cmq2 import frames
+
+CRL_POLL: Final = 20.0  # limit
+"""How often a connected client asks the broker for a new CRL. Without one, the answer is empty."""
 
 _FETCH_INTERVAL: Final = 60.0
 """Seconds between two fetches for a number in a batch. Any client can write any number there."""
@@ -54,6 +58,8 @@ class CrlUpdates:
         self._connected = connected
         self._clock = from_source(clock)
         self._next_fetch = 0.0
+        self._fetched: set[bytes] = set()
+        """The digests of the last fetch. A CRL that was refused is no news at the next poll."""
 
     # --- with the broker ----------------------------------------------------------------------
 
@@ -69,8 +75,24 @@ class CrlUpdates:
         is_new = False
         for der in ders:
             is_new |= await self._install(der, is_newest=der is ders[0])
+        self._fetched = set(map(crl_digest, ders))
         await self._hand_over_same_numbers(connection, ders)
         return is_new
+
+    async def watch(self) -> None:
+        """Get each new CRL of the broker's, until cancelled."""
+        while True:
+            await asyncio.sleep(CRL_POLL)
+            try:
+                await self._poll(await self._connected())
+            except (CipherMQError, OSError) as error:  # the hourly exchange reports a lasting one
+                _log.debug("the broker was not asked for a new CRL", error=str(error))
+
+    async def _poll(self, connection: BrokerConnection) -> None:
+        known = self._fetched.union(crl_digest(crl.der) for crl in self._parts())
+        der = await connection.request(frames.CrlGet, known=tuple(sorted(known)), only_new=True)
+        if der and crl_digest(der) not in known:
+            await self.fetch(connection)
 
     async def _install(self, der: bytes, *, is_newest: bool) -> bool:
         before = self._identity.verifier.revocation_lists

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
@@ -24,6 +24,9 @@ from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.errors import KeyRecordRevoked
 from ciphermq.protocol import ids
+
+GROUP_KEY_LIFETIME: Final = 30.0  # limit
+"""How long a sender uses a group's key before it asks the broker whether the record has changed."""
 
 _log = get_logger("client")
 
@@ -47,6 +50,7 @@ class KeyCache:
         self._context = context
         self._cache = FetchCache(self._fetch, lifetime)
         self._lifetime_ms = round(lifetime * 1000)
+        self._group_copies: dict[str, bytes] = {}
         self.discard = self._cache.discard
         self._warned: dict[str, int] = {}
         """Record versions for which the warning about their expiry was logged, by client."""
@@ -112,9 +116,15 @@ class KeyCache:
         until_ms = now_ms() + self._lifetime_ms
         crls = self._context.identity.verifier.revocation_lists
         if ids.group_owner(client) is not None:
+            until_ms = min(until_ms, now_ms() + round(GROUP_KEY_LIFETIME * 1000))
             revoked_ms = group_records.latest_revocation_ms(crls)
             group = await group_record(
-                self._context, client, retry=False, awaited=True, revoked_ms=revoked_ms
+                self._context,
+                client,
+                retry=False,
+                awaited=True,
+                revoked_ms=revoked_ms,
+                copies=self._group_copies,
             )
             self._warn(client, group.version, group_records.warning(group, now_ms()))
             exposed = any(not crl.serials.isdisjoint(group.certificates) for crl in crls)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
+from hashlib import sha256
 from typing import TypeVar
 
 from ciphermq._common.clock import now_ms
@@ -65,9 +66,12 @@ async def group_record(
     retry: bool = True,
     awaited: bool = False,
     revoked_ms: int = 0,
+    copies: dict[str, bytes] | None = None,
 ) -> VerifiedGroup:
     """The newest record of `group`, fetched like `client_record`; `ended`: see
     `group_records.verify`; `revoked_ms`: see `frames.KeyGet`.
+
+    `copies` keeps the last answer for each group, which the broker then need not send again.
     """
     owner = group.partition("/")[0]
     unknown = (
@@ -83,6 +87,7 @@ async def group_record(
         retry=retry,
         awaited=awaited,
         revoked_ms=revoked_ms,
+        copies=copies,
     )
     return await refetching(context, group, fetch)
 
@@ -113,7 +118,9 @@ async def _fetch(
     retry: bool,
     awaited: bool,
     revoked_ms: int = 0,
+    copies: dict[str, bytes] | None = None,
 ) -> T:
+    copy = copies.get(name, b"") if copies else b""
     try:
         record = await context.request(
             frames.KeyGet,
@@ -123,9 +130,12 @@ async def _fetch(
             client=name,
             awaited=awaited,
             revoked_ms=revoked_ms,
+            known=sha256(copy).digest() if copy else b"",
         )
     except NotFound as error:
         raise UnknownReceiver(unknown) from error
+    if copies is not None:  # a copy is verified again, like any answer
+        record = copies[name] = record or copy
     # In threads: `accept` takes a lock, and reads and may write the trust file.
     try:
         return await in_thread(accept, record)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from copy import copy
+from functools import lru_cache
 from hashlib import sha256
 
 from cryptography import x509
@@ -183,3 +184,9 @@ def _number(crl: x509.CertificateRevocationList) -> int:
     if number is None:
         raise RevocationListStale("the CRL has no number, so an old one can't be recognised")
     return number
+
+
+@lru_cache(maxsize=8)
+def crl_digest(der: bytes) -> bytes:
+    """The SHA-256 of a CRL. It is cached because every client polls, and a CRL can have 4 MiB."""
+    return sha256(der).digest()

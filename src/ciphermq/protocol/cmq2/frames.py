@@ -521,6 +521,9 @@ class KeyGet(Packed, frozen=True):
     revoked_ms: int = 0
     """The date of the latest revocation that the client knows. The answer for a group's record from
     before it is to be `unavailable` if a restore has brought that record back."""
+    known: bytes = b""
+    """The SHA-256 of the record that the client has. If that is the newest, the answer is empty.
+    Older brokers ignore this."""
 
 
 class CrlGet(Packed, frozen=True):
@@ -531,6 +534,8 @@ class CrlGet(Packed, frozen=True):
     known: tuple[bytes, ...] = ()
     """The SHA-256 of each CRL that earlier answers had. The answer is then another CRL that the
     broker uses or has set aside, if there is one. Older brokers ignore this."""
+    only_new: bool = False
+    """The answer is to be empty if all CRLs are `known`. Older brokers ignore this."""
 
 
 class CrlPut(Packed, frozen=True):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from hashlib import sha256
+
 from ciphermq.errors import BadRequest, NotFound
 from ciphermq.protocol.cmq2.frames import (
     CrlGet,
@@ -49,13 +51,13 @@ async def key_get(context: ServerContext, client: str, frame: KeyGet) -> bytes:
     if frame.client == client and context.engine.queue(client) is None:
         # A client that hears this registers its record again, which makes a new inbox.
         raise NotFound(f"the inbox of {client!r} was deleted: register its key again")
-    return record
+    return b"" if frame.known and sha256(record).digest() == frame.known else record
 
 
 async def crl_get(context: ServerContext, client: str, frame: CrlGet) -> bytes:
     """Return the newest CRL, or another that the client lacks."""
     context.access.require(client, Action.READ, REVOCATION_LIST)
-    return context.keys.crl(frame.known)
+    return context.keys.crl(frame.known, only_new=frame.only_new)
 
 
 async def crl_put(context: ServerContext, client: str, frame: CrlPut) -> bool:
