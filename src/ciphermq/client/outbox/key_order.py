@@ -26,6 +26,7 @@ from typing import Final, TypeVar
 from uuid import UUID
 
 from ciphermq._common import arguments
+from ciphermq.client.database.index_hints import in_index
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, together
 from ciphermq.client.outbox import failed_payloads, kept_payloads, marks
 from ciphermq.client.sending.sealing import Route
@@ -57,7 +58,11 @@ HELD: Final = 2
 """A held row has this as its `receipts`, and its negative as its `again_ms`. So the row is in none
 of the indexes in which a relay looks for work."""
 
-HAS_NEW: Final = f"(SELECT place FROM {TABLE} WHERE state = 0 ORDER BY place LIMIT 1) IS NOT NULL"
+_NEW: Final = in_index("state = 0")
+_OPEN: Final = in_index("state = 1")
+"""Both states are also in the index by route, of which PostgreSQL would read all."""
+
+HAS_NEW: Final = f"(SELECT place FROM {TABLE} WHERE {_NEW} ORDER BY place LIMIT 1) IS NOT NULL"
 
 PAGE: Final = 512
 """Entries in one statement."""
@@ -85,7 +90,7 @@ def is_pending(entry: str) -> str:
 def of_head(value: str) -> str:
     """A value of the head ``h`` of the key of ``o``."""
     return (
-        f"(SELECT {value} FROM {TABLE} h WHERE h.digest = o.digest AND h.state = 1"
+        f"(SELECT {value} FROM {TABLE} h WHERE h.digest = o.digest AND {_OPEN}"
         f" AND {is_pending('h')} ORDER BY h.place LIMIT 1)"
     )
 
@@ -159,7 +164,7 @@ def admit(*, keeps: bool) -> Operation[bool]:
     new = yield Sql(
         "SELECT id, route, digest,"
         " (SELECT position FROM ciphermq_outbox_source WHERE source = $1::text)"
-        f" FROM {TABLE} WHERE state = 0 ORDER BY place LIMIT {PAGE}",
+        f" FROM {TABLE} WHERE {_NEW} ORDER BY place LIMIT {PAGE}",
         marks.LAST_PLACE,
     )
     if new:
@@ -212,7 +217,7 @@ def ended_unnoticed(after: bytes) -> Operation[tuple[list[bytes], bytes]]:
     have ended, and the last digest unless this was the last page. The rest of that key can wait:
     only its first entries hold it up."""
     rows = yield Sql(
-        f"SELECT digest, id, {is_pending('o')} FROM {TABLE} o WHERE state = 1"
+        f"SELECT digest, id, {is_pending('o')} FROM {TABLE} o WHERE {_OPEN}"
         f" AND digest > $1::bytea ORDER BY digest, place LIMIT {PAGE}",
         after,
     )

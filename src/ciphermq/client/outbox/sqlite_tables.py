@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar
 
 from ciphermq._common import disk
+from ciphermq.client.database.index_hints import without_hints
 from ciphermq.client.database.operations import PARAMETER, JoinedSql, Operation, Rows, Sql, perform
 from ciphermq.client.outbox import failed_payloads, kept_payloads, key_order, marks, polling
 from ciphermq.client.sending.sealing import Route
@@ -194,6 +195,7 @@ def _for_sqlite(statement: str) -> tuple[str, list[int]]:
     """The statement, and which value each ``?`` takes. Some Pythons warn of ``?1``."""
     if (table := _FOUND_TABLES.get(statement)) is not None:
         return f"SELECT 1 FROM sqlite_master WHERE name = '{table}'", []  # noqa: S608
+    statement = without_hints(statement)
     order = [int(number) - 1 for number in PARAMETER.findall(statement)]
     return PARAMETER.sub("?", _CAST.sub("", statement)), order
 
@@ -201,7 +203,7 @@ def _for_sqlite(statement: str) -> tuple[str, list[int]]:
 def _write_rows(store: SqliteStore, statement: Sql) -> Rows:
     """Make a write whose ``unnest`` has all its parameters."""
     returns = statement.text.endswith(_RETURNING)
-    before, names, after = _UNNEST.split(statement.text.removesuffix(_RETURNING))
+    before, names, after = _UNNEST.split(without_hints(statement.text).removesuffix(_RETURNING))
     columns = ", ".join(f"column{n} AS {name}" for n, name in enumerate(names.split(","), 1))
     places = f"({', '.join('?' * len(statement.values))})"
     rows, step = list(zip(*statement.values, strict=True)), 1 if returns else _ROWS_TOGETHER
