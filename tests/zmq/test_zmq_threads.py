@@ -18,7 +18,9 @@ from ciphermq.errors import CipherMQError, UsageError, WaitTimeout
 from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq import asyncio as looped
 from ciphermq.zmq.protocol import limits
+from ciphermq.zmq.sockets.background import BackgroundSocket
 from support.certificates import Certificates
+from support.waiting import until
 
 
 @pytest.fixture
@@ -32,6 +34,23 @@ def bound(router: TlsRouter) -> str:
 
 
 # --- threads --------------------------------------------------------------------------------------
+
+
+def test_a_sockets_thread_goes_on_after_an_unexpected_error(echo, dealer, monkeypatch, caplog):
+    step = BackgroundSocket._run_step
+    steps = []
+
+    def fails_once(self):
+        if isinstance(self, TlsDealer):
+            steps.append(threading.current_thread())
+            if len(steps) == 1:
+                raise KeyError("a bug")
+        return step(self)
+
+    monkeypatch.setattr(BackgroundSocket, "_run_step", fails_once)
+    dealer(echo().address).send(b"hello")
+    until(lambda: steps and steps.count(steps[0]) > 1)
+    assert "a background task failed" in caplog.text
 
 
 def pool(router: TlsRouter) -> None:

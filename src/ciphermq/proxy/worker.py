@@ -22,6 +22,7 @@ import uvloop
 from msgspec.structs import asdict
 
 from ciphermq._common import limits
+from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import get_logger
 from ciphermq.amqp.limits import AMQP_REFRESH
 from ciphermq.errors import TableError
@@ -102,7 +103,7 @@ class Worker:
         open_files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         most = max(1, (open_files - PROXY_DESCRIPTOR_RESERVE) // 2)
         self._acceptor = Acceptor(self._accept, lambda: len(self._sessions), most)
-        self._refreshing = self._loop.create_task(self._refresh_sealing())
+        self._refreshing = self._loop.create_task(restarting(self._refresh_sealing))
         # These objects live as long as the process, so the garbage collector can skip them.
         gc.collect()
         gc.freeze()
@@ -112,7 +113,8 @@ class Worker:
         gc.set_threshold(50_000)
         self._listen(begin.listeners, descriptors)
         self._watching = self._loop.create_task(
-            watch_peer(
+            restarting(
+                watch_peer,
                 lambda: [one for session in self._sessions.values() for one in session.connections],
                 lambda: self._context.timeouts.stall,
             )

@@ -450,9 +450,9 @@ class Server:
 
     def _remind(self) -> None:
         """Log what is about to expire, at the start and every day."""
+        self._reminder = asyncio.get_running_loop().call_later(limits.DAY, self._remind)
         for warning in self._tls.warnings(self._now_ms()):
             _log.warning(warning)
-        self._reminder = asyncio.get_running_loop().call_later(limits.DAY, self._remind)
 
     # --- reloading files ----------------------------------------------------------------------
 

@@ -288,9 +288,9 @@ class TransientQueues:
 
     def _sweep(self) -> None:
         self._timer = None
+        self._sweep_later()
         for name in [name for name, queue in self._queues.items() if queue.waiting]:
             self.resume(name)
-        self._sweep_later()
 
     def stop(self) -> None:
         """Stop the timer, before the engine stops."""

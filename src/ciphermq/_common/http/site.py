@@ -28,6 +28,7 @@ from typing import Any, Final
 import msgspec
 
 from ciphermq._common import clock, limits
+from ciphermq._common.background import restarting
 from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.http import origin
 from ciphermq._common.http.logins import Logins
@@ -62,7 +63,7 @@ class History:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._task = asyncio.get_running_loop().create_task(restarting(self._run))
 
     async def stop(self) -> None:
         """Stop sampling. Idempotent."""

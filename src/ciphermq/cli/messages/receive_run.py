@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TextIO
 
 from ciphermq._common import limits
+from ciphermq._common.background import restarting
 from ciphermq._common.threads import in_thread
 from ciphermq.cli.common.connecting import connected
 from ciphermq.cli.common.connection_options import ConnectionOptions
@@ -149,7 +150,7 @@ def _renewing(receiver: Receiver) -> Iterator[None]:
             await asyncio.sleep(receiver.source.renewal)
             receiver.renew()
 
-    task = asyncio.create_task(renew())
+    task = asyncio.create_task(restarting(renew))
     try:
         yield
     finally:

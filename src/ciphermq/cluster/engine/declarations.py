@@ -18,6 +18,7 @@ from aiormq.exceptions import (
     ChannelPreconditionFailed,
 )
 
+from ciphermq._common.background import restarting
 from ciphermq.cluster.engine.connections import (
     FAILURES,
     ClusterConnection,
@@ -288,7 +289,7 @@ class Declarations:
         `here` returns how many of RabbitMQ's consumers of a queue are this server's.
         """
         self._here = here
-        self._counter = asyncio.get_running_loop().create_task(self._count(names))
+        self._counter = asyncio.get_running_loop().create_task(restarting(self._count, names))
 
     async def recount(self, name: str) -> None:
         """Bring `recent_counts` up to date, after a change whose result a client will look at."""

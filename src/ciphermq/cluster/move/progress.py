@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
@@ -56,7 +57,7 @@ class MoveProgress:
     async def begin(self) -> None:
         """Write down that messages move, now and from time to time."""
         await self._write(MoveStep.MOVING)
-        self._task = asyncio.get_running_loop().create_task(self._keep_writing())
+        self._task = asyncio.get_running_loop().create_task(restarting(self._keep_writing))
 
     async def _keep_writing(self) -> None:
         while self.step is not MoveStep.DONE:

@@ -23,6 +23,7 @@ import pamqp.frame
 import pamqp.header
 import pamqp.heartbeat
 
+from ciphermq._common.background import restarting
 from ciphermq._common.limits import KIB
 from ciphermq.amqp.field_table import read_short
 from ciphermq.errors import AmqpFault, ConnectFailed, ConnectionLost, MoveError, TlsFailed
@@ -175,7 +176,7 @@ class AmqpClient(asyncio.Protocol):
                 heartbeat=MOVE_HEARTBEAT,
             ),
         )
-        self._heartbeats = asyncio.create_task(self._keep_alive())
+        self._heartbeats = asyncio.create_task(restarting(self._keep_alive))
         self._send(0, AmqpOpen(virtual_host=vhost))
         await self._expect(spec.Connection.OpenOk)
         await self.call(spec.Channel.Open(), spec.Channel.OpenOk)

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from ciphermq._common.background import restarting
 from ciphermq.errors import CipherMQError, MoveError
 from ciphermq.proxy.migration.amqp_client import AmqpClient
 from ciphermq.proxy.migration.broker import MoveEnd
@@ -59,7 +60,7 @@ class QueueRenewal:
             self.gone.discard(name)
         await self._renew()
         if self._task is None:
-            self._task = asyncio.create_task(self._renew_periodically())
+            self._task = asyncio.create_task(restarting(self._renew_periodically))
 
     async def close(self) -> None:
         """Renew all queues one last time, so that each has its full expiry time, and stop."""

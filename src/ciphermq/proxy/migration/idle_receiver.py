@@ -7,6 +7,7 @@ import contextlib
 from typing import Final
 from urllib.parse import quote
 
+from ciphermq._common.background import restarting
 from ciphermq.errors import ConnectFailed, MoveError
 from ciphermq.proxy.migration import limits
 from ciphermq.proxy.migration.amqp_client import AmqpAddress
@@ -87,7 +88,7 @@ class IdleReceiver:
                 raise MoveError(f"{node!r} refuses a consumer of queue {queue!r} by AMQP 1.0")
             if code == _ATTACH:
                 break
-        self._heartbeats = asyncio.create_task(self._keep_alive())
+        self._heartbeats = asyncio.create_task(restarting(self._keep_alive))
 
     async def close(self) -> None:
         """Cancel the consumer, and wait for the broker's confirmation."""

@@ -8,6 +8,7 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from ciphermq._common.background import restarting
 from ciphermq.errors import CipherMQError, MoveError
 from ciphermq.proxy.migration.amqp_client import AmqpClient
 from ciphermq.proxy.migration.aside import LEFT, count_temporary, open_temporary
@@ -183,7 +184,7 @@ cores busy on either side."""
 async def _move(work: _Work, total: int, progress: ProgressLines) -> int:
     progress.begin(total)
     workers = min(MOVE_QUEUES_AT_ONCE, len(work.todo))
-    shown = asyncio.create_task(_show(work, progress))
+    shown = asyncio.create_task(restarting(_show, work, progress))
     try:
         async with asyncio.TaskGroup() as group:
             for number in range(workers):

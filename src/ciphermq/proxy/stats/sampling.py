@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
+from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ProxyError
 from ciphermq.proxy.messages import Report
@@ -107,7 +108,7 @@ class Sampler:
         """Yield one snapshot per period, until the iterator is closed."""
         self._readers += 1
         if self._ticker is None:
-            self._ticker = self._loop.create_task(self._tick())
+            self._ticker = self._loop.create_task(restarting(self._tick))
         try:
             while True:
                 if self._next is None:

@@ -11,6 +11,7 @@ import socket
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
+from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import get_logger
 from ciphermq.proxy import limits
 from ciphermq.proxy.model import Destination
@@ -90,7 +91,7 @@ class StatsdSender:
         self._found: tuple[float, int, Any] | None = None
         self.lost = 0
         """Datagrams that could not be sent."""
-        self._task = asyncio.get_running_loop().create_task(self._send_all())
+        self._task = asyncio.get_running_loop().create_task(restarting(self._send_all))
 
     async def close(self) -> None:
         self._task.cancel()

@@ -24,6 +24,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import zmq
+from ciphermq._common.background import surviving
 from ciphermq._common.telemetry.logger import get_logger
 from ciphermq.errors import UsageError
 from ciphermq.transport.forking import leave_to_parent, why_closed
@@ -222,16 +223,19 @@ class BackgroundSocket(ABC):
 
 
 def _run(of: weakref.ref[BackgroundSocket]) -> None:
+    after_error = threading.Event(), limits.ZMQ_TICK
     while True:
         kept = of()
         if kept is None:
             return
-        try:
-            pause = kept._run_step()  # noqa: SLF001 - the same module
-        except zmq.ZMQError as error:
-            # The context was terminated: the application's next call raises the error.
-            _log.debug("the thread of a ZeroMQ socket ends", error=str(error))
-            return
+        pause: _Pause | None = after_error
+        with surviving(_run):
+            try:
+                pause = kept._run_step()  # noqa: SLF001 - the same module
+            except zmq.ZMQError as error:
+                # The context was terminated: the application's next call raises the error.
+                _log.debug("the thread of a ZeroMQ socket ends", error=str(error))
+                return
         del kept
         if pause is None:
             return

@@ -314,9 +314,9 @@ class _Dealer:
             self.connection.unreachable(str(error))
 
     def _tick(self) -> None:
+        self._ticker = self._loop.call_later(limits.ZMQ_TICK, self._tick)
         if self.connection is not None:
             self.connection.tick()
-        self._ticker = self._loop.call_later(limits.ZMQ_TICK, self._tick)
 
     def close(self) -> None:
         self._ticker.cancel()
