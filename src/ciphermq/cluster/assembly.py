@@ -69,7 +69,7 @@ class ClusterAssembly:
         )
         if pending is not None:
             move = _move_to_cluster(settings, pending, catalog, embedded, engine)
-        return EngineParts(engine, monitor, move)
+        return EngineParts(engine, monitor, move, health=engine)
 
     def crl_sharing(self, catalog: PostgresCatalog) -> MakeCrlSharing:
         """Return what shares CRLs with the other servers of this catalog."""

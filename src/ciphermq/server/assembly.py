@@ -59,7 +59,9 @@ def assemble(settings: ServerSettings, logs: Logging | None, config: Path | None
         message_log=None if logs is None else logs.message_log,
         config=config,
         takes_crls=True,
-        cluster=ClusterParts(monitor=parts.monitor, crl_sharing=sharing, move=parts.move),
+        cluster=ClusterParts(
+            monitor=parts.monitor, crl_sharing=sharing, move=parts.move, health=parts.health
+        ),
     )
 
 

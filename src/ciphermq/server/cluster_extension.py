@@ -12,7 +12,12 @@ from ciphermq.server.storage.move_note import MoveFile
 if TYPE_CHECKING:
     from ciphermq.server.broker import BrokerLimits
     from ciphermq.server.catalog import Catalog, PostgresCatalog
-    from ciphermq.server.cluster_parts import ClusterMonitor, EngineMove, MakeCrlSharing
+    from ciphermq.server.cluster_parts import (
+        ClusterHealth,
+        ClusterMonitor,
+        EngineMove,
+        MakeCrlSharing,
+    )
     from ciphermq.server.engine.embedded import EmbeddedEngine
     from ciphermq.server.engine.interface import Engine
     from ciphermq.server.settings import EngineSection, ServerSettings
@@ -28,6 +33,7 @@ class EngineParts(NamedTuple):
     engine: Engine
     monitor: ClusterMonitor | None = None
     move: EngineMove | None = None
+    health: ClusterHealth | None = None
 
 
 class PolicyCheck(NamedTuple):

@@ -30,6 +30,16 @@ class ClusterMonitor(Protocol):
         """Keep warnings and metrics current, until cancelled."""
 
 
+class ClusterHealth(Protocol):
+    """Says when a server's clients should use another server."""
+
+    def outage(self) -> str | None:
+        """Return why this server has been without its queues for long; None if it has not."""
+
+    async def lacks_catalog_alone(self) -> bool:
+        """Whether this server can't use the catalog, and another server says that it can."""
+
+
 class CrlSharing(Protocol):
     """Exchanges CRLs with other servers, so that each uses the newest."""
 
@@ -75,3 +85,4 @@ class ClusterParts:
     monitor: ClusterMonitor | None = None
     crl_sharing: MakeCrlSharing | None = None
     move: EngineMove | None = None
+    health: ClusterHealth | None = None

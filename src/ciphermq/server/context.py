@@ -104,6 +104,8 @@ class ServerContext:
     """Logs each message, if the logs are configured for that."""
     refusals: Refusals = field(default_factory=lambda: Refusals(lambda: 0))
     refusal_log: RefusalLog = field(default_factory=RefusalLog)
+    refusal_observers: list[Callable[[str, Refused], None]] = field(default_factory=list)
+    """Each is called with a client's id and a refusal that is sent to that client."""
     audit: AuditTrail = field(default_factory=NoTrail)
     """Records who did what."""
     sessions: dict[ClientSession, None] = field(default_factory=dict)
@@ -119,6 +121,8 @@ class ServerContext:
             self.refusal_log.note(client, str(error))
         else:
             self.refusals.count(error.code)
+        for observer in self.refusal_observers:
+            observer(client, error)
 
     def queue(self, name: str) -> Resource:
         """Return the queue as a resource for `access`; an unknown one has no owner."""

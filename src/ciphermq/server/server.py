@@ -31,6 +31,7 @@ from ciphermq.server.access.reload import AccessReloader, describe
 from ciphermq.server.backpressure import Backpressure
 from ciphermq.server.catalog.interface import Catalog
 from ciphermq.server.certificate_expiry import end_expired_sessions
+from ciphermq.server.client_failover import ClientFailover
 from ciphermq.server.client_session import ClientSession
 from ciphermq.server.cluster_parts import ClusterParts
 from ciphermq.server.context import PROTOCOLS, RECHECK_SLICE, ServerContext
@@ -184,6 +185,8 @@ class Server:
             self.context.renewals, self._tls, settings.tls, renewed_path(settings), now_ms
         )
         self._renewal = RenewalService(self.context, self._tls, own, self._refused)
+        health = cluster.health
+        self._failover = None if health is None else ClientFailover(self.context, health)
         self.acceptor = ConnectionAcceptor(
             {name: self._renewal.before(start) for name, start in self._protocols().items()},
             max_connections=settings.server.max_connections,
@@ -346,6 +349,9 @@ class Server:
             self._watchers.append(loop.create_task(restarting(self._sharing.watch)))
         if self._cluster is not None:
             self._watchers.append(loop.create_task(restarting(self._cluster.watch)))
+        if self._failover is not None:
+            self._watchers.append(loop.create_task(restarting(self._failover.watch_queues)))
+            self._watchers.append(loop.create_task(restarting(self._failover.watch_catalog)))
 
     def _record_start(self, where: HostPort) -> None:
         settings = self._settings
@@ -497,6 +503,8 @@ class Server:
         found: dict[str | None, StartSession] = {tls.ALPN: self._start_session}
         if (v1 := self.context.v1) is not None:
             found[None] = partial(v1.start_session, self.context)
+        if self._failover is not None:
+            return {name: self._failover.before(start) for name, start in found.items()}
         return found
 
     def _refused(self, peer: str, error: CipherMQError) -> None:

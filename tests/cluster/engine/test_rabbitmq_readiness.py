@@ -19,6 +19,7 @@ from support.deployment import make_deployment
 from support.engine_kit import batch, publish_at_last
 from support.rabbitmq import RabbitMQ
 from support.rabbitmq_kit import options
+from support.waiting import until_async
 
 pytestmark = pytest.mark.long
 
@@ -27,7 +28,10 @@ NODE = "blue"
 
 
 async def test_it_is_not_ready_during_an_alarm_or_without_a_node(
-    rabbitmq_alone: RabbitMQ, topology: PostgresTopology, tmp_path: Path
+    rabbitmq_alone: RabbitMQ,
+    topology: PostgresTopology,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     http = {"http": {"address": Address("127.0.0.1", 0)}}
     settings = Broker(make_deployment(tmp_path), sections=http).settings
@@ -45,6 +49,9 @@ async def test_it_is_not_ready_during_an_alarm_or_without_a_node(
             for path in ("/metrics", "/view/queues", "/view/queue?name=q", "/view/exchanges"):
                 assert (await client.get(path)).status_code == 200
 
+    def alarm_lines() -> list[str]:
+        return [each.message for each in caplog.records if "alarm" in each.message]
+
     with node.vhost() as vhost:
         engine = RabbitEngine(options(vhost), topology)
         server = Server(settings, engine, SqliteCatalog(settings.storage.catalog_path, key))
@@ -57,8 +64,12 @@ async def test_it_is_not_ready_during_an_alarm_or_without_a_node(
             await asyncio.to_thread(alarm.__enter__)
             publishing = asyncio.ensure_future(publish_at_last(engine, batch()))
             await until(503, "alarm")
+            await until_async(alarm_lines)
             await asyncio.to_thread(alarm.__exit__, None, None, None)
             await publishing
+            await until_async(lambda: "ended" in alarm_lines()[-1])
+            start, _ = alarm_lines()
+            assert "memory" in start
             await until(200, "ok")
             await asyncio.to_thread(rabbitmq_alone.kill, NODE)
             await until(503, str(node.port))

@@ -117,6 +117,10 @@ class PostgresTopology:
         self.payloads = PostgresPayloads(pool)
         self.v1_published = PostgresV1Published(pool)
 
+    def is_available(self) -> bool:
+        """Whether the database took writes at its last health check."""
+        return not self._pool.outage
+
     async def start(self) -> None:
         """Create the tables that are missing."""
 

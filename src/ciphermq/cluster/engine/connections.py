@@ -17,13 +17,15 @@ from urllib.parse import quote
 import msgspec
 from aiormq import AMQPError, Channel
 
-from ciphermq.cluster.engine.node_connection import HEARTBEAT, NodeConnection
+from ciphermq.cluster.engine.node_connection import HEARTBEAT, READ_TIMEOUT, NodeConnection
 from ciphermq.errors import ClusterError, Unavailable
 from ciphermq.transport.address import HostPort, format_address
 
 _CONNECT_TIMEOUT: Final = 10.0
 _HEAD_START: Final = 1.0
 """Seconds that a node has to answer before the next one is tried, too."""
+_RECONNECT_GRACE: Final = 5.0
+"""Seconds that a connection has to reach another node before it counts as cut off."""
 _CLOSE_TIMEOUT: Final = 5.0
 _CANCEL_INTERVAL: Final = 0.2
 _RETRY_DELAY: Final = 0.2
@@ -89,6 +91,7 @@ class ClusterConnection:
         self._opening = asyncio.Lock()
         self._discarded: set[asyncio.Task[Any]] = set()
         self._closed = False
+        self._connecting_since: float | None = None
         self.failure: str | None = None
         """Why the last attempt to connect failed; None if it didn't."""
         self.channel_max = 0
@@ -98,6 +101,24 @@ class ClusterConnection:
     def node(self) -> HostPort:
         """The node of the connection, or of the next one."""
         return self._options.nodes[self._next % len(self._options.nodes)]
+
+    @property
+    def is_connecting(self) -> bool:
+        """Whether a connection was needed, and no attempt has succeeded since."""
+        return self._connecting_since is not None
+
+    def is_cut_off(self) -> bool:
+        """Whether no node accepts a connection, and the last node has given the former one up.
+
+        Until then that node may keep this server's deliveries, even if a firewall has reset this
+        end of the connection. A receiver at another server would get newer messages first.
+        """
+        since = self._connecting_since
+        if since is None:
+            return False
+        now = asyncio.get_running_loop().time()
+        heard = since if self._connection is None else self._connection.heard
+        return now - since > _RECONNECT_GRACE and now - heard > READ_TIMEOUT
 
     def lacks_permission(self, error: BaseException) -> ClusterError:
         """Return the error for a user to whom RabbitMQ denies something."""
@@ -118,12 +139,15 @@ class ClusterConnection:
                 if not self._connection.is_closed:
                     return self._connection
                 self._next += 1  # that node may be gone
+            if self._connecting_since is None:
+                self._connecting_since = asyncio.get_running_loop().time()
             try:
                 self._connection = await self._connect_to_any()
             except ClusterError as error:
                 self.failure = str(error)
                 raise
             self.failure = None
+            self._connecting_since = None
             self.channel_max = self._connection.connection_tune.channel_max
             return self._connection
 
@@ -202,18 +226,15 @@ class ClusterConnection:
             raise Unavailable("the broker is stopping")
         raise Unavailable(str(problem) or "RabbitMQ does not answer")
 
+    @property
+    def alarm(self) -> str | None:
+        """RabbitMQ's reason for reading no publishes on this connection; None if it reads them."""
+        connection = self._connection
+        return None if connection is None or connection.is_closed else connection.alarm
+
     def blocked(self) -> bool:
         """Whether RabbitMQ has an alarm and reads no publishes."""
-        connection = self._connection
-        if connection is None or connection.is_closed:
-            return False
-        ready = connection.ready()
-        try:
-            ready.send(None)
-        except StopIteration:
-            return False
-        ready.close()
-        return True
+        return self.alarm is not None
 
     async def close(self) -> None:
         """Close it for good."""

@@ -41,6 +41,7 @@ from ciphermq.cluster.engine.deliveries.intake import DeliveryIntake
 from ciphermq.cluster.engine.deliveries.returns import Returns
 from ciphermq.cluster.engine.deliveries.settlements import Settlements
 from ciphermq.cluster.engine.fence import DeletionFence
+from ciphermq.cluster.engine.health import ServerHealth
 from ciphermq.cluster.engine.ingress import ClientIngress
 from ciphermq.cluster.engine.notices import CHANGES, EVERYTHING, GROUP, ServerNotices
 from ciphermq.cluster.engine.pausing import QueuePausing
@@ -178,6 +179,9 @@ class RabbitEngine:
         self._tasks.start(restarting(self._held_ages.share, self._notices.send))
         self._tasks.start(restarting(self._pausing.watch))
         self._tasks.start(restarting(self._silent.watch))
+        self._tasks.start(restarting(self._health.watch_connections))
+        self._tasks.start(restarting(self._health.keep_connecting))
+        self._tasks.start(restarting(self._health.log_alarms))
         self._intake.timeouts.start(self._readers, self._writing, CHANGES)
         self._tasks.start(restarting(self._payloads.watch))
         self._tasks.start(restarting(self._v1.watch))
@@ -390,6 +394,14 @@ class RabbitEngine:
         )
         self._roll_call = RollCall(
             self._notices, self._declarations, self._tasks, self._manager.consumers_here
+        )
+        self._health = ServerHealth(
+            reading=self._reading,
+            writing=self._writing,
+            pool=self._pool,
+            notices=self._notices,
+            roll_call=self._roll_call,
+            has_catalog=self._shared.is_available,
         )
         self._pausing = QueuePausing(self._topology, self._roll_call, self._readers, self._manager)
         self._takeover = ConsumerTakeover(
@@ -797,9 +809,17 @@ class RabbitEngine:
 
     def unavailable(self) -> str | None:
         """Return why RabbitMQ takes no messages now; None if it does."""
-        if self._reading.failure is not None:
-            return self._reading.failure
+        if failure := self._reading.failure or self.outage():
+            return failure
         return "RabbitMQ has an alarm and accepts no messages" if self._writing.blocked() else None
+
+    def outage(self) -> str | None:
+        """Return why this server has been without RabbitMQ for long; None if it has not."""
+        return self._health.outage
+
+    async def lacks_catalog_alone(self) -> bool:
+        """Whether this server can't use PostgreSQL, and another server says that it can."""
+        return await self._health.lacks_catalog_alone()
 
     def disk(self) -> Disk | None:
         """Return None: the disks are RabbitMQ's."""

@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, cast
 
+import pamqp.commands
 import pamqp.frame
 from aiormq import Channel, Connection, TransportFactory
 from aiormq.abc import DeliveredMessage
@@ -33,13 +34,15 @@ HEARTBEAT: Final = 5  # limit
 """Seconds, the fewest that RabbitMQ recommends. When a server and a node don't reach each other any
 more, the node notices after two to three times as many, and puts the server's messages back into
 their queues. The server notices a little later. So its next consumer gets them in order."""
-_READ_TIMEOUT: Final = (HEARTBEAT + 1) * Connection.HEARTBEAT_GRACE_MULTIPLIER
+READ_TIMEOUT: Final = (HEARTBEAT + 1) * Connection.HEARTBEAT_GRACE_MULTIPLIER
 """Seconds without a byte from a node after which its connection counts as lost."""
 _ABORT_DELAY: Final = 0.05
 _HEAD: Final = struct.Struct(">BHI")
 """A frame's header: its type, channel and payload size. One more byte ends the frame."""
 _DELIVER: Final = struct.pack(">I", Basic.Deliver.index)
 """The first bytes in the payload of a delivery's frame."""
+_BLOCKED: Final = struct.pack(">I", pamqp.commands.Connection.Blocked.index)
+_UNBLOCKED: Final = struct.pack(">I", pamqp.commands.Connection.Unblocked.index)
 
 
 class _PartialMessage:
@@ -101,9 +104,14 @@ class NodeSocket(asyncio.StreamReaderProtocol):
                 delivery.left = delivery.header.body_size
                 self._finish(delivery)
                 return whole
-            if data[_HEAD.size : _HEAD.size + len(_DELIVER)] == _DELIVER:
+            method = data[_HEAD.size : _HEAD.size + len(_DELIVER)]
+            if method == _DELIVER:
                 self._deliveries[channel] = _PartialMessage(channel, _read(data[:whole]))
                 return whole
+            if method == _BLOCKED:  # aiormq doesn't keep the reason
+                self._connection.alarm = str(_read(data[:whole]).reason)
+            elif method == _UNBLOCKED:
+                self._connection.alarm = None
         self._of, self._left = None, whole
         return self._continue_frame(data)
 
@@ -180,6 +188,8 @@ class NodeConnection(Connection):
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
         self.heard = asyncio.get_running_loop().time()
         """When anything has come from the node."""
+        self.alarm: str | None = None
+        """The node's reason for reading no publishes, such as "low on memory"."""
         super().__init__(
             url,
             transport_factory=_Opener(self, tls),
@@ -199,7 +209,7 @@ class NodeConnection(Connection):
     @property
     def is_connection_was_stuck(self) -> bool:
         """Whether nothing has come for long. aiormq would not count deliveries."""
-        return self.loop.time() - self.heard > _READ_TIMEOUT
+        return self.loop.time() - self.heard > READ_TIMEOUT
 
     async def close(self, exc: Any = asyncio.CancelledError, timeout: Any = None) -> None:  # noqa: ASYNC109
         """Close it; whoever waits gets `exc`.

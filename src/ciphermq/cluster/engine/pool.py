@@ -31,6 +31,10 @@ class ConnectionPool:
     def __len__(self) -> int:
         return len(self._users)
 
+    def in_use(self) -> list[ClusterConnection]:
+        """Return the connections that have readers."""
+        return [each for each, users in self._users.items() if users]
+
     def take(self) -> ClusterConnection:
         """Return a connection that can take one more channel."""
         now = asyncio.get_running_loop().time()

@@ -1,0 +1,110 @@
+"""Finds out whether this server is cut off from RabbitMQ or PostgreSQL, and logs alarms."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.cluster.engine.connections import ClusterConnection
+from ciphermq.cluster.engine.notices import ServerNotices
+from ciphermq.cluster.engine.pool import ConnectionPool
+from ciphermq.cluster.engine.roll_call import RollCall, RollQuestion
+from ciphermq.errors import ClusterError, Refused
+
+_CHECK_INTERVAL: Final = 0.5
+_CATALOG: Final = "catalog"
+"""The subject of the roll call that asks which servers can use PostgreSQL."""
+_ALARM_PROBE: Final = "alarm probe"
+"""A notice that all servers ignore."""
+_PROBE_TIMEOUT: Final = 2.0
+
+_log = get_logger("engine")
+
+
+class ServerHealth:
+    """The state of one server's connections to the rest of its cluster."""
+
+    def __init__(
+        self,
+        *,
+        reading: ClusterConnection,
+        writing: ClusterConnection,
+        pool: ConnectionPool,
+        notices: ServerNotices,
+        roll_call: RollCall,
+        has_catalog: Callable[[], bool],
+    ) -> None:
+        self._reading = reading
+        self._writing = writing
+        self._pool = pool
+        self._notices = notices
+        self._roll_call = roll_call
+        self._has_catalog = has_catalog
+        self.outage: str | None = None
+        """Why this server has been without RabbitMQ for long; None if it has not."""
+        roll_call.subjects[_CATALOG] = self._answer
+
+    async def watch_connections(self) -> None:
+        """Keep `outage` current, until cancelled."""
+        while True:
+            outage = self._find_outage()
+            if outage is not None and self.outage is None:
+                # The readers must lose their channels before they lose their clients. Otherwise
+                # they cancel their consumers, and publish copies of what RabbitMQ has requeued.
+                for connection in self._pool.in_use():
+                    connection.leave()
+                await asyncio.sleep(_CHECK_INTERVAL)
+            self.outage = outage
+            await asyncio.sleep(_CHECK_INTERVAL)
+
+    def _find_outage(self) -> str | None:
+        """Each purpose counts: a firewall or a changed password may stop only new connections."""
+        for connections in ([self._reading], [self._writing], self._pool.in_use()):
+            if connections and all(each.is_cut_off() for each in connections):
+                return connections[0].failure or "no RabbitMQ node answers this server"
+        return None
+
+    async def keep_connecting(self) -> None:
+        """Retry failed connections until cancelled: a server without clients might never do so."""
+        while True:
+            await asyncio.sleep(_CHECK_INTERVAL)
+            for connection in (self._writing, self._reading, *self._pool.in_use()):
+                if connection.is_connecting:
+                    with suppress(ClusterError):
+                        await connection.open()
+
+    async def log_alarms(self) -> None:
+        """Log the start and the end of each alarm, until cancelled."""
+        loop = asyncio.get_running_loop()
+        while True:
+            await asyncio.sleep(_CHECK_INTERVAL)
+            if (reason := self._writing.alarm) is not None:
+                _log.warning("RabbitMQ has an alarm and accepts no messages", reason=reason)
+                began = loop.time()
+                await self._wait_for_end_of_alarm()
+                _log.warning("RabbitMQ's alarm has ended", seconds=round(loop.time() - began))
+
+    async def _wait_for_end_of_alarm(self) -> None:
+        while True:
+            await asyncio.sleep(_CHECK_INTERVAL)
+            if not self._writing.blocked():
+                # The connection may be a new one, which hears of an alarm only when it publishes.
+                await self._notices.send_and_wait(_ALARM_PROBE, _PROBE_TIMEOUT)
+                if not (self._writing.blocked() or self._writing.is_connecting):
+                    return
+
+    async def lacks_catalog_alone(self) -> bool:
+        """Whether this server can't use PostgreSQL, and another server says that it can."""
+        if self._has_catalog():
+            return False
+        try:
+            result = await self._roll_call.ask(_CATALOG, [])
+        except Refused:
+            return False
+        return not self._has_catalog() and any(each.get(_CATALOG) for each in result.answers)
+
+    async def _answer(self, _: RollQuestion) -> dict[str, int]:
+        return {_CATALOG: int(self._has_catalog())}

@@ -1,0 +1,226 @@
+"""Clients leave a server that is cut off from RabbitMQ or from PostgreSQL."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from ciphermq.client import Client, connect
+from ciphermq.cluster.catalog.topology import PostgresTopology
+from ciphermq.cluster.engine import RabbitEngine, connections
+from ciphermq.errors import Unavailable
+from ciphermq.server import client_failover
+from ciphermq.server.catalog import AtRestKey, PostgresCatalog
+from ciphermq.server.cluster_parts import ClusterParts
+from ciphermq.server.server import Server
+from ciphermq.server.settings import DatabaseSection
+from support.broker import Broker
+from support.deployment import Deployment, make_deployment
+from support.lossy_proxy import LossyProxy
+from support.postgres import PASSWORD, USER, Postgres
+from support.rabbitmq import Vhost
+from support.rabbitmq_kit import options
+from support.released import RELEASES, environment, source_of
+from support.waiting import until_async
+
+pytestmark = pytest.mark.timeout(500)  # the first test waits for RabbitMQ's start
+
+LONG = 120.0
+"""Seconds that nothing here takes."""
+
+ECHO = """
+import asyncio, sys, ciphermq
+
+async def main(url, identity, queue):
+    async with ciphermq.connect(url, identity=identity) as bob:
+        async with bob.receiver(queue, limit=1) as messages:
+            async for message in messages:
+                await bob.sender("alice").send(message.text)
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+class LinkedServer(NamedTuple):
+    """A server with a proxy on each of its links."""
+
+    server: Server
+    engine: RabbitEngine
+    clients: LossyProxy
+    rabbitmq: LossyProxy
+    database: LossyProxy
+
+    def count(self, what: str) -> object:
+        return self.server.status()["server"][what]
+
+
+class Site(NamedTuple):
+    """Two servers. Clients begin at the first, since the second's proxy is not open yet."""
+
+    deployment: Deployment
+    stack: AsyncExitStack
+    first: LinkedServer
+    second: LinkedServer
+
+    @property
+    def url(self) -> str:
+        return f"{self.first.clients.url},127.0.0.1:{self.second.clients.port}"
+
+    async def join(self, name: str, url: str = "") -> Client:
+        identity = self.deployment.load(name)
+        opening = connect(
+            url or self.url, identity=identity, send_timeout=LONG, request_timeout=LONG
+        )
+        client = await self.stack.enter_async_context(opening)
+        await client.register_key()
+        return client
+
+
+def cut(link: LossyProxy) -> None:
+    link.open = False
+    link.cut()
+
+
+async def texts(client: Client, queue: str | None, count: int) -> list[str]:
+    async with client.receiver(queue, limit=count, timeout=LONG) as messages:
+        return [message.text async for message in messages]
+
+
+@pytest.fixture
+async def site(
+    tmp_path: Path, postgres: Postgres, vhost: Vhost, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Site]:
+    deployment = make_deployment(tmp_path / "deployment", ["alice", "bob"])
+    login = {"user": USER, "password": PASSWORD, "dbname": await postgres.scratch_database()}
+    monkeypatch.setattr(connections, "READ_TIMEOUT", 2.0)
+    monkeypatch.setattr(connections, "_RECONNECT_GRACE", 1.0)
+    monkeypatch.setattr(client_failover, "_CATALOG_INTERVAL", 0.2)
+
+    async def start(home: Path) -> LinkedServer:
+        home.mkdir()
+        broker = Broker(deployment, sections={"storage": {"directory": home}})
+        clients, rabbitmq, database = [
+            await stack.enter_async_context(LossyProxy(port))
+            for port in (broker.port, vhost.node.port, postgres.port)
+        ]
+        catalog = PostgresCatalog(
+            DatabaseSection.model_validate({**login, "host": f"127.0.0.1:{database.port}"}),
+            AtRestKey.load(broker.settings.storage.at_rest_key_path),
+        )
+        nodes = (("127.0.0.1", rabbitmq.port),)
+        engine = RabbitEngine(options(vhost, nodes=nodes), PostgresTopology(catalog.pool))
+        server = Server(broker.settings, engine, catalog, cluster=ClusterParts(health=engine))
+        await server.start()
+        stack.push_async_callback(server.stop)
+        return LinkedServer(server, engine, clients, rabbitmq, database)
+
+    async with AsyncExitStack() as stack:
+        site = Site(deployment, stack, await start(tmp_path / "a"), await start(tmp_path / "b"))
+        site.second.clients.open = False
+        yield site
+        for each in (site.first, site.second):
+            each.rabbitmq.open = True
+            each.database.open = True
+
+
+async def test_clients_of_all_releases_leave_a_server_without_rabbitmq(
+    site: Site, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    alice = await site.join("alice")
+    bob = await site.join("bob")
+    releases = RELEASES[1:]  # the first release's URL has one server
+    programs = []
+    try:
+        for release in releases:
+            await bob.declare_queue(release)
+            source = await asyncio.to_thread(source_of, release, tmp_path_factory)
+            words = [sys.executable, "-c", ECHO, site.url, site.deployment.identity("bob"), release]
+            programs.append(await asyncio.create_subprocess_exec(*words, env=environment(source)))
+        await until_async(lambda: site.first.count("consumers") == len(releases))
+        site.second.clients.open = True
+
+        cut(site.first.rabbitmq)
+        for release in releases:
+            await alice.sender("bob", queue=release).send(release)
+        assert sorted(await texts(alice, None, len(releases))) == sorted(releases)
+        assert [await each.wait() for each in programs] == [0] * len(releases)
+    finally:
+        for each in programs:
+            if each.returncode is None:
+                each.kill()
+                await each.wait()
+
+
+async def test_clients_back_off_and_use_no_attempt_while_all_servers_are_cut_off(
+    site: Site,
+) -> None:
+    alice = await site.join("alice")
+    bob = await site.join("bob")
+    await bob.declare_queue("jobs", max_tries=1)
+    sender = alice.sender("bob", queue="jobs")
+    await sender.send("unacked")
+    async with bob.receiver("jobs", timeout=LONG) as messages:
+        assert (await anext(messages)).text == "unacked"
+        site.second.clients.open = True
+        cut(site.second.rabbitmq)
+        await until_async(site.second.engine.outage)
+        cut(site.first.rabbitmq)
+        confirmed = await sender.post("unconfirmed")
+        await until_async(lambda: not site.first.server.context.sessions)
+
+        began = asyncio.get_running_loop().time()
+        attempts = site.second.clients.connections + 10
+        await until_async(lambda: site.second.clients.connections >= attempts)
+        assert asyncio.get_running_loop().time() - began > 0.3  # the least that back-off takes
+        with pytest.raises(Unavailable, match="RabbitMQ"):
+            await site.join("alice")
+
+        site.second.rabbitmq.open = True
+        await confirmed
+        assert [(await anext(messages)).text for _ in range(2)] == ["unacked", "unconfirmed"]
+
+
+async def test_a_server_that_only_cannot_publish_refuses_clients_until_it_can(site: Site) -> None:
+    alice = await site.join("alice")
+    site.second.clients.open = True
+    site.first.rabbitmq.open = False
+    site.first.engine._writing.leave()
+    await alice.sender("alice").send("x")
+    assert site.second.count("publishes_confirmed") == 1
+    assert site.first.engine.unavailable()
+
+    site.first.rabbitmq.open = True
+    await until_async(lambda: not site.first.engine.unavailable())
+    assert await texts(await site.join("alice", site.first.clients.url), None, 1) == ["x"]
+
+
+async def test_a_server_that_reconnects_to_rabbitmq_keeps_its_clients(site: Site) -> None:
+    alice = await site.join("alice")
+    sessions = list(site.first.server.context.sessions)
+    site.first.rabbitmq.cut()
+    await alice.sender("alice").send("x")
+    assert await texts(alice, None, 1) == ["x"]
+    assert list(site.first.server.context.sessions) == sessions
+
+
+async def test_only_clients_that_need_the_database_leave_a_server_without_it(site: Site) -> None:
+    await site.join("bob")
+    (bobs,) = site.first.server.context.sessions
+    alice = await site.join("alice")
+    site.second.clients.open = True
+    for each in (site.first, site.second):
+        cut(each.database)
+        await until_async(lambda each=each: not each.server.status()["catalog"]["available"])
+    declaring = asyncio.ensure_future(alice.declare_queue("new"))
+    assert not await site.first.engine.lacks_catalog_alone()
+
+    site.second.database.open = True
+    await declaring
+    assert "new" in site.second.engine.queue_names()
+    assert bobs in site.first.server.context.sessions
