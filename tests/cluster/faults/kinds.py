@@ -149,6 +149,22 @@ def _server_cut_off(stage: Stage, rng: random.Random) -> Iterator[str]:
 
 
 @contextmanager
+def _server_cut_off_for_long(stage: Stage, rng: random.Random) -> Iterator[str]:
+    server = server_name(rng.randrange(SERVERS))
+    _network(stage).cut([server], NODES)
+    yield f"{server} is cut off from all nodes"
+    stage.wait_for_messages()  # while the cut lasts
+    _network(stage).mend()
+
+
+@contextmanager
+def _all_servers_cut_off(stage: Stage, _: random.Random) -> Iterator[str]:
+    _network(stage).cut(map(server_name, range(SERVERS)), NODES)
+    yield "all servers are cut off from all nodes"
+    _network(stage).mend()
+
+
+@contextmanager
 def _disk_nearly_full(stage: Stage, rng: random.Random) -> Iterator[str]:
     name = rng.choice(NODES)
     stage.disks[name].fill(left=DISK_ALARM // 2)
@@ -223,6 +239,8 @@ KINDS: Final[Mapping[str, Kind]] = {
     "two-nodes-cut-apart-for-long": Kind(_two_nodes_cut_apart, 1, isolated=True, lasts=(20, 30)),
     "all-nodes-cut-apart": Kind(_all_nodes_cut_apart, 3, isolated=True),
     "server-cut-off": Kind(_server_cut_off, 6, isolated=True),
+    "server-cut-off-for-long": Kind(_server_cut_off_for_long, 1, isolated=True, lasts=(30, 45)),
+    "all-servers-cut-off-for-long": Kind(_all_servers_cut_off, 1, isolated=True, lasts=(30, 45)),
     "disk-nearly-full": Kind(_disk_nearly_full, 3, isolated=True),
     "disk-full": Kind(_disk_full, 2, isolated=True),
     "batch-removed": Kind(_batch_removed, 0, isolated=False, lasts=(0, 0)),
