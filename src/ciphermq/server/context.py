@@ -15,7 +15,7 @@ from ciphermq._common.telemetry.message_log import MessageLog
 from ciphermq.errors import AccessRefused, Refused
 from ciphermq.protocol.cmq2.frames import Sealed
 from ciphermq.protocol.envelope import Header
-from ciphermq.protocol.ids import DEAD_PREFIX
+from ciphermq.protocol.ids import DEAD_PREFIX, topic_subscriber
 from ciphermq.protocol.payload import parse_queue
 from ciphermq.protocol.topology import ExchangeSpec, QueueSpec
 from ciphermq.server.access.dead_letters import DeadLetterPolicy
@@ -131,6 +131,9 @@ class ServerContext:
         info = self.engine.queue(name)
         if info is not None:
             return self.resource(info.spec)
+        # A sender that is deployed before its subscriber gets `Unroutable`, not `AccessRefused`.
+        if (subscriber := topic_subscriber(name)) is not None:
+            return Resource(ResourceKind.INBOX, name, subscriber)
         # A dead-letter queue is made with its first dead letter. Its future owner gets `NotFound`,
         # not `AccessRefused`.
         source = self.engine.queue(name.removeprefix(DEAD_PREFIX))
@@ -140,6 +143,8 @@ class ServerContext:
         """Return an existing queue as a resource for `access`."""
         if (payload := parse_queue(spec.name)) is not None:
             return Resource(ResourceKind.PAYLOAD, spec.name, payload[0])
+        if topic_subscriber(spec.name) == spec.owner:
+            return Resource(ResourceKind.INBOX, spec.name, spec.owner)
         if not spec.inbox:
             return Resource(ResourceKind.QUEUE, spec.name, spec.owner)
         if spec.name != spec.owner:
@@ -153,6 +158,9 @@ class ServerContext:
         """
         info = self.engine.queue(name)
         if info is not None and info.spec.inbox:
+            return self.resource(info.spec)
+        if info is not None and topic_subscriber(name) not in (None, info.spec.owner):
+            # An older release has let another client declare it, and it stays a plain queue.
             return self.resource(info.spec)
         resource = queue_to_declare(name, client)
         if info is None and await self.keys.registered(name):

@@ -12,6 +12,9 @@ and a rule that has ``keep_ownership``, or only grants ``dead-letter``, restrict
 
 The queue of a group is an inbox with several clients: the members in the newest record that the
 group's owner has signed. Rules neither add nor remove members.
+
+A client's queue for a topic is a further inbox, which that client declares itself. A rule for the
+client's inbox, or for its dead letters, also covers those of its topics.
 """
 
 from __future__ import annotations
@@ -24,7 +27,13 @@ from typing import Final, NamedTuple
 
 from ciphermq._common.patterns import matches
 from ciphermq.errors import AccessRefused
-from ciphermq.protocol.ids import DEAD_PREFIX, group_owner, receipt_queue_owner, reply_queue_owner
+from ciphermq.protocol.ids import (
+    DEAD_PREFIX,
+    group_owner,
+    receipt_queue_owner,
+    reply_queue_owner,
+    topic_subscriber,
+)
 from ciphermq.protocol.payload import parse_queue
 from ciphermq.server.settings.access_rules import (
     ACTIONS,
@@ -284,7 +293,7 @@ class Access:
             return Decision(True, _why(allowing))
         wanted = (*(actions or ()), "administer")
         for rule in () if ignores_rules else rules:
-            if rule.grants(wanted, _OBJECT[resource.kind], _name(resource)):
+            if any(rule.grants(wanted, _OBJECT[resource.kind], name) for name in _names(resource)):
                 return Decision(True, f"rule {rule.number} grants it: {rule.text}")
         if by_ownership:
             return Decision(False, _who(right, resource), self._suggest(client, actions, resource))
@@ -379,6 +388,8 @@ def queue_to_declare(name: str, client: str) -> Resource:
         raise AccessRefused(f"{name!r} can't be declared: only its client has replies come there")
     if receipt_queue_owner(name) not in (None, client):
         raise AccessRefused(f"{name!r} can't be declared: only its client has receipts come there")
+    if topic_subscriber(name) not in (None, client):
+        raise AccessRefused(f"{name!r} can't be declared: it is reserved for its subscriber")
     return Resource(ResourceKind.QUEUE, name, client)
 
 
@@ -407,15 +418,23 @@ def _own(resource: Resource, client: str) -> bool:
     if resource.owner != client:
         return False
     if resource.kind is ResourceKind.QUEUE:
-        of_inbox = resource.name == f"{DEAD_PREFIX}{client}"
+        of_inbox = resource.name == f"{DEAD_PREFIX}{client}" or _is_of_topic(resource)
         name = resource.name
         return of_inbox or client in (reply_queue_owner(name), receipt_queue_owner(name))
     return resource.kind is not ResourceKind.EXCHANGE
 
 
-def _name(resource: Resource) -> str:
-    """Return the name that patterns are compared with."""
-    return resource.name if _OBJECT[resource.kind] != "broker" else ""
+def _is_of_topic(resource: Resource) -> bool:
+    """Whether it is its owner's queue for a topic, or has the dead letters of such a queue."""
+    subscriber = topic_subscriber(resource.name.removeprefix(DEAD_PREFIX))
+    return _OBJECT[resource.kind] == "queue" and subscriber == resource.owner
+
+
+def _names(resource: Resource) -> tuple[str, ...]:
+    """Return the names that patterns are compared with."""
+    if _is_of_topic(resource):
+        return resource.name, resource.name.partition("/")[0]
+    return (resource.name if _OBJECT[resource.kind] != "broker" else "",)
 
 
 def _lasting_name(resource: Resource) -> str:

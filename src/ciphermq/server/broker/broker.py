@@ -23,6 +23,7 @@ from ciphermq.errors import (
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.envelope import Header
+from ciphermq.protocol.ids import topic_subscriber
 from ciphermq.server.broker.assignment import Assignment
 from ciphermq.server.broker.browsing import entries_after, entries_from
 from ciphermq.server.broker.dead_letters import DeadLetters
@@ -197,6 +198,11 @@ class Broker:
             if exchange:
                 raise Unroutable(
                     f"no queue is bound to exchange {exchange!r} for the routing key {key!r}"
+                )
+            if (subscriber := topic_subscriber(key)) is not None:
+                raise Unroutable(
+                    f"there is no queue {key!r}: it is made when {subscriber!r} starts with a "
+                    "handler for that topic"
                 )
             raise Unroutable(
                 f"there is no queue {key!r}; declare it first (a routing key without an exchange "
