@@ -37,3 +37,20 @@ def matches_topic(pattern: str, routing_key: str) -> bool:
         if not reached:
             return False
     return end in reached
+
+
+def topics_overlap(first: str, second: str) -> bool:
+    """Whether some routing key matches both patterns of a topic exchange."""
+    ours = first.split(".") if first else []
+    theirs = second.split(".") if second else []
+    reached = {(0, 0)}
+    """How many parts of each pattern the beginning of one key can have matched."""
+    for i, our in enumerate([*ours, None]):
+        for j, their in enumerate([*theirs, None]):
+            if (i, j) not in reached:
+                continue
+            if "#" in (our, their):  # it ends here, or takes the other pattern's next part
+                reached |= {(i + 1, j), (i, j + 1)}
+            elif our == their or "*" in (our, their):
+                reached.add((i + 1, j + 1))
+    return (len(ours), len(theirs)) in reached

@@ -14,6 +14,7 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.client import Client
 from ciphermq.client.database.operations import query
 from ciphermq.errors import CipherMQError
+from ciphermq.protocol import ids
 from ciphermq.service import topology
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handlers import HandlerDefinition
@@ -41,7 +42,11 @@ _OTHER_CONSUMER: Final = (
 )
 _NO_HANDLER: Final = (
     "messages wait in the service's inbox, which has no handler: decorate a function with "
-    "`@service.handler(senders=[...])`, or have their sender name the handler's `queue`"
+    "`@service.handler(senders=[...])`, or have their sender give the `topic` or `queue`"
+)
+_NO_TOPIC_HANDLER: Final = (
+    "messages wait for a topic that has no handler any more: restore the handler until their "
+    "sender has taken this service out of `to`, and the queue is empty"
 )
 
 _log = get_logger("client")
@@ -63,8 +68,11 @@ async def keep_advising(
             quiet_until[key] = now + _REPEAT_AFTER
             _log.warning(text, **names)
 
+    former_topics: list[str] = []
     with suppress(CipherMQError):
         await topology.check_bindings(client, handlers)
+        topics = client.rows("queues", prefix=ids.topic_queue(client.name, ""))
+        former_topics = [row["name"] async for row in topics if row["name"] not in queues]
     while True:
         with suppress(CipherMQError):  # the relay and the receivers log their errors
             rows = await in_thread(database.read, query(_SILENT_PEERS))
@@ -77,8 +85,16 @@ async def keep_advising(
                     warn(_OTHER_CONSUMER, queue=queue)
         if client.name not in queues:
             with suppress(CipherMQError):
-                inbox = await client.queue_info(client.name)
-                if inbox["messages_ready"] and not inbox["consumers"]:
+                if await _is_unread(client, client.name):
                     warn(_NO_HANDLER, queue=client.name)
+        for queue in former_topics:
+            with suppress(CipherMQError):
+                if await _is_unread(client, queue):
+                    warn(_NO_TOPIC_HANDLER, queue=queue)
         await asyncio.sleep(interval := min(interval, to_seconds(database.receipts.resend_after)))
         interval = min(interval * _GROWTH, _LONGEST_INTERVAL)
+
+
+async def _is_unread(client: Client, queue: str) -> bool:
+    info = await client.queue_info(queue)
+    return bool(info["messages_ready"] and not info["consumers"])

@@ -1,12 +1,15 @@
-"""Declares a handler's queue and binding, and names the bindings that no handler wants."""
+"""Declares a handler's queue and binding, and warns of bindings that lose or double events."""
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from itertools import combinations, groupby, islice
+from operator import itemgetter
 from typing import Final
 
+from ciphermq._common.patterns import topics_overlap
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.client import Client
 from ciphermq.client.connection.kept_topology import has_queue
@@ -15,12 +18,27 @@ from ciphermq.service.handlers import HandlerDefinition
 
 # ruff: noqa: SLF001 - a client shows its context only to CipherMQ's own code
 
+_COMPARED: Final = 100
+"""How many of its bindings to one exchange a service compares in pairs, in its event loop."""
+
 _UNWANTED: Final = (
     "no handler wants this binding, so its messages become dead letters or pile up: remove it once "
     "no replica of a former release runs"
 )
 _NOT_BOUND: Final = (
     "the group's queue is not bound to the handler's exchange, and only its owner may bind it"
+)
+_EMPTY_PATTERN: Final = (
+    "the handler has no `routing_key`, so the topic exchange gives it only events without one: "
+    "the pattern # matches all events"
+)
+_SAME_EVENTS: Final = (
+    "two of the service's queues get the same events, and such an event has an effect in each: "
+    "unless you want both, unbind one queue"
+)
+_KEY_ACROSS_ROUTES: Final = (
+    "the handler has a `key`, but events with different routing keys can overtake each other "
+    "before they reach its queue: send them with `topic` and `key` instead"
 )
 
 _log = get_logger("client")
@@ -71,26 +89,56 @@ def why_unbound(client: Client) -> str | None:
 
 
 async def check_bindings(client: Client, handlers: Sequence[HandlerDefinition]) -> None:
-    """Warn of the bindings that a former release has left, and of those that an owner must make."""
+    """Warn of bindings that are left over or missing, or that lose, double or reorder events."""
     wanted = {each.queue: each.binding for each in handlers}
-    # A queue without a handler may be read by another program of this identity.
-    own = {
-        row["name"]
+    consumers = {
+        row["name"]: row["consumers"]
         async for row in client.rows("queues")
-        if row["owner"] == client.name and (row["name"] in wanted or not row["consumers"])
+        if row["owner"] == client.name
+        # The queue of one of its groups may be only for the other members.
+        if row["name"] in wanted or not row["name"].startswith(f"{client.name}/")
     }
     found = [
         (it["exchange"], it["queue"], it["routing_key"]) async for it in client.rows("bindings")
     ]
     for exchange, queue, key in found:
-        is_for_members = queue.startswith(f"{client.name}/") and queue not in wanted
-        if queue in own and wanted.get(queue) != (exchange, key) and not is_for_members:
+        # A queue without a handler may be read by another program of this identity.
+        is_ours = queue in consumers and (queue in wanted or not consumers[queue])
+        if is_ours and wanted.get(queue) != (exchange, key):
             _log.warning(_UNWANTED, command=_command("unbind", exchange, queue, key))
     for handler in handlers:
         if handler.binding is not None and _own_binding(client, handler) is None:
             exchange, key = handler.binding
             if not any(each[:2] == (exchange, handler.queue) for each in found):
                 _log.warning(_NOT_BOUND, command=_command("bind", exchange, handler.queue, key))
+    if any(wanted.values()):
+        types = {row["name"]: row["type"] async for row in client.rows("exchanges")}
+        for handler in handlers:
+            _check_pattern(client, handler, types)
+        _check_overlaps([it for it in found if it[1] in consumers or it[1] in wanted], types)
+
+
+def _check_pattern(client: Client, handler: HandlerDefinition, types: Mapping[str, str]) -> None:
+    if handler.binding is None:
+        return
+    exchange, pattern = handler.binding
+    kind = types.get(exchange)
+    if kind == "topic" and not pattern and _own_binding(client, handler):
+        _log.warning(_EMPTY_PATTERN, handler=handler.name, exchange=exchange)
+    has_wildcard = kind != "direct" and not {"*", "#"}.isdisjoint(pattern.split("."))
+    if handler.key is not None and (has_wildcard or kind == "fanout"):
+        _log.warning(_KEY_ACROSS_ROUTES, handler=handler.name, exchange=exchange)
+
+
+def _check_overlaps(bindings: list[tuple[str, str, str]], types: Mapping[str, str]) -> None:
+    """Warn once for each exchange. A binding is an exchange, a queue and a key."""
+    for exchange, ours in groupby(sorted(bindings), itemgetter(0)):
+        kind = types.get(exchange)
+        for (_, queue, key), (_, other, other_key) in combinations(islice(ours, _COMPARED), 2):
+            share = key == other_key if kind == "direct" else topics_overlap(key, other_key)
+            if queue != other and (share or kind == "fanout"):
+                _log.warning(_SAME_EVENTS, exchange=exchange, queues=[queue, other])
+                break
 
 
 def _command(verb: str, exchange: str, queue: str, key: str) -> str:

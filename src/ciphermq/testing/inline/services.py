@@ -84,7 +84,7 @@ class InlineServices:
     def sent(self, service: Service) -> list[SentMessage]:
         """See `InlineBroker.sent`."""
         name = self.of(service).name
-        sends = [each for each in self.queues.sends if each.sent.sender == name]
+        sends = [each for each in self.queues.sends if each.sent.sender == name and each.sent.to]
         return [each.sent for each in not_rolled_back(sends)]
 
 
