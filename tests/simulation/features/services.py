@@ -58,7 +58,7 @@ class Books:
 class Services(Feature):
     share = 0.04
     broker = "honest"
-    only_with = ("kept-payloads", "unflushed-commits")
+    only_with = ("kept-payloads", "topics", "unflushed-commits")
 
     synchronous = "FULL"
     """Of the connection on which the shop adds its orders."""
