@@ -1,4 +1,4 @@
-"""Publishes two stories on a temporary broker. The archive subscribes between them."""
+"""Publishes two stories on a temporary broker. The broker is down for the second."""
 
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -8,31 +8,14 @@ from subscribers import archive, website
 
 from ciphermq.testing import TemporaryBroker
 
-MAY_SUBSCRIBE = {
-    "clients": ["website", "archive"],
-    "actions": ["consume"],
-    "objects": [f"exchange:{newsroom.EXCHANGE}"],
-    "keep_ownership": True,
-}
+with TemporaryDirectory() as directory, TemporaryBroker() as broker:
+    for service in (website, archive, newsroom.service):
+        broker.run(service, database=Path(directory, f"{service.name}.db"))
 
-with (
-    TemporaryDirectory() as directory,
-    TemporaryBroker(settings={"access": {"rules": [MAY_SUBSCRIBE]}}) as broker,
-):
-    owner = broker.connect_sync("newsroom")
-    owner.declare_exchange(newsroom.EXCHANGE, "fanout")
-    broker.run(newsroom.service, database=Path(directory, "newsroom.db"))
-
-    broker.run(website, database=Path(directory, "website.db"))
-    owner.groups.create(newsroom.READERS, ["website"])
-    newsroom.publish("Bridge closed")
-    broker.wait_until_idle()
-
-    # The archive joins the group before it binds its queue, so it can open all that it gets.
-    broker.connect_sync("archive").register_key()
-    owner.groups.add(newsroom.READERS, "archive")
-    broker.run(archive, database=Path(directory, "archive.db"))
-    newsroom.publish("Bridge reopens")
+    newsroom.publish("bridge", "Bridge closed")
+    broker.stop()
+    newsroom.publish("bridge", "Bridge reopens")
+    broker.start()
     broker.wait_until_idle()
 
     for service in (website, archive):

@@ -1,11 +1,10 @@
-"""Publishes stories without naming the subscribers."""
+"""Publishes stories to its subscribers."""
 
 from dataclasses import dataclass
 
 import ciphermq
 
-EXCHANGE = "stories"
-READERS = "newsroom/readers"
+SUBSCRIBERS = ["website", "archive"]
 
 service = ciphermq.Service("newsroom", database="newsroom.db")
 
@@ -15,7 +14,7 @@ class Story:
     headline: str
 
 
-def publish(headline: str) -> None:
+def publish(subject: str, headline: str) -> None:
     with service.transaction() as db:
-        # A publisher doesn't know who has subscribed, so it can't wait for receipts.
-        service.send(db, Story(headline), to=READERS, exchange=EXCHANGE, receipts=False)
+        # Stories with the same key take effect in order.
+        service.send(db, Story(headline), to=SUBSCRIBERS, topic="stories", key=subject)

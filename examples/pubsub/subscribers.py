@@ -2,7 +2,7 @@
 
 from sqlite3 import Connection
 
-from newsroom import EXCHANGE, Story
+from newsroom import Story
 
 import ciphermq
 
@@ -14,7 +14,7 @@ def subscriber(name: str) -> ciphermq.Service:
     def create_tables(db: Connection) -> None:
         db.execute("CREATE TABLE IF NOT EXISTS stories (headline TEXT)")
 
-    @service.handler(senders=["newsroom"], exchange=EXCHANGE)
+    @service.handler(senders=["newsroom"], topic="stories")
     def store(story: Story, db: Connection) -> None:
         db.execute("INSERT INTO stories VALUES (?)", [story.headline])
 

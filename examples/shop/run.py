@@ -18,11 +18,7 @@ with ExitStack() as stack:
     programs = binaries() or sys.exit("Install PostgreSQL (on Debian: apt install postgresql)")
     postgres = stack.enter_context(PostgresServer(programs))
     server = f"postgresql://{USER}:{postgres.password}@127.0.0.1:{postgres.port}"
-    rule = {"clients": ["shipping"], "actions": ["consume"], "objects": ["exchange:orders"]}
-    access = {"rules": [{**rule, "keep_ownership": True}]}
-    broker = stack.enter_context(TemporaryBroker(settings={"access": access}))
-    with broker.connect_sync("shop") as client:
-        client.declare_exchange("orders", "fanout")
+    broker = stack.enter_context(TemporaryBroker())
     listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
 
     def start(name: str, command: str) -> subprocess.Popen[bytes]:

@@ -19,7 +19,7 @@ async def create_tables(db: Connection) -> None:
     """)
 
 
-@service.handler(senders=["shop"], queue="shipping.orders", exchange="orders")
+@service.handler(senders=["shop"], topic="orders")
 async def forecast(order: Order, db: Connection) -> None:
     await db.execute("INSERT INTO forecasts VALUES ($1)", order.id)
 

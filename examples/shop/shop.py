@@ -30,9 +30,7 @@ async def place_order(item: Annotated[str, Body(embed=True, max_length=200)]) ->
         order_id = await db.fetchval("INSERT INTO orders (item) VALUES ($1) RETURNING id", item)
         order = Order(order_id, item)
         message_id = await service.send_async(db, order, to="billing")
-        event_id = await service.send_async(
-            db, order, to="shipping", exchange="orders", receipts=False
-        )
+        event_id = await service.send_async(db, order, to=["shipping"], topic="orders")
         update = "UPDATE orders SET message_id = $1, event_id = $2 WHERE id = $3"
         await db.execute(update, message_id, event_id, order_id)
     return {"id": order_id}

@@ -27,7 +27,6 @@ class Hop(NamedTuple):
     sent: str
     receiver: str
     effects: str
-    has_receipts: bool = True
 
 
 HOPS: Final = (
@@ -35,7 +34,7 @@ HOPS: Final = (
     Hop("billing", "order_id, message_id FROM invoices", "shop", "steps WHERE kind = 'invoice'"),
     Hop("billing", "order_id, message_id FROM invoices", "shipping", "parcels"),
     Hop("shipping", "order_id, message_id FROM parcels", "shop", "steps WHERE kind = 'parcel'"),
-    Hop("shop", "id, event_id FROM orders", "shipping", "forecasts", has_receipts=False),
+    Hop("shop", "id, event_id FROM orders", "shipping", "forecasts"),
 )
 
 
@@ -62,8 +61,6 @@ async def effects(shop: Shop) -> tuple[list[str], Counter[str]]:
             elif counts[order] > len(sent[order]) + lost[order]:
                 found.append(what)
             elif (missing := len(sent[order]) - counts[order]) > 0:
-                if shop.may_lose_events and not hop.has_receipts:
-                    continue
                 reasons = [await asyncio.to_thread(_outcome, shop, hop, one) for one in sent[order]]
                 if len(expected := [each for each in reasons if each in shop.expected]) >= missing:
                     failures.update(expected[:missing])

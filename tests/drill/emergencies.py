@@ -40,7 +40,6 @@ async def stolen_client_key(shop: Shop, _: Random, *, has_files: bool) -> None:
 async def lost_broker(page: str, without: str | None, shop: Shop, _: Random) -> None:
     """Back the broker up, take its disk away a little later, and set up another."""
     shop.expected.add("rejected")  # a dead letter is lost with the disk
-    shop.may_lose_events = True
     machine, (unit,) = shop.site.root / "broker", shop.units["broker"]
     commands = runbooks.commands(page, without)
     start = 1 + next(index for index, each in enumerate(commands) if "service install" in each)
@@ -58,8 +57,6 @@ async def lost_broker(page: str, without: str | None, shop: Shop, _: Random) -> 
             shutil.rmtree(machine / "units", ignore_errors=True)
             await _follow(shop, commands[:start])
         await _follow(shop, commands[start:])
-        if without == "With a backup":
-            await shop.declare_exchange()
 
 
 async def restore_the_ca(shop: Shop, _: Random) -> None:

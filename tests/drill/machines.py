@@ -20,27 +20,13 @@ from drill.waiting import TIMEOUT, DrillFailed
 from support.systemd import USER
 
 SERVICES: Final = ("shop", "billing", "shipping")
-SUBSCRIPTION: Final = "shipping.orders"
-"""The queue that shipping binds to the shop's exchange."""
+SUBSCRIPTION: Final = "shipping/topic:orders"
+"""The queue in which shipping gets the shop's events."""
 RETIRED: Final = "reports"
 REVOKED: Final = "laptop"
 """Two runbooks remove an identity for good, and the shop needs all of its own."""
 
 _CLIENTS: Final = (*SERVICES, RETIRED, REVOKED)
-_EXCHANGE_RULES: Final = """
-# A broker that has lost its data gives a name in its rules only to a client with a rule for it.
-[[access.rules]]
-clients = ["shop"]
-actions = ["configure"]
-objects = ["exchange:orders"]
-keep_ownership = true
-
-[[access.rules]]
-clients = ["shipping"]
-actions = ["consume"]
-objects = ["exchange:orders"]
-keep_ownership = true
-"""
 
 
 class CommandFailed(DrillFailed):
@@ -81,8 +67,6 @@ class Site:
         secret = "--passphrase-file ca.passphrase"
         await self.do(f"ciphermq init --production --port {self.ports[0]} {secret}")
         await self.do(f"ciphermq identity add {' '.join(_CLIENTS)} {secret}")
-        with (self.root / "ca/ciphermq/server/config.toml").open("a") as config:
-            config.write(_EXCHANGE_RULES)
         await self.do("rsync -a ciphermq/server queue.example.org:/etc/ciphermq/")
         for name in SERVICES:
             await self.do(f"ciphermq identity mount {name} {name}/identity --state {name}/state")

@@ -53,8 +53,6 @@ class Shop:
         """How many bookings of each account have got an answer."""
         self.lost_rows: dict[str, Counter[int]] = defaultdict(Counter)
         """The orders whose rows, with their messages, a restore has taken from each service."""
-        self.may_lose_events = False
-        """Whether the broker has lost data. Events have no receipts, so nobody sends them again."""
         self.events: list[str] = []
         """The names of this round's events."""
         self._is_open = False
@@ -149,13 +147,6 @@ class Shop:
     async def query(self, service: str, statement: str) -> list[tuple[Any, ...]]:
         """Run a statement, which may be repeated, in a service's database."""
         return await query(self.database, service, statement)
-
-    async def declare_exchange(self) -> None:
-        """Make the exchange of the shop's events, as the example's README says."""
-        await self.operate(
-            "ssh shop@app.example.org CIPHERMQ_STATE_HOME=shop/state "
-            "ciphermq exchanges declare orders --type fanout --identity shop/identity"
-        )
 
     async def operate(self, command: str) -> str:
         """Run a command. Repeat it if it fails, since another event may have the broker down."""
@@ -273,7 +264,6 @@ async def running(site: Site, nodes: Nodes | None = None) -> AsyncIterator[Shop]
             supervisor = asyncio.create_task(shop._supervise())
             try:
                 await until(shop.units["broker"][0].is_ready, "the broker's start")
-                await shop.declare_exchange()
                 await shop.wait_until_ready()
                 yield shop
             finally:

@@ -43,7 +43,7 @@ async def test_the_shop_outlasts_two_kills_and_the_checks_notice_damage(site: Si
             await shop.database.primary.execute(statement, service)
         assert set((await checks.effects(shop))[0]) >= {
             f"order {lost} has 0 invoices, and the Outbox says done",
-            f"order {lost} has 0 forecasts, and the Outbox says unknown",
+            f"order {lost} has 0 forecasts, and the Outbox says done",
             f"order {doubled} has 2 invoices",
             f"order {forgotten} was confirmed and is gone",
             f"order {forgotten} has 1 invoices, but shop has not committed it",

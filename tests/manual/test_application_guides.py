@@ -14,6 +14,7 @@ import pytest
 
 import ciphermq
 from ciphermq.testing import TemporaryBroker
+from ciphermq.testing.processes import free_port
 from support.databases import Database
 from support.pages import DOCS, commands, programs
 from support.postgres import PASSWORD, USER, Postgres, required_binaries
@@ -139,10 +140,22 @@ def test_groups(terminals: Terminals, broker: TemporaryBroker, admin: Any) -> No
     assert "  carol, dave, shop\n" in terminals.run(show)
 
 
-@pytest.mark.parametrize("settings", [tomllib.loads(*programs("publish-subscribe", "toml"))])
-def test_publish_subscribe(terminals: Terminals, broker: TemporaryBroker, admin: Any) -> None:
-    subscribe, publish = programs("publish-subscribe")
-    declare, unsubscribe = commands("publish-subscribe")
+def test_publish_subscribe(tmp_path: Path) -> None:
+    dev, publish = commands("publish-subscribe")
+    with Terminals(tmp_path, {}) as terminals:
+        for name, program in zip(("shop", "billing"), programs("publish-subscribe"), strict=True):
+            terminals.save(f"{name}.py", program)
+        services = terminals.start(f"{dev} --port {free_port()}")
+        services.until(lambda: services.screen.count("the service is ready") == 2)
+        terminals.run(publish)
+        services.until(lambda: "order 7 is paid" in services.screen.partition("is placed")[2])
+        services.stop()
+
+
+@pytest.mark.parametrize("settings", [tomllib.loads(*programs("exchanges", "toml"))])
+def test_exchanges(terminals: Terminals, broker: TemporaryBroker, admin: Any) -> None:
+    subscribe, publish = programs("exchanges")
+    declare, unsubscribe = commands("exchanges")
 
     def subscribed() -> set[str]:
         return {row["queue"] for row in admin.rows("bindings") if row["exchange"] == "orders"}
