@@ -1,4 +1,4 @@
-"""A service's commits wake the relay, and polls find all others."""
+"""A service's commits wake the relay, in its own process and in others."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import psycopg_pool
 import pytest
 
 from ciphermq import Service
-from ciphermq.client.database.operations import query
 from ciphermq.client.outbox import polling, postgres_tables
 from ciphermq.client.outbox.relay import Relay
 from ciphermq.client.outbox.relay_receipts import ReceiptTracker
@@ -18,6 +17,7 @@ from support.databases import url_of
 from support.handler_stacks import Stack
 from support.postgres import pgbouncer
 from support.services import Order, bill, billing_service, place
+from support.sleeping_relay import sleepers
 from support.waiting import until
 
 FOREVER = 1e5
@@ -44,6 +44,7 @@ def sleeping(monkeypatch):
 @pytest.fixture
 def no_polls(monkeypatch):
     monkeypatch.setattr(polling, "OUTBOX_POLL", FOREVER)
+    monkeypatch.setattr(polling, "OUTBOX_SLEEP", FOREVER)
 
 
 def arrives(broker, queue):
@@ -91,42 +92,45 @@ async def test_a_handlers_commit_wakes_its_own_relay(
 
 @pytest.mark.parametrize("other", ["only sends", "is on standby", "follows a lost connection"])
 async def test_another_process_wakes_the_relay(other, database, no_polls, sleeping, broker):
-    first = await asyncio.to_thread(running_shop, broker, database.url, sleeping)
     second = Service("shop", database=database.url, identity=broker.identity("shop"))
+    with psycopg.connect(database.url) as db:  # a process's first send wakes the relay early
+        second.send(db, b"x", to="billing")
+        db.rollback()
+    await asyncio.to_thread(running_shop, broker, database.url, sleeping)
     async with AsyncExitStack() as exits:
+        until(lambda: sleepers(database))
         if other == "is on standby":
             await exits.enter_async_context(second.lifespan())
         elif other == "follows a lost connection":
-            connection = first._runner._monitor.relay._database._connection
-            ((pid,),) = connection.read(query("SELECT pg_backend_pid()"))
-            database.execute(f"SELECT pg_terminate_backend({pid}, 60000)")
-            for _ in range(2):  # as the next polls would
-                connection.read(query("SELECT 1"))
+            database.execute(f"SELECT pg_terminate_backend({sleepers(database)[0]}, 60000)")
+        until(lambda: sleepers(database))
         async with second.transaction() as db:
             await second.send_async(db, b"x", to="billing")
         await asyncio.to_thread(arrives, broker, "billing")
 
 
 @pytest.mark.parametrize("pool", ["own", "the application's"])
-def test_waking_takes_no_further_connection(pool, database, no_polls, sleeping, broker):
+def test_waking_takes_no_further_connection(pool, database, sleeping, broker):
     running_shop(broker, database.url, sleeping)
     url = f"{database.url}{'&' if '?' in database.url else '?'}application_name=second"
     those = "SELECT pid FROM pg_stat_activity WHERE application_name = 'second'"
     those += " AND datname = current_database()"
-    with psycopg_pool.ConnectionPool(url, min_size=1, open=True) as applications:
+    with psycopg_pool.ConnectionPool(url, min_size=1, max_size=1, open=True) as applications:
         applications.wait()
         where = url if pool == "own" else applications
         second = Service("shop", database=where, identity=broker.identity("shop"))
         with second.transaction() as db:
             second.send(db, b"x", to="billing")
-            before = set(database.rows(those))
         arrives(broker, "billing")
-        assert set() < set(database.rows(those)) <= before
+        until(lambda: len(database.rows(those)) == 1)  # that of `applications`
 
 
 @pytest.mark.parametrize("key", [None, "a"])
-def test_a_poll_finds_a_commit_of_the_applications_own(database, sleeping, broker, key):
+def test_a_commit_of_the_applications_own_wakes_the_relay(
+    database, no_polls, sleeping, broker, key
+):
     shop = running_shop(broker, database.url, sleeping)
+    until(lambda: sleepers(database))
     with psycopg.connect(database.url) as db:
         shop.send(db, Order(1), to="billing", key=key)
     arrives(broker, "billing")
@@ -142,6 +146,7 @@ async def test_behind_a_pooler_nothing_listens(database, sleeping, broker):
         with psycopg.connect(url) as one, psycopg.connect(url) as other:
             for db in (one, other):
                 assert db.execute("SELECT pg_listening_channels()").fetchall() == []
+            assert not sleepers(database)
 
 
 def test_a_confirm_is_stored_with_its_receipt(database, file, sleeping, broker, monkeypatch):
@@ -151,7 +156,7 @@ def test_a_confirm_is_stored_with_its_receipt(database, file, sleeping, broker, 
     relay = shop._runner._monitor.relay
     until(lambda: relay.confirmed)
     rounds = relay._round
-    until(lambda: relay._round > rounds + 20)  # the traffic has ended
+    until(lambda: relay._round > rounds + 5)  # the traffic has ended
     assert database.rows("SELECT count(*) FROM ciphermq_outbox_sealed") == [(1,)]
     billing.handler(senders="shop")(bill)
     broker.run(billing, database=file)

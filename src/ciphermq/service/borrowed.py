@@ -40,8 +40,6 @@ class BorrowedConnection:
         self.is_async = is_async
         self.must_discard = False
         """Whether the pool must close the connection, since its state is not known."""
-        self.wakes_relay = False
-        """Whether a pool of ours is to notify another process's relay on this connection."""
 
     def raw(self) -> Any:
         """The driver's connection, while a transaction is open."""

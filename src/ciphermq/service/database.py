@@ -83,17 +83,17 @@ class ServiceDatabase(ABC):
             cancel()
 
     @contextmanager
-    def waking_relay(self, borrowed: Any = None) -> Iterator[None]:
+    def waking_relay(self) -> Iterator[None]:
         """A block with a transaction, after which the relay is woken if a message was added. That
         may have been another transaction's, which does no harm."""
         before = self._sends
         yield
         if self._sends != before:
-            self._wake_relay(borrowed)
+            self._wake_relay()
 
     @abstractmethod
-    def _wake_relay(self, borrowed: Any) -> None:
-        """Spare the messages committed on `borrowed` the wait for a poll. This doesn't block."""
+    def _wake_relay(self) -> None:
+        """Wake the active relay if it is in this process. This doesn't block."""
 
     def enclosing(self, borrowed: object) -> AbstractContextManager[None]:
         """The block of a handler, whose transaction `Service.transaction` joins."""

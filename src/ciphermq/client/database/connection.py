@@ -36,7 +36,7 @@ from ciphermq.client.database.login import (
     DatabaseLogin,
     is_read_only,
 )
-from ciphermq.client.database.notifications import ChannelListener, Notifier, Watch
+from ciphermq.client.database.notifications import ChannelListener, Watch
 from ciphermq.client.database.operations import Operation, Rows, Sql, perform_async, query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import InboxError, StoreError, UsageError
@@ -91,19 +91,29 @@ class OwnConnection:
         """Do what `read` does, without blocking the event loop."""
         return await asyncio.wrap_future(self._submit(operation, reading=True))
 
-    def listen(self, channel: str, on_notify: Callable[[], None]) -> None:
+    def read_soon(self, operation: Operation[None]) -> None:
+        """Do what `read` does, before any later operation and without waiting. A failure only
+        ends the connection. Unlike `read`, this doesn't undo `close`."""
+        with self._starting:
+            if (session := self._session) is not None:
+                session.submit(session.transact(operation, self._timeout, reading=True))
+
+    @property
+    def is_listening(self) -> bool:
+        """Whether `listen` has taken effect on the present connection."""
+        session = self._session
+        return bool(session and session.listener and session.listener.is_listening)
+
+    def listen(
+        self, channel: str, on_notify: Callable[[], None], on_loss: Callable[[], None]
+    ) -> None:
         """From the next operation on, call `on_notify` in the connection's thread for each
-        ``NOTIFY``. Behind a pooler this does nothing: its other clients would get them."""
+        ``NOTIFY``, and `on_loss` when a connection that listened has ended. Behind a pooler this
+        does nothing: its other clients would get the notifications."""
         with self._starting:
             session = self._started()
         if session.listener is None or session.listener.channel != channel:
-            session.listener = ChannelListener(channel, on_notify)
-
-    def notify(self, statement: str) -> None:
-        """Run a ``SELECT pg_notify(…)`` soon, without waiting for it, unless there is a pooler."""
-        with self._starting, _untraced():
-            if not (session := self._started()).has_pooler:
-                session.notifier.request(statement)
+            session.listener = ChannelListener(channel, on_notify, on_loss)
 
     @contextmanager
     def watching(self, text: str, interval: float, on_end: Callable[[], None]) -> Iterator[None]:
@@ -199,7 +209,6 @@ class _DatabaseSession:
         self._checked = False
         self._lock = asyncio.Lock()
         self._loop = greenlets.new_event_loop()
-        self.notifier = Notifier(self._loop, self._ask)
         threads.Thread(target=self._serve, name="ciphermq database", daemon=True).start()
         self.end = weakref.finalize(owner, lambda: self.submit(self._end()))
         """Ends the thread. It is also called if the owner is dropped without being closed."""
@@ -290,6 +299,7 @@ class _DatabaseSession:
                         await self._connection.execute("COMMIT")
                     if self._lacks_standby:
                         raise failures.lacks_standby(self._tables)
+                    await self._listen(seconds)  # the connection may be new
             except BaseException as error:
                 # That rolls back, without waiting for a server that may be gone or a standby.
                 self._disconnect()

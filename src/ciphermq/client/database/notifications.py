@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 import asyncpg
 
@@ -19,18 +19,18 @@ from ciphermq.client.database.login import ASYNCPG_FAILURES
 from ciphermq.client.database.operations import Rows
 from ciphermq.errors import CipherMQError
 
-NOTIFY_INTERVAL: Final = 0.005
-"""The least time between two notifications of one process."""
-_PAUSE_AFTER_FAILURE: Final = 5.0
-
 Ask = Callable[[str], Awaitable[Rows]]
 
 
 class ChannelListener:
     """Listens on a channel, on each connection that follows."""
 
-    def __init__(self, channel: str, on_notify: Callable[[], None]) -> None:
+    def __init__(
+        self, channel: str, on_notify: Callable[[], None], on_loss: Callable[[], None]
+    ) -> None:
         self.channel = channel
+        self.is_listening = False
+        self._on_loss = on_loss
         self._on_notify = on_notify
         self._connection: object = None
 
@@ -42,41 +42,15 @@ class ChannelListener:
                 with suppress(asyncpg.PostgresError):  # a proxy may refuse LISTEN
                     async with asyncio.timeout(seconds):
                         await connection.add_listener(self.channel, lambda *_: self._on_notify())
+                    connection.add_termination_listener(self._lost)
+                    self.is_listening = True
             except ASYNCPG_FAILURES:
                 return False
         return True
 
-
-class Notifier:
-    """Runs one statement soon after each request. Any thread may make a request."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, ask: Ask) -> None:
-        self._loop = loop
-        self._ask = ask
-        self._wanted = ""
-        self._task: asyncio.Task[None] | None = None
-
-    def request(self, statement: str) -> None:
-        """This doesn't wait."""
-        if not self._wanted:
-            self._wanted = statement
-            self._loop.call_soon_threadsafe(self._start)
-
-    def _start(self) -> None:
-        if self._wanted and self._task is None:
-            self._task = self._loop.create_task(self._send())
-
-    async def _send(self) -> None:
-        statement, self._wanted = self._wanted, ""
-        pause = _PAUSE_AFTER_FAILURE
-        with surviving(self._send), suppress(CipherMQError):
-            await self._ask(statement)
-            pause = NOTIFY_INTERVAL
-        self._loop.call_later(pause, self._resume)
-
-    def _resume(self) -> None:
-        self._task = None
-        self._start()
+    def _lost(self, _connection: object) -> None:
+        self.is_listening = False
+        self._on_loss()
 
 
 class Watch:

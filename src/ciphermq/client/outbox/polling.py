@@ -1,7 +1,7 @@
 """Decides when a relay looks into its Outbox: often while there is traffic, and seldom otherwise.
 
-A service's own commits wake the relay. Polls find the rest: commits on the application's own
-connections, those of earlier releases, and those of other processes in SQLite or behind a pooler.
+A service's commits wake the relay of its own process. On PostgreSQL, every commit wakes a relay
+that sleeps: see `postgres_waking`. Polls find the rest.
 """
 
 from __future__ import annotations
@@ -10,7 +10,11 @@ import math
 from typing import Final
 
 OUTBOX_POLL: Final = 0.05  # limit
-"""How often an idle relay looks into its Outbox, which any process can write to."""
+"""How often an idle relay looks into its Outbox if commits can't wake it, as in SQLite."""
+
+OUTBOX_SLEEP: Final = 1.0  # limit
+"""How often an idle relay looks into its Outbox if commits wake it. Those of an older release may
+not do so."""
 
 OUTBOX_BUSY_POLL: Final = 0.005  # limit
 """How often a relay looks into its Outbox just after a message. It slows down to `OUTBOX_POLL`
@@ -54,6 +58,10 @@ class PollSchedule:
     def is_idle(self, now: float) -> bool:
         """Whether the polls have slowed down to `OUTBOX_POLL`, and no confirm is kept."""
         return now - self._sealed_at >= max(10 * OUTBOX_POLL, OUTBOX_CONFIRM_WAIT)
+
+    def pause_asleep(self, now: float) -> float:
+        """Seconds until the next round, which only has to save results, since commits notify."""
+        return self._sealed_at + OUTBOX_POLL - now if self.is_busy(now) else OUTBOX_POLL
 
     def pause(self, now: float) -> float:
         """Seconds until the next look."""

@@ -11,6 +11,7 @@ from typing import Final
 
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import failed_payloads, kept_payloads
+from ciphermq.client.outbox.postgres_waking import RelayWaker
 from ciphermq.client.outbox.store import INSERT_ROW
 from ciphermq.errors import StoreError
 
@@ -65,15 +66,17 @@ class WaitingOrder:
 
     def __init__(self) -> None:
         self._last_seq: int | None = None
+        self._waker = RelayWaker()
 
     def insert(self, row: tuple[object, ...], store_names: Sql) -> Operation[int]:
         """Insert a row, and return its `seq`. `store_names` stores its route and its key unless
         they are there."""
+        wake = yield from self._waker.expression()
         last = self._last_seq
-        inserted = yield Sql(_INSERT_IF_KNOWN, *row)
+        inserted = yield Sql(f"{_INSERT_IF_KNOWN}, {wake}", *row)
         if not inserted:
             yield store_names
-            inserted = [] if last is None else (yield Sql(_INSERT, *row))
+            inserted = [] if last is None else (yield Sql(f"{_INSERT}, {wake}", *row))
         if inserted and last is not None and inserted[0][0] > last:
             self._last_seq = inserted[0][0]
             return int(inserted[0][0])
@@ -81,7 +84,9 @@ class WaitingOrder:
         for _ in range(_MOST_INSERTS):
             if inserted:
                 yield Sql(_DELETE, inserted[0][0])
-            inserted = yield Sql(f"{_INSERT}, (SELECT coalesce(max(seq), 0) FROM {_WAITING})", *row)
+            inserted = yield Sql(
+                f"{_INSERT}, (SELECT coalesce(max(seq), 0) FROM {_WAITING}), {wake}", *row
+            )
             if inserted and inserted[0][0] > inserted[0][1]:
                 self._last_seq = inserted[0][0]
                 return int(inserted[0][0])

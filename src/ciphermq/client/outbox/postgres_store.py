@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeVar
 from weakref import WeakSet
@@ -22,7 +21,8 @@ from ciphermq.client.outbox.data_keys import AddingKey
 from ciphermq.client.outbox.options import SendOptions, single_body
 from ciphermq.client.outbox.ownership import OutboxOwner
 from ciphermq.client.outbox.postgres_sequences import WaitingOrder
-from ciphermq.client.outbox.postgres_tables import NOTIFY, TABLES, PostgresRelayDatabase
+from ciphermq.client.outbox.postgres_tables import TABLES, PostgresRelayDatabase
+from ciphermq.client.outbox.postgres_waking import RelayWaker
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.store import (
     AddedRows,
@@ -70,6 +70,7 @@ class PostgresOutboxStore(OutboxStore[object]):
         self._application = ApplicationSide(self._tables, prepare=prepare)
         self._own = self._connection()
         self._order = WaitingOrder()
+        self._waker = RelayWaker()
         self._has_order_table = False
         OUTBOXES.add(self)
 
@@ -107,17 +108,15 @@ class PostgresOutboxStore(OutboxStore[object]):
 
     def _perform(self, db: object, operation: Operation[T]) -> T:
         if db is OWN_TRANSACTION:
-            return self.write(operation)
+            return self._own.run(operation)
         return self._application.run(db, operation)
 
     def _connection(self) -> OwnConnection:
         return OwnConnection(self.database, self._tables, timeout=self._timeout)
 
-    def wake_other_process(self) -> None:
-        """Notify the active relay through PostgreSQL. This doesn't block."""
-        # Its thread may not start, and the caller must not take its commit for failed.
-        with suppress(OSError, RuntimeError):
-            self._own.notify(NOTIFY)
+    def disconnect(self) -> None:
+        """Close the own connection, which adding doesn't need. A later call opens it again."""
+        self._own.close()
 
     def place(self) -> str:
         return self._own.place
@@ -129,7 +128,14 @@ class PostgresOutboxStore(OutboxStore[object]):
         return await self._own.read_async(operation)
 
     def write(self, operation: Operation[T]) -> T:
-        return self._own.run(operation)
+        return self._own.run(self._waking_relay(operation))
+
+    def _waking_relay(self, operation: Operation[T]) -> Operation[T]:
+        """An operator's change, such as a retry or a cancellation, can leave rows to be sent."""
+        result = yield from operation
+        wake = yield from self._waker.expression()
+        yield Sql(f"SELECT {wake}")
+        return result
 
     def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
         yield from ()  # `_insert` stores the route and the key

@@ -19,7 +19,7 @@ then, even if it was asynchronous or its wait was cancelled.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final, TypeVar
 
 from ciphermq._common import chance, clock
@@ -34,6 +34,7 @@ from ciphermq.client.outbox import (
     polling,
     postgres_sequences,
 )
+from ciphermq.client.outbox.postgres_waking import CHANNEL, SleepLock
 from ciphermq.client.sending.sealing import Route
 from ciphermq.errors import StoreError
 
@@ -240,12 +241,9 @@ _SERVER: Final = (
 )
 """Changes with a restart, with a failover, and with a dump that is restored in place."""
 
-_CHANNEL: Final = "'ciphermq_outbox_' || 'ciphermq_outbox_waiting'::regclass::oid"
-"""A database has one set of channels, and may have an Outbox in each schema."""
 
-NOTIFY: Final = f"SELECT pg_notify({_CHANNEL}, ''), set_config('lock_timeout', '20', true)"
-"""It never runs in the application's transaction: transactions that notify commit one at a time.
-It gives up if another that notifies is slow to commit."""
+def _longest_pause() -> float:
+    return min(polling.OUTBOX_SLEEP, OUTBOX_LEASE / 8)
 
 
 class PostgresRelayDatabase:
@@ -259,6 +257,7 @@ class PostgresRelayDatabase:
         self._holder = chance.ids.randbytes(16).hex()
         self._fence = self._server = 0
         self._channel = ""
+        self._sleep_lock = SleepLock(connection)
         self._renewed_at = 0.0
 
     def open(self) -> None:
@@ -266,6 +265,8 @@ class PostgresRelayDatabase:
 
     def acquire(self) -> bool:
         self.active = self.deposed = False
+        if self._sleep_lock.is_held:
+            self._connection.read(self._sleep_lock.release())
         # The last condition: after a failover, a time far ahead is that of another clock. The row
         # is inserted if a tool has emptied the tables, as Django's tests do.
         rows = self._connection.run(
@@ -275,7 +276,7 @@ class PostgresRelayDatabase:
                 " SET holder = excluded.holder, fence = r.fence + 1, until_ms = excluded.until_ms"
                 f" WHERE r.holder = excluded.holder OR r.until_ms < {_NOW_MS}"
                 f" OR r.until_ms > excluded.until_ms + $2::bigint"
-                f" RETURNING fence, {_SERVER}, {_CHANNEL}",
+                f" RETURNING fence, {_SERVER}, {CHANNEL}",
                 self._holder,
                 round(OUTBOX_LEASE * 1000),
             )
@@ -288,12 +289,18 @@ class PostgresRelayDatabase:
         return self.active
 
     def listen(self, wake: Callable[[], None]) -> None:
-        self._connection.listen(self._channel, wake)
+        self._sleep_lock.listen(self._channel, wake)
+
+    async def prepare_sleep(self, has_rows: str) -> float:
+        with suppress(StoreError):  # the next poll meets the same failure
+            if await self._sleep_lock.acquire(has_rows):
+                return _longest_pause()
+        return 0
 
     @contextmanager
     def watching(self, condition: str, wake: Callable[[], None]) -> Iterator[float]:
         with self._connection.watching(f"SELECT WHERE {condition}", polling.OUTBOX_POLL, wake):
-            yield OUTBOX_LEASE / 8
+            yield _longest_pause()
 
     def renew(self) -> None:
         if clock.source.monotonic() - self._renewed_at > OUTBOX_LEASE / 4:

@@ -28,9 +28,9 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.signals import stopping_on_signals
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client.outbox import polling
 from ciphermq.client.outbox.active_relay import ActiveRelay, RelayParts
 from ciphermq.client.outbox.base import OutboxBase, store_of
-from ciphermq.client.outbox.polling import OUTBOX_BUSY_POLL
 from ciphermq.client.outbox.relay_operations import (
     OutboxTables,
 )
@@ -122,6 +122,8 @@ class Relay:
         self._thread = threads.Threads(1, "ciphermq outbox")
         self._changed = asyncio.Event()
         self._looks_again = False
+        self._has_lingered = False
+        """Whether the last round began too early to look for rows."""
         self._round = 0
         self._waiters: list[tuple[int, asyncio.Future[CipherMQError | None]]] = []
         """Calls of `drained`: each waits for a round, from that number on, that ends with empty
@@ -396,15 +398,24 @@ class Relay:
             await _wait_for(self._changed, OUTBOX_STANDBY)
         elif self._looks_again:
             self._looks_again = False
-            await _wait_for(self._changed, OUTBOX_BUSY_POLL)
+            await _wait_for(self._changed, polling.OUTBOX_BUSY_POLL)
+        elif longest := await self._prepare_sleep():
+            if not active.is_idle or self._waiters:
+                longest = min(longest, active.polls.pause_asleep(self._loop.time()))
+            await _wait_for(self._changed, min(longest, active.tracker.interval))
         elif active.is_idle and not self._waiters:
             with self._database.watching(self._rows.keys.has_rows, self._wake) as longest:
                 await _wait_for(self._changed, min(longest, active.tracker.interval))
         else:
             await _wait_for(self._changed, active.polls.pause(self._loop.time()))
 
+    async def _prepare_sleep(self) -> float:
+        if self._closing or self._changed.is_set() or self._has_lingered:
+            return 0
+        return await self._database.prepare_sleep(self._rows.keys.has_rows)
+
     def _notified(self) -> None:
-        self._looks_again = True  # that process reports no commit that follows at once
+        self._looks_again = True  # an older release reports no commit that follows at once
         self._wake()
 
     def _wake(self) -> None:
@@ -425,6 +436,7 @@ class Relay:
                 if active.error is None:
                     await self._end()
                 return True
+            self._has_lingered = active.polls.lingers(self._loop.time())
             if await active.work(awaited=bool(self._waiters)):
                 return True
             if not self._closing and await active.rewrite_kept():

@@ -339,6 +339,9 @@ class SqliteRelayDatabase:
     def listen(self, wake: Callable[[], None]) -> None:
         """Nothing to do: SQLite tells no process of another's commit."""
 
+    async def prepare_sleep(self, has_rows: str) -> float:
+        return 0
+
     def watching(self, condition: str, wake: Callable[[], None]) -> AbstractContextManager[float]:
         return nullcontext(polling.OUTBOX_POLL)  # the relay's own poll costs little more
 

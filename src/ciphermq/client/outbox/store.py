@@ -70,6 +70,10 @@ class RelayDatabase(Protocol):
     def listen(self, wake: Callable[[], None]) -> None:
         """Call `wake`, in any thread, when another process reports a commit. This doesn't block."""
 
+    async def prepare_sleep(self, has_rows: str) -> float:
+        """Have the next commit reported, unless the condition `has_rows` holds. Returns how long
+        the relay may sleep; 0: it must poll. This runs in the relay's loop, and raises nothing."""
+
     def watching(self, condition: str, wake: Callable[[], None]) -> AbstractContextManager[float]:
         """Poll in place of an idle relay, and call `wake` once `condition` holds. Yields how long
         the relay may sleep. This doesn't block."""
@@ -161,11 +165,10 @@ class OutboxStore(ABC, Generic[Db]):
         """Note how to wake this object's relay. None: that relay is no longer the active one."""
         self._active_relays = {} if wake is None else {os.getpid(): wake}
 
-    def wake_relay(self) -> bool:
-        """Wake the active relay if it is this object's, and tell whether it is."""
+    def wake_relay(self) -> None:
+        """Wake the active relay if it is this object's."""
         if (wake := self._active_relays.get(os.getpid())) is not None:
             wake()
-        return wake is not None
 
     # --- adding -----------------------------------------------------------------------------
 

@@ -208,7 +208,7 @@ class PostgresDatabase(ServiceDatabase):
         self._check_pool()
         borrowed = None
         try:
-            with self._pool.borrow() as borrowed, self.waking_relay(borrowed):
+            with self._pool.borrow() as borrowed, self.waking_relay():
                 yield borrowed
         except Exception as error:
             if borrowed is None:
@@ -221,7 +221,7 @@ class PostgresDatabase(ServiceDatabase):
         borrowed = None
         try:
             async with self._pool.borrow_async() as borrowed:
-                with self.waking_relay(borrowed):
+                with self.waking_relay():
                     yield borrowed
         except Exception as error:
             if borrowed is None:
@@ -297,7 +297,7 @@ class PostgresDatabase(ServiceDatabase):
                 yield stack.enter_context(continued)
                 return
             borrowed = stack.enter_context(self._pool.borrow())
-            stack.enter_context(self.waking_relay(borrowed))
+            stack.enter_context(self.waking_relay())
             db = stack.enter_context(borrowed.transaction())
             if alone:
                 APPLICATION.ask(db, _ONE_AT_A_TIME)
@@ -313,7 +313,7 @@ class PostgresDatabase(ServiceDatabase):
                     yield db
             return
         async with self._pool.borrow_async() as borrowed:
-            with self.waking_relay(borrowed):
+            with self.waking_relay():
                 async with borrowed.transaction_async() as db:
                     if alone:
                         await APPLICATION.ask_async(db, _ONE_AT_A_TIME)
@@ -348,14 +348,9 @@ class PostgresDatabase(ServiceDatabase):
         note_send(db)
         return added
 
-    def _wake_relay(self, borrowed: BorrowedConnection) -> None:
-        if (outbox := self._opened_outbox) is None or outbox.wake_relay():
-            return
-        # Each way uses a connection that the process has anyway: another might be the last.
-        if self._pool.is_applications:
-            outbox.wake_other_process()  # `_adopt` has connected it
-        else:
-            borrowed.wakes_relay = True
+    def _wake_relay(self) -> None:
+        if (outbox := self._opened_outbox) is not None:
+            outbox.wake_relay()
 
     # --- the application's schema and role ------------------------------------------------------
 
@@ -373,6 +368,7 @@ class PostgresDatabase(ServiceDatabase):
         may not be the pool's, so no Outbox is made by its settings: no relay might read that."""
         if session.has_outbox:
             self._adopt(session)
+            self._outbox().disconnect()
             return
         with closing(OwnConnection(self._pool.login, TABLES)) as own:
             if own.first_schema() not in session.schemas:

@@ -25,8 +25,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database import failures, guard_hooks, private_attributes
 from ciphermq.client.database.guard import PooledSession
 from ciphermq.client.database.login import DatabaseLogin, SessionInfo
-from ciphermq.client.database.notifications import NOTIFY_INTERVAL
-from ciphermq.client.outbox.postgres_tables import NOTIFY, TABLES
+from ciphermq.client.outbox.postgres_tables import TABLES
 from ciphermq.errors import CipherMQError, NotInstalled
 from ciphermq.service.borrowed import BorrowedConnection
 from ciphermq.transport import sockets
@@ -62,7 +61,7 @@ class _Session(PooledSession):
         role = info.local.get("role", "").replace('"', '""')
         settings = _KEEPALIVE + f'; SET LOCAL ROLE "{role}"' * bool(role)
         super().__init__(settings, "; ".join([_RESET, *info.poolers_settings]))
-        self.server, self.has_pooler = info.server, info.has_pooler
+        self.server = info.server
         self.borrowed_at: float | None = None
         self.socket = sockets.duplicate(descriptor)
         """A descriptor of our own: the driver's may be closed and reused at any time."""
@@ -99,7 +98,6 @@ class OwnPool:
         """The process in which the service runs. A forked child must not use its connections."""
         self._async_pools: dict[asyncio.AbstractEventLoop, Any] = {}
         self._sessions: set[_Session] = set()
-        self._notify_at = 0.0
         self._drivers: set[str] = set()
         """Those that the service's functions need."""
 
@@ -145,9 +143,6 @@ class OwnPool:
         try:
             with self._lending(connection.ciphermq_session):
                 yield borrowed
-                if self._notifies(borrowed):
-                    with suppress(Exception):  # the commit stands, and a poll finds its messages
-                        connection.execute(NOTIFY)
         finally:
             connection.row_factory, connection.cursor_factory = rows, cursors
             is_wanted = self._process == os.getpid() and len(self._idle) < self._most_idle
@@ -164,10 +159,7 @@ class OwnPool:
         connection = await (self._connect_async() if pool is None else pool.acquire())
         try:
             with self._lending(connection.ciphermq_session):
-                yield (borrowed := BorrowedConnection(connection, is_async=True))
-                if self._notifies(borrowed):
-                    with suppress(Exception):
-                        await connection.execute(NOTIFY)
+                yield BorrowedConnection(connection, is_async=True)
         finally:
             if pool is None:
                 connection.terminate()
@@ -187,15 +179,6 @@ class OwnPool:
             raise
         finally:
             session.borrowed_at = None
-
-    def _notifies(self, borrowed: BorrowedConnection) -> bool:
-        """Just after a notification none is needed: that relay looks once more anyway."""
-        if not borrowed.wakes_relay or borrowed.connection.ciphermq_session.has_pooler:
-            return False
-        if (now := clock.source.monotonic()) < self._notify_at:
-            return False
-        self._notify_at = now + NOTIFY_INTERVAL
-        return True
 
     def _take_idle(self) -> Any:
         with suppress(IndexError):

@@ -169,7 +169,7 @@ class SqliteDatabase(ServiceDatabase):
                 f"only what is in {file}"
             )
 
-    def _wake_relay(self, borrowed: None) -> None:
+    def _wake_relay(self) -> None:
         self._outbox.wake_relay()
 
     def handler_transaction_async(self, inbox: Inbox, message: Message) -> NoReturn:

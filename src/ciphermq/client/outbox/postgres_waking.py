@@ -1,0 +1,151 @@
+"""Lets a relay sleep on PostgreSQL, and every commit of a message wake it.
+
+Transactions that notify commit one at a time, so they notify only while the relay sleeps. An
+advisory lock, one for each Outbox, tells them so. Each side only tries for it, and never waits::
+
+    a sender    tries for the lock, shared, until its transaction ends. If refused, it notifies
+    the relay   listens, tries for the lock exclusively, looks once more, and sleeps.
+                If refused, it polls. It releases the lock at the first notification
+
+No commit is missed. A transaction that got the lock has ended before the relay gets it, so the
+relay's last look sees its rows. Any other transaction notifies.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+from ciphermq._common import clock
+from ciphermq.client.database.connection import OwnConnection
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.outbox import polling
+
+OUTBOX_FROZEN_SESSION: Final = 15.0  # limit
+"""How long PostgreSQL 14 or later keeps the session of a relay that has frozen in its sleep. Until
+then every commit of a message notifies."""
+
+_OUTBOX: Final = "'ciphermq_outbox_waiting'::regclass::oid"
+"""A database has one set of channels and locks, and may have an Outbox in each schema."""
+
+CHANNEL: Final = f"'ciphermq_outbox_' || {_OUTBOX}"
+
+_LOCK: Final = f"{int.from_bytes(b'CMQw')}, {_OUTBOX}::int"
+
+_QUEUE_HAS_SPACE: Final = "pg_notification_queue_usage() < 0.25"
+"""A listener that doesn't read lets PostgreSQL's queue grow, and a full queue fails each commit
+that notifies."""
+
+_WAKE: Final = (
+    f"CASE WHEN pg_try_advisory_xact_lock_shared({_LOCK}) THEN NULL"
+    f" WHEN {_QUEUE_HAS_SPACE} THEN pg_notify({CHANNEL}, '')::text END"
+)
+
+_HAS_RIGHTS: Final = " AND ".join(
+    f"has_function_privilege('{function}', 'EXECUTE')"
+    for function in (
+        "pg_try_advisory_xact_lock_shared(int, int)",
+        "pg_try_advisory_lock(int, int)",
+        "pg_advisory_unlock_all()",
+        "pg_notification_queue_usage()",
+        "pg_notify(text, text)",
+    )
+)
+"""A hardened database revokes these rights. A statement needs them even for a branch not taken."""
+
+_IS_LISTENING: Final = f"{CHANNEL} IN (SELECT pg_listening_channels())"
+"""A connection can be replaced between any two statements."""
+
+_SET_UP: Final = (
+    "SELECT set_config(name, $1::text, false)"  # noqa: S608
+    # A server that is blocked in sending notifications heeds only the second timeout.
+    " FROM unnest(ARRAY['idle_session_timeout', 'tcp_user_timeout']) AS name"
+    f" WHERE current_setting(name, true) IS NOT NULL AND {_IS_LISTENING} AND {_HAS_RIGHTS}"
+    # A transaction that has notified can't be prepared.
+    " AND current_setting('max_prepared_transactions') = '0'"
+)
+"""Returns no row if the relay must not sleep on this connection."""
+
+
+class RelayWaker:
+    """A sender's side. Threads may share it."""
+
+    def __init__(self) -> None:
+        self._expression = ""
+
+    def expression(self) -> Operation[str]:
+        """SQL that makes its transaction's commit wake the relay. Only the first call queries."""
+        if not self._expression:
+            ((has_rights,),) = yield Sql(f"SELECT {_HAS_RIGHTS}")
+            self._expression = _WAKE if has_rights else "NULL"
+        return self._expression
+
+
+class SleepLock:
+    """The relay's side. Its state changes only in the connection's thread."""
+
+    def __init__(self, connection: OwnConnection) -> None:
+        self.is_held = False
+        self._connection = connection
+        self._wake: Callable[[], None] = lambda: None
+        self._is_allowed: bool | None = None
+        """The result of `_SET_UP` on the present connection."""
+        self._retry_at = -math.inf
+        self._backoff = polling.OUTBOX_BUSY_POLL
+
+    def listen(self, channel: str, wake: Callable[[], None]) -> None:
+        """Call `wake` for each notification, and when the lock is lost."""
+        self._wake = wake
+        self._connection.listen(channel, self._notified, self._disconnected)
+
+    async def acquire(self, has_rows: str) -> bool:
+        """Try for the lock, unless the condition `has_rows` holds. Returns whether it is held."""
+        is_possible = self._connection.is_listening and self._is_allowed is not False
+        if is_possible and not self.is_held and clock.source.monotonic() >= self._retry_at:
+            await self._connection.read_async(self._acquire(has_rows))
+        return self.is_held
+
+    def release(self) -> Operation[None]:
+        """Release the lock, if it is held."""
+        if self.is_held:
+            self.is_held = False
+            yield from _unlock()
+
+    def _acquire(self, has_rows: str) -> Operation[None]:
+        if self._is_allowed is None:
+            allowed = yield Sql(_SET_UP, str(round(OUTBOX_FROZEN_SESSION * 1000)))
+            if self._connection.is_listening:
+                self._is_allowed = bool(allowed)
+        if not self._is_allowed:
+            return
+        # Rows that can't be sent yet need polls, and busy senders behind them must not notify.
+        ((self.is_held,),) = yield Sql(
+            f"SELECT CASE WHEN {_IS_LISTENING} AND {_QUEUE_HAS_SPACE} AND NOT ({has_rows})"
+            f" THEN pg_try_advisory_lock({_LOCK}) ELSE false END"
+        )
+        if not self.is_held:
+            self._retry_at = clock.source.monotonic() + self._backoff
+            self._backoff = min(2 * self._backoff, polling.OUTBOX_SLEEP)
+            return
+        self._backoff = polling.OUTBOX_BUSY_POLL
+        # The snapshot of the statement above is older than the lock.
+        if (yield Sql(f"SELECT WHERE {has_rows}")):
+            self._notified()
+
+    def _notified(self) -> None:
+        # The release is not left to the relay, whose event loop the application may be blocking.
+        if self.is_held:
+            self.is_held = False
+            self._connection.read_soon(_unlock())
+        self._wake()
+
+    def _disconnected(self) -> None:
+        self._is_allowed = None
+        if self.is_held:
+            self.is_held = False
+            self._wake()
+
+
+def _unlock() -> Operation[None]:
+    yield Sql("SELECT pg_advisory_unlock_all()")
