@@ -25,6 +25,9 @@ _URL: Final = re.compile(
 _HOST: Final = re.compile(r"(?:\[(?P<six>[^\]]+)\]|(?P<name>[^:]*))(?::(?P<port>\d*))?")
 _PAIR: Final = re.compile(r"(\w+)\s*=\s*(?:'((?:[^'\\]|\\.)*)'|((?:[^\s'\\]|\\.)*))(?:\s+|$)")
 
+_PREFIXED: Final = re.compile(r"""(?:psql\s+|jdbc:|[A-Z_]+=|["'])["']?postgres(?:ql)?://""")
+"""A URL together with what a provider's console shows before it."""
+
 _RUN_TOGETHER: Final = re.compile(r"(?:password|pwd)\s*=|://", re.IGNORECASE)
 """In a name, this shows that a wrong separator has put the rest of the address there."""
 
@@ -111,6 +114,11 @@ def host_text(name: str | None, port: int | None) -> str:
 def _settings(where: Any) -> dict[str, str]:
     if isinstance(where, str):
         text = where.strip()
+        if _PREFIXED.match(text):
+            raise UsageError(
+                "the database's URL must begin with postgresql://: remove `psql`, `jdbc:`, a "
+                "variable's name and quotes"
+            )
         return _of_url(text) if re.match(r"[\w+]+://", text) else _of_pairs(text)
     if hasattr(where, "settings_dict"):
         return _of_django(where.settings_dict)
@@ -126,7 +134,8 @@ def _settings(where: Any) -> dict[str, str]:
 def _malformed() -> UsageError:
     return UsageError(
         "the database's address is neither postgresql://user:password@host:port/name nor "
-        "`host=… dbname=…`; in a URL's password, write / as %2F and ? as %3F"
+        "`host=… dbname=…`; in a URL's password, write / as %2F and ? as %3F, and in its "
+        "user @ as %40"
     )
 
 

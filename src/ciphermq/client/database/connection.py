@@ -196,6 +196,7 @@ class _DatabaseSession:
         self._login = login
         self._place = str(login)
         self._inherits_options = False
+        self._dropped_schema = ""
         self._lacks_standby = False
         self._local: dict[str, str] = {}
         """The role and the search path that each transaction sets, if the login doesn't."""
@@ -329,6 +330,8 @@ class _DatabaseSession:
             yield Sql("SELECT set_config($1::text, $2::text, true)", *setting)
         if creating and (self._inherits_options or "search_path" in self._local):
             yield from self._tables.check_not_left_behind()
+        if creating and self._dropped_schema:
+            yield from self._tables.note_used_for(self._dropped_schema)
         if not self._checked and not creating:
             yield from self._tables.check()
             self._checked = True
@@ -367,6 +370,7 @@ class _DatabaseSession:
         self._connection.add_log_listener(self._notice)
         self.has_connected, self._place, self._local = True, session.place, session.local
         self._inherits_options, self.has_pooler = session.inherits_options, session.has_pooler
+        self._dropped_schema = session.dropped_schema
         # A serialisable query could make the application's transactions fail.
         self._reads_directly = not session.is_serialisable and not self._local
 

@@ -71,6 +71,22 @@ def _element(value: object) -> str:
     return '"' + str(value).replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
+def _decode_text(cursor: Any) -> None:
+    """With the encoding SQL_ASCII, psycopg would return bytes for text. It sends UTF-8."""
+    if cursor.connection.pgconn.parameter_status(b"client_encoding") == b"SQL_ASCII":
+        for name in ("name", "text"):
+            cursor.adapters.register_loader(name, _utf8_loader())
+
+
+@lru_cache(maxsize=1)
+def _utf8_loader() -> type:
+    members = {
+        "format": _module("psycopg").pq.Format.BINARY,
+        "load": lambda _, data: str(data, "utf-8", "replace"),
+    }
+    return type("Utf8Loader", (_module("psycopg.adapt").Loader,), members)
+
+
 def _plain(rows: Any) -> Rows:
     """The rows as tuples. psycopg2, under Django or SQLAlchemy, has views in place of bytes."""
     return [tuple(bytes(v) if isinstance(v, memoryview) else v for v in row) for row in rows]
@@ -95,6 +111,7 @@ class BlockingDriver:
         psycopg, values = _module("psycopg"), _with_literals(statement)
         guard_hooks.announce(self._connection, statement.text)
         with psycopg.RawCursor(self._connection, row_factory=psycopg.rows.tuple_row) as cursor:
+            _decode_text(cursor)
             with _synchronised(self._connection):
                 cursor.execute(statement.text, values, prepare=self._prepare, binary=True)
             return cursor.fetchall() if cursor.rownumber is not None else []
@@ -283,6 +300,7 @@ class AsyncDriver:
         tuples = psycopg.rows.tuple_row
         guard_hooks.announce(self._connection, statement.text)
         async with psycopg.AsyncRawCursor(self._connection, row_factory=tuples) as cursor:
+            _decode_text(cursor)
             async with _synchronised(self._connection):
                 await cursor.execute(statement.text, values, prepare=self._prepare, binary=True)
             return await cursor.fetchall() if cursor.rownumber is not None else []

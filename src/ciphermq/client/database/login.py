@@ -2,14 +2,16 @@
 
 A login tries the address's hosts in turn, beginning with the last one that took writes, and leaves
 those that are read-only. So a new connection finds the new primary after a failover.
+`session_check` then verifies the session.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from importlib import import_module
 from typing import Any, Final, NamedTuple
 
@@ -18,7 +20,9 @@ import asyncpg
 from ciphermq._common import key_service, threads
 from ciphermq.client.database import engines, failures
 from ciphermq.client.database.address import DatabaseAddress, host_text
+from ciphermq.client.database.operations import Operation, Rows, Sql, perform, perform_async
 from ciphermq.client.database.schema import TableSet
+from ciphermq.client.database.session_check import ActualSession, SessionCheck
 from ciphermq.errors import CipherMQError, KeyServiceFailed, UsageError
 
 DATABASE_CONNECT: Final = 10.0  # limit
@@ -38,7 +42,7 @@ _ABOUT_SESSION: Final = """
     SELECT current_setting('transaction_read_only') = 'on', pg_backend_pid(),
         extract(epoch FROM pg_postmaster_start_time())::text,
         current_setting('transaction_isolation'), current_setting('role'),
-        current_setting('search_path'),
+        current_setting('search_path'), session_user::text, current_setting('server_encoding'),
         ARRAY(
             SELECT format('SELECT pg_catalog.set_config(%L, %L, false)', name, setting) FROM (
                 SELECT name, setting FROM pg_catalog.pg_settings
@@ -65,6 +69,8 @@ class SessionInfo(NamedTuple):
     """Whether server options, such as a search path, come from outside the address."""
     poolers_settings: list[str]
     """Statements that repeat what a pooler has set in the session, as by its `connect_query`."""
+    dropped_schema: str
+    """The requested schema, if the tables in another are used in its place."""
 
 
 def is_read_only(connection: Any) -> bool:
@@ -88,6 +94,9 @@ class DatabaseLogin:
         self._fixed = None if django else DatabaseAddress(where)
         self._last_host: _Host | None = None
         self._has_pooler = False
+        self._encoding: dict[str, str] = {}
+        """psycopg's setting, once its default has turned out to be SQL_ASCII."""
+        self._warned: set[str] = set()
         self._password: str | None = None
         """What the key service has answered, until the database refuses it."""
 
@@ -110,7 +119,7 @@ class DatabaseLogin:
             for host in self._hosts(address):
                 with attempt.at(host):
                     async with asyncio.timeout(DATABASE_CONNECT):
-                        return await self._asyncpg_at(host, attempt, prepares, options)
+                        return await self._asyncpg_at(host, attempt, tables, prepares, options)
             self._raise_unless_rotated(attempt, tables, fetched=fetched)
 
     def psycopg(self, tables: TableSet) -> tuple[Any, SessionInfo]:
@@ -125,11 +134,16 @@ class DatabaseLogin:
             attempt = _Attempt(address, _role_of(address) | dict(self.adopted), errors)
             for host in self._hosts(address):
                 with attempt.at(host):
-                    return self._psycopg_at(library, host, attempt)
+                    return self._psycopg_at(library, host, attempt, tables)
             self._raise_unless_rotated(attempt, tables, fetched=fetched)
 
     async def _asyncpg_at(
-        self, host: _Host, attempt: _Attempt, prepares: bool, options: dict[str, Any]
+        self,
+        host: _Host,
+        attempt: _Attempt,
+        tables: TableSet,
+        prepares: bool,
+        options: dict[str, Any],
     ) -> tuple[Any, SessionInfo]:
         caches = prepares and not self._has_pooler
         connection = await asyncpg.connect(
@@ -140,17 +154,20 @@ class DatabaseLogin:
             **{"password": self._password} | attempt.address.arguments | options,
         )
         try:
-            row = await (await connection.prepare(_ABOUT_SESSION, name="")).fetchrow()
-            session = self._accept(host, attempt, row, connection.get_server_pid())
+            encoding = connection.get_settings().client_encoding
+            accepting = self._accept(host, attempt, tables, connection.get_server_pid(), encoding)
+            session = await perform_async(accepting, partial(_fetch_asyncpg, connection))
         except BaseException:
             connection.terminate()
             raise
         if caches and session.has_pooler:  # the cache's size is fixed at the login
             connection.terminate()
-            return await self._asyncpg_at(host, attempt, False, options)
+            return await self._asyncpg_at(host, attempt, tables, False, options)
         return connection, session
 
-    def _psycopg_at(self, psycopg: Any, host: _Host, attempt: _Attempt) -> tuple[Any, SessionInfo]:
+    def _psycopg_at(
+        self, psycopg: Any, host: _Host, attempt: _Attempt, tables: TableSet
+    ) -> tuple[Any, SessionInfo]:
         known = {each.keyword.decode() for each in psycopg.pq.Conninfo.get_defaults()}
         given = {name: value for name, value in attempt.address.settings.items() if name in known}
         defaults = {
@@ -159,10 +176,16 @@ class DatabaseLogin:
             "password": self._password,
         }
         one_host = {"host": host[0], "port": host[1], "hostaddr": "", "target_session_attrs": "any"}
-        connection = psycopg.connect(autocommit=True, **defaults | given | one_host)
+        override = self._encoding
+        connection = psycopg.connect(autocommit=True, **defaults | given | one_host | override)
+        encoding = connection.info.parameter_status("client_encoding")
+        if encoding == "SQL_ASCII" and not override:  # psycopg would return bytes for text
+            connection.close()
+            self._encoding = {"client_encoding": "UTF8"}
+            return self._psycopg_at(psycopg, host, attempt, tables)
         try:
-            row = connection.execute(_ABOUT_SESSION).fetchone()
-            session = self._accept(host, attempt, row, connection.info.backend_pid)
+            accepting = self._accept(host, attempt, tables, connection.info.backend_pid, encoding)
+            session = perform(accepting, partial(_fetch_psycopg, psycopg, connection))
         except BaseException:
             connection.close()
             raise
@@ -170,14 +193,21 @@ class DatabaseLogin:
             connection.prepare_threshold = None
         return connection, session
 
-    def _accept(self, host: _Host, attempt: _Attempt, row: Sequence[Any], pid: int) -> SessionInfo:
-        read_only, real_pid, server, level, role, path, settings = row
+    def _accept(
+        self, host: _Host, attempt: _Attempt, tables: TableSet, pid: int, encoding: str
+    ) -> Operation[SessionInfo]:
+        check = SessionCheck(attempt.address, tables, self._warned)
+        check.encoding(encoding)
+        (row,) = yield Sql(_ABOUT_SESSION)
+        read_only, real_pid, server, level, role, path, user, server_encoding, settings = row
         if read_only:
             raise asyncpg.ReadOnlySQLTransactionError("it is a standby, or read-only")
         # A pooler makes up the process id that it tells its client.
         self._last_host, self._has_pooler = host, pid != real_pid
         present = {"role": role, "search_path": path}
         local = {name: value for name, value in attempt.local.items() if value != present[name]}
+        actual = ActualSession(user, role, path, server_encoding)
+        dropped_schema = yield from check.verify(actual, local, has_pooler=pid != real_pid)
         address = attempt.address
         return SessionInfo(
             place=str(address),
@@ -187,6 +217,7 @@ class DatabaseLogin:
             local=local,
             inherits_options=address.inherits_options,
             poolers_settings=list(settings) if pid != real_pid else [],
+            dropped_schema=dropped_schema,
         )
 
     def _given(self) -> DatabaseAddress:
@@ -236,6 +267,16 @@ class DatabaseLogin:
         )
 
 
+async def _fetch_asyncpg(connection: Any, statement: Sql) -> Rows:
+    prepared = await connection.prepare(statement.text, name="")
+    return [tuple(row) for row in await prepared.fetch(*statement.values)]
+
+
+def _fetch_psycopg(psycopg: Any, connection: Any, statement: Sql) -> Rows:
+    with psycopg.RawCursor(failures.unwrapped(connection)) as cursor:
+        return list(cursor.execute(statement.text, statement.values))
+
+
 def _role_of(address: DatabaseAddress) -> dict[str, str]:
     return {"role": address.role} if address.role else {}
 
@@ -273,6 +314,10 @@ class _Attempt:
             return ": correct the user and the password in its address"
         if failures.sqlstate(error) == "3D000":
             return ": create that database, or correct its name in the address"
+        if "unsupported startup parameter" in str(error):
+            return ": remove it from the address, and set its values with `ALTER ROLE … SET`"
+        if "root certificate file" in str(error):
+            return ": name the CA's file in `sslrootcert`, or add sslrootcert=system"
         return ": is the server running?" * isinstance(error, ConnectionRefusedError)
 
     def _reason(self, error: BaseException) -> str:

@@ -31,6 +31,9 @@ IF to_regclass(quote_ident(current_schema()) || '.{entries}') IS NULL
     END IF;
 END IF"""
 
+_USED_FOR: Final = "CipherMQ uses these tables in place of the schema "
+"""The beginning of a comment on the table of versions."""
+
 
 class TableOwner(Protocol):
     """The identity for which tables are used."""
@@ -112,6 +115,8 @@ class TableSet:
         if later and (yield from self._is_foreign(schema)):
             schema, later = "", False
         found = (yield from self._found()) if schema else 0
+        if not found:
+            yield from self._check_none_used_instead()
         ((path,),) = yield Sql("SELECT current_setting('search_path')")
         if later:  # a table that an upgrade adds belongs beside the others
             yield Sql("SELECT set_config('search_path', $1::text, true)", schema)
@@ -121,6 +126,38 @@ class TableSet:
             yield Sql("SELECT set_config('search_path', $1::text, true)", path)
         if not found and self._owner is not None:
             yield from self._owner.created()
+
+    def note_used_for(self, dropped: str) -> Operation[None]:
+        """Record that the session's tables serve an address which asks for the schema `dropped`.
+
+        A later session that gets this schema, as without the pooler, then makes no second tables.
+        """
+        yield from self.create()
+        schema, _ = yield from self._schema()
+        rows = yield Sql(
+            "SELECT format('COMMENT ON TABLE %s IS %L', oid::regclass, $2::text)"
+            " FROM pg_catalog.pg_class WHERE oid = to_regclass($1::text)"
+            " AND pg_has_role(relowner, 'USAGE') AND obj_description(oid, 'pg_class') IS NULL",
+            f"{schema}.{self._versions}",
+            _USED_FOR + dropped,
+        )
+        if rows and not (yield from self._is_foreign(schema)):
+            yield Sql(rows[0][0])
+
+    def _check_none_used_instead(self) -> Operation[None]:
+        rows = yield Sql(
+            "SELECT relnamespace::regnamespace::text FROM pg_catalog.pg_class"
+            " WHERE relname = $1::name"
+            " AND obj_description(oid, 'pg_class') = $2::text || current_schema()",
+            self._versions,
+            _USED_FOR,
+        )
+        if rows:
+            raise self.error(
+                f"the {self.name} in the schema {rows[0][0]} was used while a pooler dropped this "
+                f"search_path, and new tables would be empty: add {rows[0][0]} to the path, or "
+                f"run `schema_sql()` for a second {self.name}"
+            )
 
     def check_not_left_behind(self) -> Operation[None]:
         """Raise if new tables would replace some that are in use outside the search path.

@@ -36,6 +36,9 @@ _IGNORED: Final = frozenset(
         "max_cacheable_statement_size", "max_cached_statement_lifetime",
         "prepared_statement_cache_size", "prepared_statement_name_func", "record_class",
         "statement_cache_size", "timeout",
+        # hints for Prisma and node-postgres in the URLs of Supabase, Vercel and Neon
+        "connection_limit", "pgbouncer", "pool_timeout", "socket_timeout", "supa", "uselibpqcompat",
+        "workaround",
     }
 )  # fmt: skip
 _MET: Final[Mapping[str, tuple[str, ...]]] = {
@@ -55,19 +58,37 @@ _MET: Final[Mapping[str, tuple[str, ...]]] = {
 
 _UNSUPPORTED: Final = ("dsn", "oauth_issuer", "replication", "scram_client_key", "servicefile")
 
+_VERIFIED: Final = "sslmode=verify-full with sslrootcert=system, or with your CA's file"
+_SCHEMA: Final = "write options=-csearch_path%3DSCHEMA instead, or remove it for the default schema"
+_REMEDIES: Final = {
+    # Verifying the certificate in its place, unasked, would trust CAs that the user has not named.
+    "channel_binding": (
+        "its driver, asyncpg, has no channel binding. Write channel_binding=prefer, and have the "
+        f"server verified by its certificate instead: {_VERIFIED}"
+    ),
+    "currentSchema": _SCHEMA,
+    "schema": _SCHEMA,
+    "search_path": _SCHEMA,
+    "sslaccept": f"remove it, and for `strict` write {_VERIFIED}",
+    "sslfactory": f"remove it, and write {_VERIFIED}",
+}
+"""What to write in place of settings that hosted providers and other drivers put into URLs."""
+
 
 def check(name: str, value: str, source: str) -> None:
     """Raise `UsageError` for a setting that can be neither applied nor ignored."""
+    if (name, value) == ("sslmode", "no-verify"):  # node-postgres's word
+        raise UsageError(f"{source} has sslmode=no-verify: write sslmode=require, which means that")
     if not value or name in _APPLIED or name in _IGNORED or value in _MET.get(name, ()):
         return
     # Any other name may be a part of a password that was not escaped.
-    known = get_close_matches(name, [*_APPLIED, *_MET, *_UNSUPPORTED], cutoff=0.8)
-    remedy = f"it applies only {', '.join(sorted(_APPLIED))}"
+    known = get_close_matches(name, [*_APPLIED, *_MET, *_REMEDIES, *_UNSUPPORTED], cutoff=0.8)
+    remedy = f"remove or correct it. It applies only {', '.join(sorted(_APPLIED))}"
     if values := _MET.get(name):
         remedy = f"it supports only {' or '.join(values)}"
     raise UsageError(
         f"CipherMQ's own connection to PostgreSQL can't apply "
-        f"{repr(name) if known else 'a setting'} of {source}: {remedy}"
+        f"{repr(name) if known else 'a setting'} of {source}: {_REMEDIES.get(name, remedy)}"
     )
 
 

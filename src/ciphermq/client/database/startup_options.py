@@ -1,0 +1,40 @@
+"""Reads the server settings that an address asks for, as PostgreSQL does."""
+
+from __future__ import annotations
+
+import re
+import string
+from collections.abc import Mapping
+from typing import Final
+
+_WORD: Final = re.compile(r"(?:\\.|[^\s\\])+", re.DOTALL | re.ASCII)
+_SCHEMA: Final = re.compile(r'"((?:[^"]|"")*)"|([^\s,]+)', re.ASCII)
+_LOWER: Final = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
+_NAME_BYTES: Final = 63
+
+
+def requested(options: str, server_settings: Mapping[str, str]) -> dict[str, str]:
+    """The values in libpq's `options` and asyncpg's `server_settings`, by lower-case names."""
+    direct = {name.lower(): value for name, value in server_settings.items()}
+    escaped = _WORD.findall(direct.pop("options", options))
+    words = (re.sub(r"\\(.)", r"\1", word, flags=re.DOTALL) for word in escaped)
+    found = {}
+    for word in words:
+        if word.startswith(("-c", "--")):  # other words are for a proxy, as Neon's `endpoint=`
+            name, _, value = (word[2:] or next(words, "")).partition("=")
+            found[name.lower().replace("-", "_")] = value
+    return found | direct
+
+
+def schemas_of(search_path: str, role: str) -> list[str]:
+    """The names in a search path, for a session of `role`."""
+    names = (
+        quoted.replace('""', '"') or plain.translate(_LOWER)
+        for quoted, plain in _SCHEMA.findall(search_path)
+    )
+    return [role if name == "$user" else truncated(name) for name in names]
+
+
+def truncated(name: str) -> str:
+    """The part of a name that PostgreSQL keeps."""
+    return name.encode()[:_NAME_BYTES].decode(errors="ignore")
