@@ -178,8 +178,9 @@ async def test_clients_back_off_and_use_no_attempt_while_all_servers_are_cut_off
         attempts = site.second.clients.connections + 10
         await until_async(lambda: site.second.clients.connections >= attempts)
         assert asyncio.get_running_loop().time() - began > 0.3  # the least that back-off takes
-        with pytest.raises(Unavailable, match="RabbitMQ"):
+        with pytest.raises(Unavailable, match="RabbitMQ") as refused:
             await site.join("alice")
+        assert "127.0.0.1" not in str(refused.value)
 
         site.second.rabbitmq.open = True
         await confirmed
@@ -200,7 +201,10 @@ async def test_a_server_that_only_cannot_publish_refuses_clients_until_it_can(si
     assert await texts(await site.join("alice", site.first.clients.url), None, 1) == ["x"]
 
 
-async def test_a_server_that_reconnects_to_rabbitmq_keeps_its_clients(site: Site) -> None:
+async def test_a_server_that_reconnects_to_rabbitmq_keeps_its_clients(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connections, "_RECONNECT_GRACE", LONG)
     alice = await site.join("alice")
     sessions = list(site.first.server.context.sessions)
     site.first.rabbitmq.cut()

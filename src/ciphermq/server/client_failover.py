@@ -28,6 +28,8 @@ from ciphermq.transport.tls_connection import TlsConnection
 _OUTAGE_INTERVAL: Final = 0.25
 _CATALOG_INTERVAL: Final = 3.0
 """The fewest seconds between two requests that a client reconnect because of the catalog."""
+_NO_QUEUES: Final = "the server is cut off from RabbitMQ; its log and /health/ready have the reason"
+"""One text for all causes: a waiting client logs each new text, and needs no node's address."""
 _NO_CATALOG: Final = "this server can't use the database, and another server can"
 
 _log = get_logger("server")
@@ -48,16 +50,15 @@ class ClientFailover:
         return partial(self._start, start)
 
     def _start(self, start: StartSession, connection: TlsConnection, client: str) -> None:
-        outage = self._health.outage()
-        if outage is None:
+        if self._health.outage() is None:
             start(connection, client)
             return
         # Only counted: each waiting client would add a log line every few seconds.
         self._context.refusals.count(Unavailable.code)
         if connection.protocol is None:
-            connection.abort(Unavailable(outage))  # 1.x has no frame for a refusal
+            connection.abort(Unavailable(_NO_QUEUES))  # 1.x has no frame for a refusal
         else:
-            FrameConnection(connection).fail(Unavailable(outage))
+            FrameConnection(connection).fail(Unavailable(_NO_QUEUES))
 
     async def watch_queues(self) -> None:
         """End all sessions at the start of each outage, until cancelled."""
@@ -77,9 +78,9 @@ class ClientFailover:
             "this server sends its clients to other servers", reason=reason, clients=len(sessions)
         )
         for session in sessions:
-            session.drain(reason)
+            session.drain(_NO_QUEUES)
             # At once: a client publishes nothing elsewhere while it awaits a confirm here.
-            session.connection.close(reason, Unavailable.code)
+            session.connection.close(_NO_QUEUES, Unavailable.code)
 
     def _note_refusal(self, client: str, error: Refused) -> None:
         if isinstance(error, Unavailable):
