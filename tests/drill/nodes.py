@@ -9,6 +9,7 @@ from pathlib import Path
 
 from ciphermq.errors import Unfinished
 from ciphermq.testing.rabbitmq import USER, RabbitNode
+from drill.links import Link
 from drill.waiting import until
 
 
@@ -27,6 +28,8 @@ class Nodes:
                 settings={"cluster_partition_handling": "pause_minority"},
             )
             self.all.append(stack.enter_context(node))
+        self.links = [Link([each.port for each in self.all], stack) for _ in range(2)]
+        """Each server's link to the nodes."""
 
     def new_virtual_host(self) -> dict[str, str]:
         """Return the settings for its servers."""
@@ -36,7 +39,6 @@ class Nodes:
         first.api("PUT", f"permissions/{name}/{USER}", rights)
         return {
             "CIPHERMQ_ENGINE__KIND": "rabbitmq",
-            "CIPHERMQ_ENGINE__ADDRESSES": ",".join(f"127.0.0.1:{each.port}" for each in self.all),
             "CIPHERMQ_ENGINE__VHOST": name,
             "CIPHERMQ_ENGINE__USER": USER,
             "CIPHERMQ_ENGINE__PASSWORD": first.password,

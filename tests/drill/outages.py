@@ -6,7 +6,7 @@ import asyncio
 import os
 import signal
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from random import Random
 from typing import Final
 
@@ -83,6 +83,34 @@ async def freeze_node(shop: Shop, random: Random) -> None:
     async with shop.locks["nodes"]:
         await shop.nodes.wait_until_spare(node)
         await _frozen(shop, random, f"node {node.name}", send)
+
+
+async def cut_server(shop: Shop, random: Random) -> None:
+    """Cut a server off from RabbitMQ until business goes on. Then cut the other one off, to which
+    the clients have moved."""
+    assert shop.nodes
+    servers = list(zip(shop.units["broker"], shop.nodes.links, strict=True))
+    async with shop.locks["broker"]:  # a deploy would wait for the server's readiness
+        for unit, link in random.sample(servers, len(servers)):
+            await shop.orders_in_flight(random)
+            shop.site.note(f"{unit.name} is cut off from RabbitMQ")
+            with link.cut():
+                await shop.wait_for_business()
+                shop.site.note(f"business goes on without {unit.name}")
+            await until(unit.is_ready, f"the readiness of {unit.name}")
+
+
+async def cut_all_servers(shop: Shop, random: Random) -> None:
+    """Cut all servers off from RabbitMQ for so long that they refuse their clients."""
+    assert shop.nodes
+    seconds = random.choice(_DURATIONS[1:])
+    async with shop.locks["broker"]:
+        await shop.orders_in_flight(random)
+        shop.site.note(f"all servers are cut off from RabbitMQ for {seconds} s")
+        with ExitStack() as cuts:
+            for link in shop.nodes.links:
+                cuts.enter_context(link.cut())
+            await shop.clocks.sleep(seconds)
 
 
 async def rolling_deploy(shop: Shop, random: Random) -> None:

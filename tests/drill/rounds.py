@@ -32,6 +32,8 @@ ON_THE_CLUSTER: Final[dict[str, Event]] = {
     **_FAILOVERS,
     "kill-node": outages.kill_node,
     "freeze-node": outages.freeze_node,
+    "cut-server": outages.cut_server,
+    "cut-all-servers": outages.cut_all_servers,
 }
 OF_THE_DATABASE: Final[dict[str, Event]] = {
     **_FAILOVERS,

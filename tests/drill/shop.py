@@ -107,9 +107,10 @@ class Shop:
                 "CIPHERMQ_DATABASE__PASSWORD": PASSWORD,
                 "CIPHERMQ_DATABASE__DBNAME": "postgres",
             }
-        for port in self._ports:
+        for number, port in enumerate(self._ports):
             variables = shared | {"CIPHERMQ_HTTP__ADDRESS": f"127.0.0.1:{(http := free_port())}"}
             if self.nodes:
+                variables["CIPHERMQ_ENGINE__ADDRESSES"] = self.nodes.links[number].addresses
                 variables["CIPHERMQ_SERVER__ADDRESS"] = f"127.0.0.1:{port}"
                 variables["CIPHERMQ_STORAGE__DIRECTORY"] = f"{self.site.root}/broker/data-{port}"
             self._add("broker", "ciphermq server --config server/config.toml", http, variables)
