@@ -305,7 +305,16 @@ def resend(
 @group.command()
 def cancel(
     database: DatabaseArgument,
-    message_ids: Annotated[list[str], typer.Argument(metavar="ID...", help="The messages' ids.")],
+    message_ids: Annotated[
+        list[str] | None, typer.Argument(metavar="[ID]...", help="The messages' ids.")
+    ] = None,
+    *,
+    to: Annotated[
+        str | None, typer.Option("--to", metavar="NAME", help="Only this receiver's copies.")
+    ] = None,
+    everything: Annotated[
+        bool, typer.Option("--all", help="All messages for the receiver of --to.")
+    ] = False,
     with_held: Annotated[
         bool, typer.Option("--with-held", help="Also all that are held behind them for their keys.")
     ] = False,
@@ -313,41 +322,59 @@ def cancel(
 ) -> None:
     """Discard waiting or failed messages.
 
+    Without --to, every receiver that still lacks a message loses it, and the command names them.
+    --to refuses a copy that several receivers share: one for a named queue or an exchange, or one
+    without receipts.
+
     This recalls nothing from the broker, which gets even a delayed message at once. The command
     says how many of the messages were sent already.
     """
-    from ciphermq._common.clock import now_ms
-    from ciphermq.client.outbox import outcomes
     from ciphermq.client.outbox.base import store_of
+    from ciphermq.client.outbox.cancelling import Cancellation
 
+    if everything == bool(message_ids) or (everything and to is None):
+        raise UsageError("give the ids of messages, or --all with --to")
     with _open(database) as outbox:
-        held = _cancel_held(outbox, message_ids) if with_held else 0
-        count, sent = store_of(outbox).write(outcomes.cancel(message_ids, now_ms()))
-    said = f"{counted(count + held, 'message')} cancelled"
-    if sent:
+        done = Cancellation(store_of(outbox), to)
+        if message_ids:
+            left = len(set(message_ids)) - done.cancel(message_ids, with_held=with_held)
+            unfinished = _not_found(left, to)
+        else:
+            unfinished = _not_cancelled(*done.cancel_all())
+        lost = done.by_receiver()
+    said = f"{counted(done.messages, 'message')} cancelled"
+    if done.already_sent:
         said += (
-            f", but {counted(sent, 'message')} had been sent already: the broker delivers what it "
-            "has, also after a delay"
+            f", but {counted(done.already_sent, 'message')} had been sent already: the broker "
+            "delivers what it has, also after a delay"
         )
-    report(said, {"messages": count + held, "already_sent": sent}, as_json=as_json)
-    if (left := len(set(message_ids)) - count) > 0:
-        raise Unfinished(
-            f"the outbox has nothing to cancel for {counted(left, 'id')}: a message leaves it with "
-            "its receipt or, if it asks for none, as soon as the broker has it"
+    report(said, {"messages": done.messages, "already_sent": done.already_sent}, as_json=as_json)
+    for name, count in lost.items():
+        line = f"{printable(name)} loses {counted(count, 'message')}"
+        print(line, file=sys.stderr if as_json else sys.stdout)
+    if unfinished:
+        raise Unfinished(unfinished)
+
+
+def _not_found(count: int, to: str | None) -> str:
+    if count <= 0:
+        return ""
+    whose = "" if to is None else f" to {to}"
+    return (
+        f"the outbox has nothing to cancel for {counted(count, 'id')}{whose}: a message leaves it "
+        "with its receipt or, if it asks for none, as soon as the broker has it"
+    )
+
+
+def _not_cancelled(sharing: set[str], lacks_ids: bool) -> str:
+    if lacks_ids:
+        return "the messages of an Outbox without an identity have no ids, and can't be cancelled"
+    if sharing:
+        return (
+            f"the copies that are shared with {', '.join(sorted(sharing))} were not cancelled. To "
+            "take them from all of their receivers, give their ids without --to"
         )
-
-
-def _cancel_held(outbox: OutboxBase, message_ids: list[str]) -> int:
-    """Cancel what is held behind these messages, the last first, so that none is released."""
-    from ciphermq.client.outbox import key_order, outcomes
-    from ciphermq.client.outbox.base import store_of
-    from ciphermq.protocol import ids
-
-    named, count = outcomes.by_row(message_ids), 0
-    for first in named:
-        for some in key_order.pages(store_of(outbox).read(key_order.behind(first))):
-            count += outbox.cancel(*(ids.message_id(it, 0) for it in some if it not in named))
-    return count
+    return ""
 
 
 @group.command("cancel-foreign")

@@ -142,8 +142,9 @@ class OutboxBase:
             StoreError: The Outbox can't be written. Some messages may wait again already.
         """
         rows, now = list(outcomes.by_row(message_ids).items()), self._store.now_ms()
+        write = self._store.bulk_writer()
         return sum(
-            self._store.write(outcomes.retry(rows[at : at + _RETRIED_TOGETHER], now))
+            write(outcomes.retry(rows[at : at + _RETRIED_TOGETHER], now))
             for at in range(0, len(rows), _RETRIED_TOGETHER)
         )
 
@@ -182,7 +183,7 @@ class OutboxBase:
             raise UsageError(f"since is out of range: {error}") from None
         if since_ms > now:
             raise UsageError(f"since is in the future ({since}): check its time zone")
-        return lost_messages.resend(to, since_ms, now, self._store.read, self._store.write)
+        return lost_messages.resend(to, since_ms, now, self._store.read, self._store.bulk_writer())
 
     def forget_failed(self, until_ms: int) -> None:
         """Remove entries from `failed`, and delete their payloads. Their keys go on.
@@ -274,7 +275,8 @@ class OutboxBase:
             UsageError: One of them is no message id.
             StoreError: The Outbox can't be written.
         """
-        count, sent = self._store.write(outcomes.cancel(message_ids, self._store.now_ms()))
+        asked = outcomes.by_row(message_ids)
+        count, sent, _ = self._store.write(outcomes.cancel(asked, self._store.now_ms()))
         if sent:
             _log.warning("cancelled messages were sent, and may still arrive", messages=sent)
         return count

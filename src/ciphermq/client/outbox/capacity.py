@@ -9,8 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from ciphermq.client.database.index_hints import in_index
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import key_order
+from ciphermq.client.outbox import key_order, recovered
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.pki import dates
 from ciphermq.errors import OutboxFull
@@ -27,6 +28,11 @@ _ROWS_PER_MS: Final = 200
 """A count of this many rows makes a refusal last a millisecond longer."""
 _MOST_ROUTES: Final = 10_000
 
+_OWED: Final = (
+    "FROM ciphermq_outbox_waiting WHERE route = $1::bigint AND id >= $2::bytea"
+    f" AND {in_index('receipts = 1')}"
+)
+
 
 @dataclass(slots=True)
 class _RouteCount:
@@ -35,6 +41,8 @@ class _RouteCount:
     allowed: int = 0
     """How many messages may be added before the next count."""
     refusal: str = ""
+    refusal_if_pending: str = ""
+    """The refusal for a key that has pending messages."""
 
 
 class OutboxCapacity:
@@ -45,10 +53,12 @@ class OutboxCapacity:
         """By the route's names: SQLite reuses its number after a rollback or a restore."""
 
     def check(
-        self, number: int, route: Route, most: int, now_ms: int, *, keyed: bool = False
+        self, number: int, route: Route, most: int, now_ms: int, key: bytes | None = None
     ) -> Operation[None]:
         """Raise `OutboxFull` if `most` messages of this route lack a receipt. Those with a key have
-        a count of their own, so that a stuck key refuses no message without one."""
+        a count of their own, so that a stuck key refuses no message without one. Up to twice
+        `most`, a stuck key refuses no key whose messages have all ended either."""
+        keyed = key is not None
         known = self._counts.get(names := _names(route, keyed))
         if (
             known is None
@@ -61,6 +71,10 @@ class OutboxCapacity:
             known = self._counts[names] = yield from count(number, route, most, now_ms)
         if known.refusal:
             raise OutboxFull(known.refusal)
+        if key is not None and known.refusal_if_pending:
+            last = yield from key_order.last_pending(route, key)
+            if last is not None and last >= (yield from recovered.counted_from(number)):
+                raise OutboxFull(known.refusal_if_pending)
 
     def use(self, route: Route, messages: int, *, keyed: bool = False) -> None:
         """Messages were added to this route."""
@@ -82,24 +96,36 @@ def _refusing(refusal: str, rows: int, now_ms: int) -> _RouteCount:
 
 
 def _count_keyed(number: int, route: Route, most: int, now_ms: int) -> Operation[_RouteCount]:
-    if (count := (yield from key_order.count(number))) < most:
-        return _allowing(most - count, count, now_ms)
+    rows = count = yield from key_order.count(number)
+    least_id = b""
+    # A recovery may go on between these statements, so the mark is read after each count.
+    while count >= most and least_id != (least_id := (yield from recovered.counted_from(number))):
+        count = yield from key_order.count(number, least_id)
+    if count < most:
+        return _allowing(most - count, rows, now_ms)
+    refused = "keys with pending messages" if count < 2 * most else "at twice that, all keys"
     refusal = (
         f"the outbox holds {count} messages with a key for {route.routing_key or route.to[0]!r}; "
-        f"max_messages is {most}. `ciphermq outbox status` names the messages that they wait for"
+        f"max_messages is {most}, so {refused} are refused. `ciphermq outbox status` names the "
+        "messages that they wait for"
     )
-    return _refusing(refusal, count, now_ms)
+    full = _refusing(refusal, rows, now_ms)
+    if count >= 2 * most:
+        return full
+    allowed = _allowing(2 * most - count, rows, now_ms).allowed
+    return _RouteCount(now_ms, full.lasts_ms, allowed, refusal_if_pending=refusal)
 
 
 def _count(number: int, route: Route, most: int, now_ms: int) -> Operation[_RouteCount]:
-    ((rows, count, sent, attempts, oldest),) = yield Sql(
+    counting = (
         "SELECT count(*), coalesce(sum(count - settled), 0)::bigint,"
         " sum(CASE WHEN attempts > 0 THEN count - settled ELSE 0 END)::bigint, max(attempts),"
-        " (SELECT id FROM ciphermq_outbox_waiting WHERE route = $1::bigint AND receipts = 1"
-        "  ORDER BY seq LIMIT 1)"
-        " FROM ciphermq_outbox_waiting WHERE route = $1::bigint AND receipts = 1",
-        number,
+        f" (SELECT id {_OWED} ORDER BY seq LIMIT 1) {_OWED}"
     )
+    least_id = b""
+    ((rows, count, sent, attempts, oldest),) = yield Sql(counting, number, least_id)
+    while count >= most and least_id != (least_id := (yield from recovered.counted_from(number))):
+        ((_, count, sent, attempts, oldest),) = yield Sql(counting, number, least_id)
     if count < most:
         return _allowing(most - count, rows, now_ms)
     why = (

@@ -14,7 +14,7 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import failed_payloads, key_order, outcomes
 from ciphermq.client.outbox.store import OutboxStore
 from ciphermq.errors import CipherMQError, UntrustedSender
-from ciphermq.protocol import envelope, ids
+from ciphermq.protocol import bitmap, envelope
 
 # ruff: noqa: S608 - only constants are put into statements
 
@@ -91,9 +91,10 @@ def find(identity: Identity) -> Operation[dict[str, dict[bytes, int]]]:
 def cancel(store: OutboxStore[Any], rows: dict[bytes, int]) -> int:
     """Cancel one owner's rows from `find`. Returns how many messages."""
     cancelled = 0
+    write = store.bulk_writer()
     for some in key_order.pages(list(rows)):
-        messages = (ids.message_id(base, index) for base in some for index in range(rows[base]))
-        cancelled += store.write(outcomes.cancel(messages, now_ms()))[0]
+        asked = {base: bitmap.full(rows[base]) for base in some}
+        cancelled += write(outcomes.cancel(asked, now_ms())).messages
     return cancelled
 
 

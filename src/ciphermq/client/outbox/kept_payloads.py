@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from ciphermq.client.database.operations import Operation, Sql, for_rows, together
-from ciphermq.client.outbox import failed_payloads
+from ciphermq.client.outbox import failed_payloads, recovered
 from ciphermq.protocol.bitmap import Bitmap
 
 # ruff: noqa: S608 - only constants and numbers are put into statements
@@ -86,7 +86,10 @@ def _copy(added: str, rows: str, seqs: Sequence[int], now_ms: int) -> Operation[
 def restore(rows: Mapping[int, Bitmap]) -> Operation[set[int]]:
     """Make these messages of kept rows wait again, in this order. The relay verifies each like any
     other. Returns the `seq` of the rows that were not deleted meanwhile."""
-    found = yield Sql(f"SELECT seq FROM {TABLE} WHERE seq = ANY ($1::bigint[])", list(rows))
+    found = yield Sql(
+        f"SELECT seq, id, route FROM {TABLE} WHERE seq = ANY ($1::bigint[])", list(rows)
+    )
+    yield from recovered.note((base, route) for _, base, route in found)
     # With one attempt counted, a row keeps its numbers and is marked as a repeat.
     insert = (
         f"INSERT INTO ciphermq_outbox_waiting (attempts, receipts, settled, unsettled, {_COLUMNS})"

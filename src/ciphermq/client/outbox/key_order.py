@@ -132,22 +132,45 @@ def checked(key: object, route: Route, *, receipts: bool, expires: bool) -> byte
     return key
 
 
-def enter(entry: Entry, seq: int, route: Route, key: bytes) -> Operation[None]:
-    """Store the entry of a held row that was just added."""
+def _digest(route: Route, key: bytes) -> bytes:
     # By queue, since several routes can lead to one.
     names = f"CipherMQ/2 order key\0{route.routing_key or route.to[0]}\0"
+    return hashlib.sha256(names.encode() + key).digest()[:16]
+
+
+def enter(entry: Entry, seq: int, route: Route, key: bytes) -> Operation[None]:
+    """Store the entry of a held row that was just added."""
     yield Sql(
         f"INSERT INTO {TABLE} (id, route, digest, place, state)"
         " VALUES ($1::bytea, $2::bigint, $3::bytea, $4::bigint, 0)",
-        *(*entry, hashlib.sha256(names.encode() + key).digest()[:16], seq),
+        *(*entry, _digest(route, key), seq),
     )
 
 
-def count(route: int) -> Operation[int]:
-    """How many messages of a route have a key, and have not ended."""
-    those = "route = $1::bigint AND state < 2"
-    ((found,),) = yield Sql(f"SELECT count(*) FROM {TABLE} WHERE {those}", route)
-    return int(found)
+def count(route: int, least_id: bytes = b"") -> Operation[int]:
+    """How many messages of a route have a key, and have not ended, from `least_id` on."""
+    counting = f"SELECT count(*) FROM {TABLE} WHERE route = $1::bigint AND {in_index('state < 2')}"
+    if least_id:
+        rows = yield Sql(f"{counting} AND id >= $2::bytea", route, least_id)
+    else:  # the index alone can answer
+        rows = yield Sql(counting, route)
+    return int(rows[0][0])
+
+
+def last_pending(route: Route, key: bytes) -> Operation[bytes | None]:
+    """The id of a key's last message that has not ended.
+
+    New entries have no index by key, so only the latest are searched. There are more of them only
+    while no relay keeps up.
+    """
+    ((new, opened),) = yield Sql(
+        f"SELECT (SELECT id FROM (SELECT id, digest FROM {TABLE} WHERE {_NEW}"
+        f"  ORDER BY place DESC LIMIT {PAGE}) latest WHERE digest = $1::bytea LIMIT 1),"
+        f" (SELECT id FROM {TABLE} WHERE digest = $1::bytea AND {_OPEN}"
+        "  ORDER BY place DESC LIMIT 1)",
+        _digest(route, key),
+    )
+    return bytes(new or opened or b"") or None
 
 
 # --- releasing ----------------------------------------------------------------------------------
@@ -246,20 +269,21 @@ def check_rights(bases: Iterable[bytes]) -> Operation[None]:
         raise StoreError(NOT_MIGRATED)
 
 
-def behind(base: bytes) -> Operation[list[bytes]]:
-    """The ids of the messages that wait behind this one in its key, the last first."""
+def behind(base: bytes, routes: Sequence[int] = ()) -> Operation[list[bytes]]:
+    """The ids of the messages that wait behind this one in its key, the last first. With
+    `routes`, only its copies on those count."""
     yield from check_rights([base])
     if not (yield from digests([base])):
         return []
     found = []
     for state in (0, 1):  # new entries are behind all open ones
         found += yield Sql(
-            f"SELECT h.id FROM {TABLE} o JOIN {TABLE} h ON h.digest = o.digest"
+            f"SELECT h.id, o.route FROM {TABLE} o JOIN {TABLE} h ON h.digest = o.digest"
             f" AND h.state = {state} AND (-h.state, h.place) > (-o.state, o.place)"
             " WHERE o.id = $1::bytea AND o.state < 2 ORDER BY h.place DESC",
             base,
         )
-    return [row[0] for row in found]
+    return [later for later, route in found if not routes or route in routes]
 
 
 def given_up(bases: Iterable[bytes]) -> Operation[None]:

@@ -23,6 +23,10 @@ RESENT: Final = "ciphermq: resent to "
 RESENT_AT: Final = RESENT + "{} at"
 """With a receiver's name: when the last `resend` ran."""
 
+RECOVERED: Final = "ciphermq: recovered in route {}"
+"""With a route's number: when its newest message was added that `retry` or `resend` has brought
+back. See `recovered`."""
+
 PRUNED: Final = "ciphermq: pruned until"
 """Receipts from before this time are deleted."""
 

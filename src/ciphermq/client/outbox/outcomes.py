@@ -7,16 +7,23 @@ stays until each of its messages has a row in `ciphermq_outbox_outcome` or `ciph
 from __future__ import annotations
 
 import hashlib
-from collections import defaultdict
-from collections.abc import Iterable, Mapping
-from typing import Any, Final, Literal
+from collections import Counter, defaultdict
+from collections.abc import Container, Iterable, Mapping
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
 from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Rows, Sql, for_any, for_rows, together
-from ciphermq.client.outbox import failed_payloads, kept_payloads, key_order, marks, revoked_readers
+from ciphermq.client.outbox import (
+    failed_payloads,
+    kept_payloads,
+    key_order,
+    marks,
+    recovered,
+    revoked_readers,
+)
 from ciphermq.client.outbox.resending import (
     Destination,
     destinations,
@@ -292,13 +299,24 @@ def retry(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
                 left.of_failed(seq, base, _bits(failed_bits) & ~bits)
         yield from left.store()
         retried += found.bit_count()
+    yield from recovered.note(restored)
     yield from key_order.put_back(restored)
     return retried
 
 
-def cancel(message_ids: Iterable[str], now_ms: int) -> Operation[tuple[int, int]]:
-    """See `Outbox.cancel`. Returns how many were cancelled, and how many of those were sent."""
-    asked = by_row(message_ids)
+class Cancelled(NamedTuple):
+    """How many messages `cancel` has given up."""
+
+    messages: int
+    already_sent: int
+    by_route: Counter[int]
+
+
+def cancel(
+    asked: Mapping[bytes, Bitmap], now_ms: int, routes: Container[int] | None = None
+) -> Operation[Cancelled]:
+    """See `Outbox.cancel`. `asked` is from `by_row`. With `routes`, other routes' copies stay."""
+    by_route: Counter[int] = Counter()
     yield Sql(LOCK)
     retryable, cancelled, sent = (yield from failed_payloads.retryable(now_ms)), 0, 0
     # Also the entries that can't be retried: their alert fires until they are cancelled.
@@ -313,8 +331,11 @@ def cancel(message_ids: Iterable[str], now_ms: int) -> Operation[tuple[int, int]
         )
         found, found_sent, left = 0, 0, _Remainders()
         for has_failed, seq, route, count, unsettled, was_sent in rows:
+            if routes is not None and route not in routes:
+                continue
             if bits := wanted & _bits(unsettled):
                 found |= bits
+                by_route[route] += bits.bit_count()
                 found_sent |= bits if was_sent else 0
                 if has_failed:
                     left.of_failed(seq, base, _bits(unsettled) & ~bits)
@@ -335,7 +356,7 @@ def cancel(message_ids: Iterable[str], now_ms: int) -> Operation[tuple[int, int]
         cancelled += found.bit_count()
         sent += found_sent.bit_count()
     yield from key_order.given_up(asked)
-    return cancelled, sent
+    return Cancelled(cancelled, sent, by_route)
 
 
 # --- receipts -----------------------------------------------------------------------------------

@@ -125,8 +125,9 @@ def reset_future_times(now_ms: int) -> Operation[None]:
     )
     yield Sql(
         f"UPDATE ciphermq_outbox_source SET position = {now_ms:d}"
-        f" WHERE position > {future_ms:d} AND source LIKE $1::text",
+        f" WHERE position > {future_ms:d} AND (source LIKE $1::text OR source LIKE $2::text)",
         f"{marks.RESENT}%",
+        marks.RECOVERED.format("%"),
     )
     tables = ["failed", "outcome", "receipt"]
     if (yield from kept_payloads.has_table()):

@@ -65,7 +65,7 @@ class Receipts:
             `Outbox.retry` sends it again. None: never stop trying. If it is not given, it is 30,
             except that a `Service` with `keep_payloads` never stops.
         max_messages: How many messages for one destination may lack a receipt. Then `add` raises
-            `OutboxFull`.
+            `OutboxFull`. A `key` without pending messages is refused only at twice that.
         keep: How long receipts are kept for `Outbox.state`.
         keep_payloads: Keep each message's encrypted payload as long as its receipt, so that
             `Outbox.resend` can send it again to a receiver that was restored from a backup. Whoever

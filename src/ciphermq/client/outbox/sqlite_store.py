@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import TypeVar
+from typing import Final, TypeVar
 
+from ciphermq._common import clock
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import key_order, marks
@@ -28,6 +29,10 @@ from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.message import OutgoingMessage, Payload
 
 T = TypeVar("T")
+
+_BULK_SPELL: Final = 0.5
+_BULK_PAUSE: Final = 0.12
+"""SQLite has no queue for its write lock: a connection that waits tries again every 0.1 s."""
 
 
 class SqliteOutboxStore(OutboxStore[SqliteStore]):
@@ -65,6 +70,18 @@ class SqliteOutboxStore(OutboxStore[SqliteStore]):
     def write(self, operation: Operation[T]) -> T:
         with self._connect() as db:
             return self._perform(db, operation)
+
+    def bulk_writer(self) -> Callable[[Operation[T]], T]:
+        pause_at = clock.source.monotonic() + _BULK_SPELL
+
+        def write(operation: Operation[T]) -> T:
+            nonlocal pause_at
+            if clock.source.monotonic() >= pause_at:
+                clock.source.sleep(_BULK_PAUSE)
+                pause_at = clock.source.monotonic() + _BULK_SPELL
+            return self.write(operation)
+
+        return write
 
     def add_plaintext(
         self,

@@ -155,6 +155,10 @@ class OutboxStore(ABC, Generic[Db]):
     def write(self, operation: Operation[T]) -> T:
         """Perform an operation in one transaction."""
 
+    def bulk_writer(self) -> Callable[[Operation[T]], T]:
+        """A `write` for many transactions in a row, which must not lock the application out."""
+        return self.write
+
     # --- the relay --------------------------------------------------------------------------
 
     @abstractmethod
@@ -220,7 +224,7 @@ class OutboxStore(ABC, Generic[Db]):
             numbers.append((yield from self._route_number(route, key)))
             if receipts is not None:
                 most, now = receipts.max_messages, self.now_ms()
-                yield from self._capacity.check(numbers[-1], route, most, now, keyed=keyed)
+                yield from self._capacity.check(numbers[-1], route, most, now, order_key)
         yield from self._hold_keys()
         added, new_id = [], ids.new_keyed_id if keyed else ids.new_batch_id
         for body in plaintexts:
