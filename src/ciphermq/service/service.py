@@ -25,6 +25,7 @@ from ciphermq.client.connecting import connect
 from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import outcomes
+from ciphermq.client.outbox.key_holds import OnReject
 from ciphermq.client.outbox.key_order import OrderKey
 from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.outcomes import MessageState
@@ -278,6 +279,7 @@ class Service:
         at: datetime | None = None,
         receipts: bool = True,
         key: OrderKey | None = None,
+        on_reject: OnReject = "continue",
     ) -> str:
         """Store a message, encrypted, in the transaction of `db`. This needs no broker.
 
@@ -302,6 +304,8 @@ class Service:
                 for a receiver without an Inbox, which would handle each attempt anew.
             key: Messages with the same key, receiver and queue take effect in order: each leaves
                 the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
+            on_reject: What its `key` does if the receiver rejects the message: `"continue"` with
+                the next one, or `"hold"` until a redrive has made it done or it is cancelled.
 
         Returns:
             The `Message.id` that its receivers will see.
@@ -316,7 +320,9 @@ class Service:
         """
         message = encoded_message(payload, headers, content_type)
         asks = _asks_for_receipt(receipts, exchange, key, topic)
-        options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at, key, asks, topic)
+        options = SendOptions(
+            to, queue, exchange, routing_key, ttl, delay, at, key, asks, topic, on_reject
+        )
         return (self._stand_in() or self._database).add(db, message, options)
 
     @db_first
@@ -338,6 +344,7 @@ class Service:
         at: datetime | None = None,
         receipts: bool = True,
         key: OrderKey | None = None,
+        on_reject: OnReject = "continue",
     ) -> str:
         """Store a message as `send` does, in the transaction of an asynchronous connection.
 
@@ -360,6 +367,8 @@ class Service:
                 for a receiver without an Inbox, which would handle each attempt anew.
             key: Messages with the same key, receiver and queue take effect in order: each leaves
                 the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
+            on_reject: What its `key` does if the receiver rejects the message: `"continue"` with
+                the next one, or `"hold"` until a redrive has made it done or it is cancelled.
 
         Returns:
             The `Message.id` that its receivers will see.
@@ -377,7 +386,9 @@ class Service:
         """
         message = encoded_message(payload, headers, content_type)
         asks = _asks_for_receipt(receipts, exchange, key, topic)
-        options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at, key, asks, topic)
+        options = SendOptions(
+            to, queue, exchange, routing_key, ttl, delay, at, key, asks, topic, on_reject
+        )
         return await (self._stand_in() or self._database).add_async(db, message, options)
 
     def state(self, message_id: str) -> MessageState:

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
     from ciphermq.client.identity.identity import Identity
     from ciphermq.client.outbox.base import OutboxBase
+    from ciphermq.client.outbox.rejected_messages import RejectedMessage
     from ciphermq.client.outbox.resending import Receipts
 
 group = typer.Typer(
@@ -43,6 +44,7 @@ _WHERE_TO_LOOK = {
     "waiting": ": see the relay's log",
     "sent": ": see the logs of the receiver and the relay",
     "failed": ": see `ciphermq outbox failed`",
+    "rejected": ": repair the receiver and redrive it, or cancel it",
 }
 
 _SQLITE_URL = "sqlite:///"  # `Service` takes such a DATABASE_URL too
@@ -140,7 +142,7 @@ def status(
     most_keys: Annotated[int, typer.Option("--keys", min=1, max=2**32, help="Keys to list.")] = 10,
     as_json: JsonOption = False,
 ) -> None:
-    """Count the messages that wait, that lack a receipt, and that have failed.
+    """Count the messages that wait, that lack a receipt, that have failed or were rejected.
 
     It also lists each destination that has messages, with the oldest one's id, and each revoked
     reader that was left out. For the keys that have waited longest, it names the message that
@@ -168,6 +170,8 @@ def status(
     report(said, data, as_json=as_json)
     if as_json:
         return
+    if found.rejected:
+        print(f"{found.rejected:,} rejected and kept: see `ciphermq outbox rejected`")
     if found.held:
         print(f"{found.held:,} held for their keys, the oldest for {found.oldest_held_age:,.0f} s")
     for key, first in zip(keys, firsts, strict=True):
@@ -212,23 +216,85 @@ def failed(database: DatabaseArgument, as_json: JsonOption = False) -> None:
 
 
 @group.command()
+def rejected(database: DatabaseArgument, as_json: JsonOption = False) -> None:
+    """List the rejected messages whose payloads are kept, oldest first.
+
+    `ciphermq dead list` has the receiver's reasons. If the broker has lost the dead letters,
+    `ciphermq outbox retry --rejected` sends these messages again.
+    """
+    import msgspec
+
+    from ciphermq.crypto.pki import dates
+
+    with _open(database) as outbox:
+        entries = _rejected(outbox)
+    if as_json:
+        print_json(msgspec.to_builtins(entries))
+        return
+    print_table(
+        ("id", "to", "queue", "holds its key", "rejected at"),
+        (
+            (
+                each.message_id,
+                ",".join(each.receivers),
+                each.queue,
+                "yes" if each.holds_key else "no",
+                dates.to_text(each.at_ms),
+            )
+            for each in entries
+        ),
+    )
+
+
+def _rejected(outbox: OutboxBase) -> list[RejectedMessage]:
+    from ciphermq.client.outbox import rejected_messages
+    from ciphermq.client.outbox.base import store_of
+
+    store = store_of(outbox)
+    return store.read(rejected_messages.listed(store.now_ms()))
+
+
+def _retry_rejected(outbox: OutboxBase, message_ids: list[str]) -> int:
+    from ciphermq.client.outbox import outcomes
+    from ciphermq.client.outbox.base import RETRIED_TOGETHER, store_of
+
+    store = store_of(outbox)
+    write = store.bulk_writer()
+    rows = list(outcomes.by_row(message_ids).items())
+    return sum(
+        write(outcomes.retry_rejected(rows[at : at + RETRIED_TOGETHER], store.now_ms()))
+        for at in range(0, len(rows), RETRIED_TOGETHER)
+    )
+
+
+@group.command()
 def retry(
     database: DatabaseArgument,
     message_ids: Annotated[
         list[str] | None, typer.Argument(metavar="[ID]...", help="The messages' ids.")
     ] = None,
-    everything: Annotated[bool, typer.Option("--all", help="All that can be retried.")] = False,
+    everything: Annotated[
+        bool, typer.Option("--all", help="All failed ones that can be retried.")
+    ] = False,
+    all_rejected: Annotated[
+        bool, typer.Option("--rejected", help="All that `outbox rejected` lists.")
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Send failed messages again, under the same ids."""
-    if everything == bool(message_ids):
-        raise UsageError("give the ids of messages, or --all")
+    """Send failed or rejected messages again, under the same ids.
+
+    A service makes a message that it has rejected a dead letter again, without calling its handler.
+    Then `ciphermq dead redrive` has it handled.
+    """
+    if (everything or all_rejected) == bool(message_ids):
+        raise UsageError("give the ids of messages, or --all or --rejected")
     with _open(database) as outbox:
         entries = outbox.failed() if everything else []
         chosen = message_ids or [
             each for entry in entries if entry.retryable for each in entry.message_ids
         ]
-        count = outbox.retry(*chosen)
+        again = [it.message_id for it in _rejected(outbox)] if all_rejected else message_ids or []
+        count = outbox.retry(*chosen) + _retry_rejected(outbox, again)
     said = f"{counted(count, 'message')} to be sent again"
     if others := sum(entry.count for entry in entries if not entry.retryable):
         said += f"; {_not_retried(others)}"
@@ -320,7 +386,7 @@ def cancel(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Discard waiting or failed messages.
+    """Discard waiting, failed or rejected messages.
 
     Without --to, every receiver that still lacks a message loses it, and the command names them.
     --to refuses a copy that several receivers share: one for a named queue or an exchange, or one

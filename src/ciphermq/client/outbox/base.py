@@ -26,7 +26,7 @@ STATE_POLL: Final = 0.5  # limit
 """The longest time between two looks of `Outbox.wait`. It looks more often at first."""
 
 _PENDING: Final = ("waiting", "sent")
-_RETRIED_TOGETHER: Final = 100
+RETRIED_TOGETHER: Final = 100
 """Rows in one transaction of `retry`, which the relay has to wait for."""
 
 _log = get_logger("client")
@@ -144,8 +144,8 @@ class OutboxBase:
         rows, now = list(outcomes.by_row(message_ids).items()), self._store.now_ms()
         write = self._store.bulk_writer()
         return sum(
-            write(outcomes.retry(rows[at : at + _RETRIED_TOGETHER], now))
-            for at in range(0, len(rows), _RETRIED_TOGETHER)
+            write(outcomes.retry(rows[at : at + RETRIED_TOGETHER], now))
+            for at in range(0, len(rows), RETRIED_TOGETHER)
         )
 
     def resend(self, *, to: str, since: datetime) -> ResentMessages:
@@ -258,7 +258,9 @@ class OutboxBase:
         return found
 
     def cancel(self, *message_ids: str) -> int:
-        """Give messages up, waiting or failed. They are then in `failed`, and can't be retried.
+        """Give messages up: waiting, failed, or rejected and kept. They are then in `failed`.
+
+        They can't be retried.
 
         This recalls nothing: an attempt that was made or has begun may still be delivered. The
         relay sends a delayed message at once, and the broker delivers it when it is due. For a

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import key_order, outcomes
+from ciphermq.client.outbox import key_order, outcomes, rejected_messages
 from ciphermq.client.outbox.store import OutboxStore
 from ciphermq.errors import UsageError
 from ciphermq.protocol import bitmap, ids
@@ -83,7 +83,7 @@ class Cancellation:
         own = [row for row in found if row[0] is not None and row[1] in self._own]
         asked = dict.fromkeys(_held_first(own), 0)
         for base, _, bits, *_ in own:
-            asked[base] |= int.from_bytes(bits, "little")
+            asked[base] |= int.from_bytes(bits, "little") or 1  # a hold has no bits
         self._cancel(asked)
         others = {name for row in found for name in self._receivers[row[1]] if name != self._to}
         return others, any(row[0] is None for row in found)
@@ -113,8 +113,13 @@ def _copies_by_id(bases: Sequence[bytes]) -> Operation[list[tuple[Any, ...]]]:
     found = []
     for some in key_order.pages(bases):
         found += yield Sql(_COPIES.format("id = ANY ($1::bytea[])"), some)
-    return found
+    return found + _as_copies((yield from rejected_messages.find(bases)))
 
 
 def _copies_by_route(routes: list[int]) -> Operation[list[tuple[Any, ...]]]:
-    return (yield Sql(_COPIES.format("route = ANY ($1::bigint[])"), routes))
+    found = yield Sql(_COPIES.format("route = ANY ($1::bigint[])"), routes)
+    return found + _as_copies((yield from rejected_messages.of_routes(routes)))
+
+
+def _as_copies(rejections: list[rejected_messages.Rejection]) -> list[tuple[Any, ...]]:
+    return [(each.base, each.route, each.stored_bits, False, 0) for each in rejections]

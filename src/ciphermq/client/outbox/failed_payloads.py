@@ -106,7 +106,7 @@ def release(bases: list[bytes] | None = None) -> Operation[None]:
     unneeded = (
         "DELETE FROM ciphermq_outbox_retained AS k WHERE NOT EXISTS (SELECT 1"
         " FROM ciphermq_outbox_failed f WHERE f.id = k.id AND f.route = k.route"
-        " AND f.code <> 'cancelled')"
+        " AND f.code <> 'cancelled' AND f.count > 0)"  # see `key_holds` for the count
     )
     named = f"{unneeded} AND k.id = ANY ($1::bytea[])"
     yield Sql(unneeded) if bases is None else Sql(named, bases)

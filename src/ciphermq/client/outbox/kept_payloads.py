@@ -1,10 +1,12 @@
 """The encrypted payloads that an Outbox keeps after their receipts, for `Outbox.resend`.
 
 With `Receipts.keep_payloads`, a row is copied to `ciphermq_outbox_kept` when a receipt names it. A
-rejection counts too, since a redrive may turn it into a "done". ::
+rejection counts too, since a redrive may turn it into a "done". `rejected_messages` keeps its rows
+here also without that setting. ::
 
     added      the row's `seq` while it waited, which orders the rows of one millisecond
     at_ms      the time of its latest receipt. It is deleted together with that receipt
+    receipts   1, or 2 if its message had a hold: see `key_holds`
 
 Both tables have no version, so that relays of 2.0.0b3 can share the Outbox. Those delete a data key
 that has no waiting or failed rows, so `ciphermq_outbox_kept_key` has a copy of each.

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import kept_payloads, key_order, marks
+from ciphermq.client.outbox import kept_payloads, key_holds, key_order, marks
 from ciphermq.client.outbox.outcomes import LOCK, numbers
 from ciphermq.errors import ReceiptInvalid, UsageError
 from ciphermq.protocol.bitmap import Bitmap
@@ -219,5 +219,6 @@ def _restore_page(rows: Sequence[_KeptRow]) -> Operation[tuple[int, int]]:
         waiting[base, route] |= int.from_bytes(unsettled, "little")
     new = {row.seq: bits for row in rows if (bits := row.bits & ~waiting[row.base, row.route])}
     deleted = new.keys() - (yield from kept_payloads.restore(new))
+    yield from key_holds.restore({row.seq: row.base for row in rows})
     count = sum(row.bits.bit_count() for row in rows if row.seq not in deleted)
     return count, sum((row.bits & waiting[row.base, row.route]).bit_count() for row in rows)

@@ -33,6 +33,9 @@ PRUNED: Final = "ciphermq: pruned until"
 LAST_PLACE: Final = "ciphermq: last place"
 """The highest place that a relay has given: see `key_order`."""
 
+SERVICE: Final = "ciphermq: service"
+"""A `Service` uses this Outbox: see `rejected_messages`."""
+
 READER: Final = "ciphermq: reader "
 """With a reader's name and certificate, which no number could hold: see `reader_certificates`."""
 

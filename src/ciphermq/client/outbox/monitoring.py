@@ -32,6 +32,7 @@ FAMILIES: Final = (
     Family("oldest_age_seconds", "gauge", "Age of the first message that is waiting, held or owed"),
     Family("held_messages", "gauge", "Messages that wait for an earlier one of their key"),
     Family("oldest_held_age_seconds", "gauge", "Age of the first message that is held"),
+    Family("rejected_messages", "gauge", "Rejected messages whose payloads are kept"),
 )
 
 _COUNT_INTERVAL: Final = 1.0
@@ -89,6 +90,7 @@ class RelayMonitor:
             values["oldest_age_seconds"] = [((), status.oldest_age)]
             values["held_messages"] = [((), status.held)]
             values["oldest_held_age_seconds"] = [((), status.oldest_held_age)]
+            values["rejected_messages"] = [((), status.rejected)]
         return render(PREFIX, FAMILIES, values)
 
     async def close(self) -> None:

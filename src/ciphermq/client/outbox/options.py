@@ -8,7 +8,8 @@ from typing import Final, NamedTuple
 
 from ciphermq._common import arguments, limits
 from ciphermq._common.quantities import Seconds
-from ciphermq.client.outbox import key_order
+from ciphermq.client.outbox import key_holds, key_order
+from ciphermq.client.outbox.key_holds import OnReject
 from ciphermq.client.outbox.key_order import OrderKey
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.sending.outgoing import due_ms, expiry_ms
@@ -31,6 +32,8 @@ class Addition(NamedTuple):
     receipts: Receipts | None
     """None: the messages ask for no receipts, and the broker's confirmation settles them."""
     order_key: bytes | None = None
+    holds_key: bool = False
+    """Whether a rejection keeps the key waiting."""
 
 
 class SendOptions(NamedTuple):
@@ -47,6 +50,7 @@ class SendOptions(NamedTuple):
     receipts: bool = True
     """False: even an Outbox with receipts asks for none."""
     topic: str | None = None
+    on_reject: OnReject = "continue"
 
     def checked(self, policy: Receipts | None, now_ms: int) -> Addition:
         """Check the options for an Outbox whose settings of receipts are `policy`."""
@@ -63,7 +67,8 @@ class SendOptions(NamedTuple):
             )
         expires_ms = expiry_ms(now_ms, self.ttl)
         due = due_ms(now_ms, self.delay, self.at, expires_ms)
-        return Addition(routes, expires_ms, due, asked, key)
+        holds_key = key_holds.checked(self.on_reject, self.key)
+        return Addition(routes, expires_ms, due, asked, key, holds_key)
 
     def _routes(self, *, receipts: bool) -> list[Route]:
         """The route of each row."""

@@ -13,15 +13,17 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
-from ciphermq._common import limits
+from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Rows, Sql, for_any, for_rows, together
 from ciphermq.client.outbox import (
     failed_payloads,
     kept_payloads,
+    key_holds,
     key_order,
     marks,
     recovered,
+    rejected_messages,
     revoked_readers,
 )
 from ciphermq.client.outbox.resending import (
@@ -227,7 +229,8 @@ def failed(now_ms: int) -> Operation[list[FailedMessages]]:
     rows = yield Sql(
         "SELECT DISTINCT f.seq, receivers, exchange, routing_key, count, code, detail, at_ms,"
         f" f.id, bits, {retryable} FROM ciphermq_outbox_failed f"
-        " LEFT JOIN ciphermq_outbox_route r ON r.id = f.route ORDER BY f.seq"
+        " LEFT JOIN ciphermq_outbox_route r ON r.id = f.route"
+        f" WHERE {key_holds.IS_FAILURE} ORDER BY f.seq"
     )
     return [
         FailedMessages(
@@ -257,7 +260,9 @@ def forget_failed(
     """See `Outbox.forget_failed`. With `unless_retryable_at`, the entries stay that can be retried
     at that time. Returns how many messages were removed, and how many stay for that reason."""
     yield Sql(LOCK)
-    those, stays = "FROM ciphermq_outbox_failed AS f WHERE at_ms <= $1::bigint", "1 = 0"
+    until = f"at_ms <= $1::bigint AND {key_holds.IS_FAILURE}"
+    those = f"FROM ciphermq_outbox_failed AS f WHERE {until}"
+    stays = "1 = 0"
     if unless_retryable_at is not None:
         stays = yield from failed_payloads.retryable(unless_retryable_at)
     ((total, staying),) = yield Sql(
@@ -265,6 +270,7 @@ def forget_failed(
         until_ms,
     )
     named = yield Sql(f"SELECT id {those} AND id IS NOT NULL AND code <> 'cancelled'", until_ms)
+    yield from key_holds.delete_with_failures(f"{until} AND NOT ({stays})", until_ms)
     yield Sql(f"DELETE {those} AND NOT ({stays})", until_ms)
     yield from key_order.given_up(row[0] for row in named)
     yield from failed_payloads.release()
@@ -304,6 +310,12 @@ def retry(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
     return retried
 
 
+def retry_rejected(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
+    """Send rejected messages again, each in its place in its key. Returns their number."""
+    yield Sql(LOCK)
+    return (yield from rejected_messages.send_again(dict(asked), now_ms))
+
+
 class Cancelled(NamedTuple):
     """How many messages `cancel` has given up."""
 
@@ -318,55 +330,72 @@ def cancel(
     """See `Outbox.cancel`. `asked` is from `by_row`. With `routes`, other routes' copies stay."""
     by_route: Counter[int] = Counter()
     yield Sql(LOCK)
-    retryable, cancelled, sent = (yield from failed_payloads.retryable(now_ms)), 0, 0
+    retryable = yield from failed_payloads.retryable(now_ms)
     # Also the entries that can't be retried: their alert fires until they are cancelled.
     pending = f"(f.code NOT IN ('cancelled', 'batch-expired') OR {retryable})"
+    rejections = yield from rejected_messages.find(list(asked))
+    rejections = [each for each in rejections if routes is None or each.route in routes]
+    yield from rejected_messages.withdraw(rejections, asked)
+    rejected: defaultdict[bytes, Rows] = defaultdict(list)
+    for each in rejections:
+        rejected[each.base].append((_REJECTED, 0, each.route, 0, each.stored_bits, True))
+    cancelled = sent = 0
     for base, wanted in asked.items():
         rows = yield Sql(
-            "SELECT 0, seq, route, count, unsettled, attempts > 0 FROM ciphermq_outbox_waiting"
-            " WHERE id = $1::bytea UNION ALL SELECT 1, seq, route, count, bits,"
-            f" code = '{NoReceipt.code}'"
+            f"SELECT {_WAITING}, seq, route, count, unsettled, attempts > 0"
+            " FROM ciphermq_outbox_waiting WHERE id = $1::bytea UNION ALL"
+            f" SELECT CASE WHEN {key_holds.IS_HOLD} THEN {_HOLD} ELSE {_FAILED} END, seq, route,"
+            f" count, bits, code = '{NoReceipt.code}' OR {key_holds.IS_HOLD}"
             f" FROM ciphermq_outbox_failed f WHERE id = $1::bytea AND {pending} ORDER BY 1, 2",
             base,
         )
-        found, found_sent, left = 0, 0, _Remainders()
-        for has_failed, seq, route, count, unsettled, was_sent in rows:
-            if routes is not None and route not in routes:
-                continue
-            if bits := wanted & _bits(unsettled):
-                found |= bits
-                by_route[route] += bits.bit_count()
-                found_sent |= bits if was_sent else 0
-                if has_failed:
-                    left.of_failed(seq, base, _bits(unsettled) & ~bits)
-                else:
-                    left.of_waiting(seq, count, _bits(unsettled) & ~bits, len(unsettled))
-                yield Sql(
-                    "INSERT INTO ciphermq_outbox_failed"
-                    " (route, count, code, detail, at_ms, id, bits) VALUES ($1::bigint, $2::bigint,"
-                    " 'cancelled', $6::text, $3::bigint, $4::bytea, $5::bytea)",
-                    route,
-                    bits.bit_count(),
-                    now_ms,
-                    base,
-                    _explicit(bits),
-                    _CANCELLED_LATE if was_sent else _CANCELLED,
-                )
-        yield from left.store()
+        copies = [row for row in rows if routes is None or row[2] in routes] + rejected[base]
+        found, found_sent = yield from _cancel_copies(base, wanted, copies, by_route, now_ms)
         cancelled += found.bit_count()
         sent += found_sent.bit_count()
     yield from key_order.given_up(asked)
     return Cancelled(cancelled, sent, by_route)
 
 
+_WAITING, _FAILED, _HOLD, _REJECTED = range(4)
+"""Where `cancel` finds a message. The first two know whether it was sent, so they come first."""
+
+
+def _cancel_copies(
+    base: bytes, wanted: Bitmap, rows: Rows, by_route: Counter[int], now_ms: int
+) -> Operation[tuple[Bitmap, Bitmap]]:
+    """Cancel messages of one id. Returns those that were found, and those that were sent."""
+    found = found_sent = 0
+    seen: defaultdict[int, Bitmap] = defaultdict(int)
+    left = _Remainders()
+    holds = []
+    for kind, seq, route, count, unsettled, was_sent in rows:
+        if not (bits := wanted & (1 if kind == _HOLD else _bits(unsettled))):
+            continue
+        if kind == _WAITING:
+            left.of_waiting(seq, count, _bits(unsettled) & ~bits, len(unsettled))
+        elif kind == _FAILED:
+            left.of_failed(seq, base, _bits(unsettled) & ~bits)
+        elif kind == _HOLD:
+            holds.append(seq)
+        if bits := bits & ~seen[route]:
+            seen[route] |= bits
+            found |= bits
+            found_sent |= bits if was_sent else 0
+            by_route[route] += bits.bit_count()
+            yield Sql(
+                "INSERT INTO ciphermq_outbox_failed"
+                " (route, count, code, detail, at_ms, id, bits) VALUES ($1::bigint, $2::bigint,"
+                " 'cancelled', $6::text, $3::bigint, $4::bytea, $5::bytea)",
+                *(route, bits.bit_count(), now_ms, base, _explicit(bits)),
+                _CANCELLED_LATE if was_sent else _CANCELLED,
+            )
+    yield from left.store(key_holds.deleting(holds))
+    return found, found_sent
+
+
 # --- receipts -----------------------------------------------------------------------------------
 
-_REPLACE_REJECTIONS: Final = (
-    "UPDATE ciphermq_outbox_outcome SET bits = rest"
-    " FROM unnest($1::bytea[], $2::bytea[], $3::bytea[], $4::bytea[])"
-    " AS t (rest, its_id, its_receipt, its_bits)"
-    " WHERE id = its_id AND receipt = its_receipt AND bits = its_bits AND done = 0"
-)
 _INSERT_OUTCOMES: Final = (
     "INSERT INTO ciphermq_outbox_outcome (id, bits, done, receipt, at_ms) SELECT *"
     " FROM unnest($1::bytea[], $2::bytea[], $3::bigint[], $4::bytea[], $5::bigint[])"
@@ -390,7 +419,9 @@ def settle(
     among = "id = ANY ($1::bytea[])"
     rows = yield Sql(
         "SELECT 'owed', seq, route, id, count, unsettled, NULL::bytea FROM ciphermq_outbox_waiting"
-        f" WHERE {among} UNION ALL SELECT 'failed', seq, route, id, count, bits,"
+        f" WHERE {among} UNION ALL SELECT"
+        f" CASE WHEN {key_holds.IS_HOLD} THEN 'hold' ELSE 'failed' END,"
+        " seq, route, id, count, bits,"
         f" NULL::bytea FROM ciphermq_outbox_failed WHERE {among}"
         " UNION ALL SELECT 'rejected', 0, 0, id, 0, bits, receipt FROM ciphermq_outbox_outcome"
         f" WHERE {among} AND done = 0"
@@ -400,12 +431,18 @@ def settle(
     )
     trusted = _is_after_restore(receipt, rows)
     kinds = ("owed", "failed", "rejected") if trusted else ("rejected",)
+    holds = {
+        base: seq
+        for kind, seq, number, base, *_ in rows
+        if kind == "hold" and number in routes and where in destinations(routes[number])
+    }
+    ended_holds = {base: seq for base, seq in holds.items() if trusted and named[base][1] & 1}
     rows = [row for row in rows if row[0] in kinds]
     receipt_id = hashlib.sha256(receipt.data).digest()[:16]
     outcomes: list[tuple[bytes, bytes, int, bytes, int]] = []
     replaced: list[tuple[bytes, bytes, bytes, bytes]] = []
     left, settled = _Remainders(), 0
-    answered: dict[str, list[int]] = {"owed": [], "failed": []}
+    answered: list[_AnsweredRow] = []
     rejections = sorted({row[-1] for row in rows if row[0] == "rejected"})
     replaceable = yield from _replaceable(rejections, where, routes)
     for kind, seq, number, base, count, unsettled, earlier in rows:
@@ -425,7 +462,7 @@ def settle(
         if not bits or route is None or where not in destinations(route):
             continue
         settled += bits.bit_count()
-        answered[kind].append(seq)
+        answered.append(_AnsweredRow(kind, seq, base, number, bool(bits & ~done), base in holds))
         for is_done, those in enumerate((bits & ~done, bits & done)):
             if those:
                 outcomes.append((base, _explicit(those), is_done, receipt_id, now_ms))
@@ -433,18 +470,58 @@ def settle(
             left.of_failed(seq, base, _bits(unsettled) & ~bits)
         else:
             left.of_waiting(seq, count, _bits(unsettled) & ~bits, len(unsettled))
+    redriven = [base for _, base, _, _ in replaced]
     if keep:
-        redriven = [base for _, base, _, _ in replaced]
-        yield from kept_payloads.keep(answered["owed"], answered["failed"], redriven, now_ms)
+        yield from _keep(answered, redriven, now_ms)
+        yield from key_holds.note_in_kept(list(ended_holds))
+    yield from _keep_rejected(answered, receipt_id, now_ms, are_kept=keep)
+    holds_deleted = key_holds.deleting(list(ended_holds.values()))
     if outcomes:
         yield from left.store(
-            for_rows(_REPLACE_REJECTIONS, replaced),
+            holds_deleted,
+            for_rows(rejected_messages.REPLACE_BITS, replaced),
             for_rows(_INSERT_OUTCOMES, outcomes),
             Sql(_INSERT_RECEIPT, receipt_id, receipt.data, now_ms),
         )
-    elif replaced:
-        yield from together(for_rows(_REPLACE_REJECTIONS, replaced))
+    else:
+        yield from together(holds_deleted, for_rows(rejected_messages.REPLACE_BITS, replaced))
+    if redriven and (yield from rejected_messages.has_tables()):
+        yield from rejected_messages.release(redriven, keep=keep)
     return settled
+
+
+class _AnsweredRow(NamedTuple):
+    """A waiting row or a failed entry of which a receipt settles messages."""
+
+    kind: str
+    seq: int
+    base: bytes
+    route: int
+    is_rejected: bool
+    has_hold: bool
+
+
+def _keep(rows: list[_AnsweredRow], redriven: list[bytes], now_ms: int) -> Operation[None]:
+    waiting = [row.seq for row in rows if row.kind == "owed"]
+    failures = [row.seq for row in rows if row.kind == "failed"]
+    return kept_payloads.keep(waiting, failures, redriven, now_ms)
+
+
+def _keep_rejected(
+    answered: list[_AnsweredRow], receipt_id: bytes, now_ms: int, *, are_kept: bool
+) -> Operation[None]:
+    """`are_kept`: the payloads of all these rows are kept already."""
+    rows = [row for row in answered if row.is_rejected]
+    if rows and not (are_kept or (yield from rejected_messages.is_of_service())):
+        rows = [row for row in rows if row.has_hold]
+    if not rows:
+        return
+    if not (yield from rejected_messages.has_tables()):
+        _log.warning("rejected messages are not kept", reason=rejected_messages.NOT_MIGRATED)
+        return
+    if not are_kept:
+        yield from _keep(rows, [], now_ms)
+    yield from rejected_messages.enter([(row.base, row.route) for row in rows], receipt_id, now_ms)
 
 
 def _named(receipt: VerifiedReceipt) -> dict[bytes, list[Bitmap]]:
@@ -481,12 +558,14 @@ def _owe_again(base: bytes, bits: Bitmap, where: Destination, now_ms: int) -> Op
     ]
     if routes and (yield from kept_payloads.has_table()):
         kept = yield Sql(
-            f"SELECT seq FROM {kept_payloads.TABLE}"
+            f"SELECT seq, route FROM {kept_payloads.TABLE}"
             f" WHERE id = $1::bytea AND route IN ({numbers(routes)})",
             base,
         )
         if kept and (yield from kept_payloads.restore({kept[0][0]: bits})):
             yield from kept_payloads.restore_keys(now_ms)
+            if (yield from key_order.has_table()):
+                yield from key_order.put_back([(base, kept[0][1])])
             return
     yield Sql(
         "INSERT INTO ciphermq_outbox_failed (route, count, code, detail, at_ms, id, bits) VALUES"
@@ -576,11 +655,15 @@ def prune(before_ms: int) -> Operation[bool]:
         before_ms,
     )
     until_ms = rows[0][0] + 1 if rows else before_ms
-    tables = ["ciphermq_outbox_outcome", "ciphermq_outbox_receipt"]
+    tables = []
     if (yield from kept_payloads.has_table()):  # also if they are no longer to be kept
         tables.append(kept_payloads.TABLE)
+        if (yield Sql(rejected_messages.FIND_USABLE_TABLE)):
+            tables.append(rejected_messages.TABLE)
+    yield from rejected_messages.prolong_holding(tables, until_ms, clock.now_ms())
+    if tables:
         yield from key_order.prune(until_ms)
-    for table in tables:
+    for table in ("ciphermq_outbox_outcome", "ciphermq_outbox_receipt", *tables):
         yield Sql(f"DELETE FROM {table} WHERE at_ms < $1::bigint", until_ms)
     if before_ms > ((yield from marks.read(marks.PRUNED)) or 0):
         yield from marks.store(marks.PRUNED, before_ms)

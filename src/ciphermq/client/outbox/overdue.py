@@ -10,7 +10,7 @@ from typing import Final
 
 from ciphermq._common import limits
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import kept_payloads, key_order, marks
+from ciphermq.client.outbox import kept_payloads, key_order, marks, rejected_messages
 from ciphermq.client.outbox.outcomes import EXPIRED_AFTER_SENDING, fail_where, numbers
 from ciphermq.client.outbox.resending import Evidence, Receipts, all_attempts_ms
 from ciphermq.errors import BatchExpired, CipherMQError, NoReceipt
@@ -132,6 +132,8 @@ def reset_future_times(now_ms: int) -> Operation[None]:
     tables = ["failed", "outcome", "receipt"]
     if (yield from kept_payloads.has_table()):
         tables.append("kept")
+    if (yield from rejected_messages.has_tables()):
+        tables.append("rejected")
     for table in tables:
         yield Sql(
             f"UPDATE ciphermq_outbox_{table} SET at_ms = {now_ms:d} WHERE at_ms > {future_ms:d}"

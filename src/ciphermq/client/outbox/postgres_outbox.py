@@ -13,6 +13,7 @@ from ciphermq._common.clock import from_source
 from ciphermq._common.quantities import Seconds
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.base import OutboxBase
+from ciphermq.client.outbox.key_holds import OnReject
 from ciphermq.client.outbox.key_order import OrderKey
 from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.postgres_store import PostgresOutboxStore
@@ -133,6 +134,7 @@ class PostgresOutbox(OutboxBase):
         delay: Seconds | None = None,
         at: datetime | None = None,
         key: OrderKey | None = None,
+        on_reject: OnReject = "continue",
     ) -> str:
         """Store one message to be sent, in the open transaction of a blocking connection.
 
@@ -153,6 +155,8 @@ class PostgresOutbox(OutboxBase):
                 time.
             key: Messages with the same key, receiver and queue take effect in order: each leaves
                 the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
+            on_reject: What its `key` does if the receiver rejects the message: `"continue"` with
+                the next one, or `"hold"` until a redrive has made it done or it is cancelled.
 
         Returns:
             The `Message.id` that its receivers will see.
@@ -167,7 +171,9 @@ class PostgresOutbox(OutboxBase):
             IdentityError: The identity can't be opened, or its certificate is not valid.
         """
         message = outgoing_message(payload, headers, content_type)
-        options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at, key)
+        options = SendOptions(
+            to, queue, exchange, routing_key, ttl, delay, at, key, on_reject=on_reject
+        )
         return self._store.add(connection, message, options)
 
     def add_many(
@@ -238,6 +244,7 @@ class PostgresOutbox(OutboxBase):
         delay: Seconds | None = None,
         at: datetime | None = None,
         key: OrderKey | None = None,
+        on_reject: OnReject = "continue",
     ) -> str:
         """Store one message to be sent, in the open transaction of an asynchronous connection.
 
@@ -258,6 +265,8 @@ class PostgresOutbox(OutboxBase):
                 time.
             key: Messages with the same key, receiver and queue take effect in order: each leaves
                 the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
+            on_reject: What its `key` does if the receiver rejects the message: `"continue"` with
+                the next one, or `"hold"` until a redrive has made it done or it is cancelled.
 
         Returns:
             The `Message.id` that its receivers will see.
@@ -275,7 +284,9 @@ class PostgresOutbox(OutboxBase):
             Messages may have been stored: roll the transaction back.
         """
         message = outgoing_message(payload, headers, content_type)
-        options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at, key)
+        options = SendOptions(
+            to, queue, exchange, routing_key, ttl, delay, at, key, on_reject=on_reject
+        )
         return await self._store.add_async(connection, message, options)
 
     async def add_many_async(

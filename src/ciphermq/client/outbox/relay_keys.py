@@ -9,7 +9,7 @@ from typing import Final
 from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, query
-from ciphermq.client.outbox import kept_payloads, key_order
+from ciphermq.client.outbox import kept_payloads, key_holds, key_order
 from ciphermq.client.outbox.outcomes import routes_where
 from ciphermq.client.outbox.store import RelayDatabase
 
@@ -37,7 +37,14 @@ class RelayKeys:
         self._check_at = -math.inf
         self._checked = b""
         """The digest up to which the present pass has checked."""
-        self._is_first_pass = True
+        self._checked_hold = 0
+        """Likewise the `seq` among the holds."""
+        self._unchecked = {"keys", "holds"}
+        """What has not had its first pass."""
+
+    @property
+    def _is_first_pass(self) -> bool:
+        return bool(self._unchecked)
 
     def find_tables(self) -> Operation[None]:
         """Look for the tables, which a migration may add at any time."""
@@ -77,10 +84,18 @@ class RelayKeys:
         database, following = self._database, b""
         if not self._is_first_pass:
             database.read(self.find_tables())
+        following_hold = 0
         if self.has_table:
+            holds, following_hold = database.read(key_holds.find_ended(self._checked_hold))
+            if holds:
+                database.write(key_holds.release_ended(holds))
             ended, following = database.read(key_order.ended_unnoticed(self._checked))
             if ended:
                 database.write(key_order.given_up(ended))
         self._checked = following
-        self._is_first_pass &= bool(following)
+        self._checked_hold = following_hold
+        if not following:
+            self._unchecked.discard("keys")
+        if not following_hold:
+            self._unchecked.discard("holds")
         self._check_at = clock.source.monotonic() + OUTBOX_KEY_CHECK

@@ -40,6 +40,7 @@ from ciphermq._common.clock import from_source
 from ciphermq._common.quantities import Seconds
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.base import OutboxBase
+from ciphermq.client.outbox.key_holds import OnReject
 from ciphermq.client.outbox.key_order import OrderKey
 from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.outcomes import FailedMessages
@@ -150,6 +151,7 @@ class Outbox(OutboxBase):
         delay: Seconds | None = None,
         at: datetime | None = None,
         key: OrderKey | None = None,
+        on_reject: OnReject = "continue",
     ) -> str | None:
         """Store one message to be sent, in the open transaction or in one of its own.
 
@@ -168,6 +170,8 @@ class Outbox(OutboxBase):
                 time.
             key: Messages with the same key, receiver and queue take effect in order: each leaves
                 the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
+            on_reject: What its `key` does if the receiver rejects the message: `"continue"` with
+                the next one, or `"hold"` until a redrive has made it done or it is cancelled.
 
         Returns:
             The `Message.id` that its receivers will see; None if the Outbox has no `identity`.
@@ -183,7 +187,9 @@ class Outbox(OutboxBase):
             CertificateError: The certificate of the Outbox's `identity` is not valid.
         """
         message = outgoing_message(payload, headers, content_type)
-        options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at, key)
+        options = SendOptions(
+            to, queue, exchange, routing_key, ttl, delay, at, key, on_reject=on_reject
+        )
         if self._store.keys is None:
             self._store.add_plaintext(self._db, [message], options, None, 0)
             return None

@@ -158,7 +158,7 @@ class SqliteOutboxStore(OutboxStore[SqliteStore]):
                 yield Sql(statement)
 
     def relay_database(self, *, standby: bool) -> RelayDatabase:
-        keeps = self.receipts is not None and self.receipts.keep_payloads
+        keeps = self.keys is not None
         return SqliteRelayDatabase(self.file(), standby=standby, keeps_payloads=keeps)
 
 

@@ -13,7 +13,14 @@ from typing import Any, Final, NoReturn, TypeVar
 from ciphermq._common import disk
 from ciphermq.client.database.index_hints import without_hints
 from ciphermq.client.database.operations import PARAMETER, JoinedSql, Operation, Rows, Sql, perform
-from ciphermq.client.outbox import failed_payloads, kept_payloads, key_order, marks, polling
+from ciphermq.client.outbox import (
+    failed_payloads,
+    kept_payloads,
+    key_order,
+    marks,
+    polling,
+    rejected_messages,
+)
 from ciphermq.client.sending.sealing import Route
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import StoreError, StoreNotWritten
@@ -156,9 +163,18 @@ KEPT: Final = """
         UNIQUE (id, route)
     );
     CREATE INDEX IF NOT EXISTS ciphermq_outbox_kept_by_time ON ciphermq_outbox_kept (at_ms);
-    CREATE INDEX IF NOT EXISTS ciphermq_outbox_kept_by_key ON ciphermq_outbox_kept (data_key, seq)
+    CREATE INDEX IF NOT EXISTS ciphermq_outbox_kept_by_key ON ciphermq_outbox_kept (data_key, seq);
+    CREATE TABLE IF NOT EXISTS ciphermq_outbox_rejected (
+        id BLOB NOT NULL,
+        route INTEGER NOT NULL,
+        receipt BLOB NOT NULL,
+        rejected_ms INTEGER NOT NULL,
+        at_ms INTEGER NOT NULL,
+        PRIMARY KEY (id, route, receipt)
+    ) WITHOUT ROWID;
+    CREATE INDEX IF NOT EXISTS ciphermq_outbox_rejected_by_time ON ciphermq_outbox_rejected (at_ms)
 """
-"""A relay with `keep_payloads` creates these tables. They have no version either."""
+"""The relay of an encrypted Outbox creates these tables. They have no version either."""
 
 ORDER: Final = """
     CREATE TABLE ciphermq_outbox_order (
@@ -180,6 +196,7 @@ _FOUND_TABLES: Final = {
     key_order.FIND_USABLE_TABLE: key_order.TABLE,
     failed_payloads.FIND_USABLE_TABLE: failed_payloads.TABLE,
     kept_payloads.FIND_USABLE_TABLE: kept_payloads.TABLE,
+    rejected_messages.FIND_USABLE_TABLE: rejected_messages.TABLE,
 }
 
 _CAST: Final = re.compile(r"::\w+")

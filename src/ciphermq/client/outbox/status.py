@@ -7,7 +7,7 @@ from contextlib import suppress
 import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import key_order, revoked_readers
+from ciphermq.client.outbox import key_holds, key_order, rejected_messages, revoked_readers
 from ciphermq.errors import BatchError
 from ciphermq.protocol import bitmap, body, ids
 
@@ -28,6 +28,7 @@ class OutboxStatus(msgspec.Struct, frozen=True):
             missed. They count as failed.
         held: Messages with a `key` that no relay has released yet. They don't count as waiting.
         oldest_held_age: Seconds since the first held message was added. It is 0 if there is none.
+        rejected: Rejected messages whose payloads are kept, so that they can be sent again.
     """
 
     waiting: int
@@ -38,6 +39,7 @@ class OutboxStatus(msgspec.Struct, frozen=True):
     left_out: dict[str, int] = {}
     held: int = 0
     oldest_held_age: float = 0.0
+    rejected: int = 0
 
 
 def read_status(now_ms: int) -> Operation[OutboxStatus]:
@@ -51,7 +53,10 @@ def read_status(now_ms: int) -> Operation[OutboxStatus]:
         " (SELECT min(sealed_ms) FROM ciphermq_outbox_sealed WHERE sealed_ms > 0)"
         " FROM ciphermq_outbox_waiting"
     )
-    codes = yield Sql("SELECT code, sum(count)::bigint FROM ciphermq_outbox_failed GROUP BY code")
+    codes = yield Sql(
+        "SELECT code, sum(count)::bigint FROM ciphermq_outbox_failed"
+        f" WHERE {key_holds.IS_FAILURE} GROUP BY code"
+    )
     # An id begins with its time. A row from a clock that was ahead must not hide those behind it.
     first = yield Sql(
         "SELECT id, due_ms, CASE WHEN id IS NULL THEN body END FROM ciphermq_outbox_waiting"
@@ -70,8 +75,9 @@ def read_status(now_ms: int) -> Operation[OutboxStatus]:
     waiting, age = (unsealed or 0) + (sealed or 0), (now_ms - min(times)) / 1000
     left_out = (yield from revoked_readers.read_missed()) if revoked_readers.CODE in failed else {}
     held_age = (yield from _age(first_held, now_ms)) if held else 0.0
+    rejected = yield from rejected_messages.count(now_ms)
     return OutboxStatus(
-        waiting, owed or 0, sum(failed.values()), failed, age, left_out, held, held_age
+        waiting, owed or 0, sum(failed.values()), failed, age, left_out, held, held_age, rejected
     )
 
 

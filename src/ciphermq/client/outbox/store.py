@@ -17,7 +17,7 @@ from ciphermq.client.database.operations import Operation
 from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.offline_renewal import check_or_renew
-from ciphermq.client.outbox import key_order, marks
+from ciphermq.client.outbox import key_holds, key_order, marks
 from ciphermq.client.outbox.capacity import OutboxCapacity
 from ciphermq.client.outbox.data_keys import AddingKey, hold_sealing_keys
 from ciphermq.client.outbox.key_order import HELD
@@ -216,7 +216,7 @@ class OutboxStore(ABC, Generic[Db]):
     def _add_bodies(
         self, plaintexts: Iterable[Body], addition: Addition, key: RowKey
     ) -> Operation[AddedRows]:
-        routes, expires_ms, due, receipts, order_key = addition
+        routes, expires_ms, due, receipts, order_key, holds_key = addition
         if keyed := order_key is not None:
             yield from self._require_order_table()
         numbers = []
@@ -240,6 +240,8 @@ class OutboxStore(ABC, Generic[Db]):
                 seq = yield from self._insert(row, route, key)
                 if order_key is not None:
                     yield from key_order.enter((base_id, number), seq, route, order_key)
+                if holds_key:
+                    yield from key_holds.add((base_id, number))
                 self._capacity.use(route, body.count, keyed=keyed)
             added.append((base_id, body.count))
         return added

@@ -15,6 +15,7 @@ from ciphermq._common import clock
 from ciphermq.client.database.operations import Operation
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.inbox.sqlite_inbox import Inbox
+from ciphermq.client.outbox import rejected_messages
 from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.sqlite_store import SqliteOutboxStore
@@ -78,6 +79,7 @@ class SqliteDatabase(ServiceDatabase):
         name = self.identity().name
         with self._connect() as store, store.transaction():
             perform_on(store, claim_outbox(name, "a file of its own"))
+            perform_on(store, rejected_messages.mark_as_services())
         self.update_history(attempt_counts.prune())
         return self._outbox
 
@@ -140,7 +142,10 @@ class SqliteDatabase(ServiceDatabase):
                 "`with service.transaction() as db:`"
             )
         with rows_as_tuples(db):
-            added = self._outbox.add(self._store_on(db), message, options)
+            store = self._store_on(db)
+            added = self._outbox.add(store, message, options)
+            # Each time: a rollback removes the mark, and a service that only sends is never opened.
+            perform_on(store, rejected_messages.mark_as_services())
         self._sends += 1
         return added
 

@@ -42,6 +42,12 @@ class _InlineDelivery(NamedTuple):
             return self.copy
         return send.sent.sender, self.handler.queue, send.order_key
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether the next delivery of its key may follow."""
+        outcome = self.copy.outcome
+        return outcome is not None and not (outcome == "rejected" and self.send.holds_key)
+
 
 class InlineDispatcher:
     """One call of `run_until_idle` or `deliver`."""
@@ -117,7 +123,7 @@ class InlineDispatcher:
             except Exception:
                 if not allow_errors:
                     raise
-            if delivery.copy.outcome is not None:
+            if delivery.has_ended:
                 waiting = self._by_key[delivery.key]
                 waiting.popleft()
                 if waiting:
@@ -163,10 +169,11 @@ class InlineDispatcher:
             waits = queue in send.copies and send.copies[queue].outcome is None
             if waits and service.name in send.sent.to and queue not in found:
                 raise AssertionError(_no_handler(service, queue))
-        return [each for each in found.values() if each.copy.outcome is None]
+        return [each for each in found.values() if not each.has_ended]
 
     def _schedule(self, delivery: _InlineDelivery) -> None:
-        heapq.heappush(self._next, (delivery.copy.due_ms, next(self._numbers), delivery))
+        if delivery.copy.outcome is None:  # otherwise it only holds its key
+            heapq.heappush(self._next, (delivery.copy.due_ms, next(self._numbers), delivery))
 
     async def _handle(self, delivery: _InlineDelivery) -> None:
         send, copy, service, handler, _ = delivery

@@ -37,6 +37,7 @@ class RecordedSend:
         self.batch_id = ids.new_batch_id(message.sent_ms)
         self.sent = sent = _shown(self.batch_id, sender, message, options, addition)
         self.order_key = addition.order_key
+        self.holds_key = addition.holds_key
         self.has_receipts = addition.receipts is not None
         self.due_ms = addition.due_ms and addition.due_ms + offset_ms
         self.expires_ms = addition.expires_ms and addition.expires_ms + offset_ms
@@ -122,6 +123,7 @@ def _shown(
         routing_key=options.routing_key if options.exchange else "",
         topic=options.topic,
         key=options.key,
+        on_reject=options.on_reject,
         due_at=_time(addition.due_ms),
         expires_at=_time(addition.expires_ms),
     )

@@ -27,6 +27,7 @@ class SentMessage:
         due_at: When a delayed message is due, in UTC; otherwise None.
         expires_at: When its time to live ends, in UTC, or None.
         topic: Its `topic`, or None.
+        on_reject: Its `on_reject`.
     """
 
     id: str
@@ -42,6 +43,7 @@ class SentMessage:
     due_at: datetime | None
     expires_at: datetime | None
     topic: str | None = None
+    on_reject: str = "continue"
 
     @property
     def text(self) -> str:

@@ -1,0 +1,245 @@
+"""Rejected messages whose payloads an Outbox keeps, since a dead letter can be lost.
+
+A service's Outbox keeps all of them. Any other keeps those that hold their keys, or all with
+`keep_payloads`. The payload is a row of `kept_payloads`, and the rejection is a row of
+`ciphermq_outbox_outcome`. Relays of 2.0.0b4 maintain both.
+
+`ciphermq_outbox_rejected` only finds these rows among a week's others. An entry names a kept row
+and a receipt, and means nothing once that row is deleted or that outcome has no messages left.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, together
+from ciphermq.client.outbox import failed_payloads, kept_payloads, key_holds, key_order, marks
+from ciphermq.client.outbox.key_order import Entry
+from ciphermq.protocol import bitmap, ids
+from ciphermq.protocol.bitmap import Bitmap
+
+# ruff: noqa: S608 - only constants and numbers are put into statements
+
+TABLE: Final = "ciphermq_outbox_rejected"
+
+FIND_USABLE_TABLE: Final = failed_payloads.find_table(TABLE, usable=True)
+"""`sqlite_tables` replaces this statement with SQLite's."""
+
+NOT_MIGRATED: Final = (
+    f"one of the tables {TABLE}, {kept_payloads.TABLE} and {kept_payloads.KEY_TABLE} is missing, "
+    "or this role has no rights on it: put `schema_sql(since=1)` into a migration, and grant "
+    "SELECT, INSERT, UPDATE and DELETE on them"
+)
+
+REPLACE_BITS: Final = (
+    "UPDATE ciphermq_outbox_outcome SET bits = rest"
+    " FROM unnest($1::bytea[], $2::bytea[], $3::bytea[], $4::bytea[])"
+    " AS t (rest, its_id, its_receipt, its_bits)"
+    " WHERE id = its_id AND receipt = its_receipt AND bits = its_bits AND done = 0"
+)
+"""Leaves only some of its messages to a rejection."""
+
+_ITS_OUTCOME: Final = "o.id = e.id AND o.receipt = e.receipt AND o.done = 0 AND length(o.bits) > 0"
+# CROSS JOIN makes SQLite begin with the small table.
+_JOINED: Final = (
+    f"FROM {TABLE} e CROSS JOIN ciphermq_outbox_outcome o CROSS JOIN {kept_payloads.TABLE} k"
+    f" WHERE {_ITS_OUTCOME} AND k.id = e.id AND k.route = e.route"
+)
+_REJECTIONS: Final = f"SELECT e.id, e.route, e.receipt, o.bits, k.seq {_JOINED}"
+_NOT_EXPIRED: Final = "(k.expires_ms = 0 OR k.expires_ms > $1::bigint)"
+
+
+class RejectedMessage(msgspec.Struct, frozen=True):
+    """One receiver's copy of a message, as ``ciphermq outbox rejected`` lists it."""
+
+    message_id: str
+    receivers: tuple[str, ...]
+    queue: str
+    at_ms: int
+    holds_key: bool
+
+
+class Rejection(NamedTuple):
+    """Messages of one kept row that one receipt has rejected."""
+
+    base: bytes
+    route: int
+    receipt: bytes
+    stored_bits: bytes
+    kept_seq: int
+
+    @property
+    def bits(self) -> Bitmap:
+        """The messages."""
+        return int.from_bytes(self.stored_bits, "little")
+
+
+def has_tables() -> Operation[bool]:
+    """Whether the tables can be used. Nothing caches that, so a migration needs no restart."""
+    return bool((yield Sql(FIND_USABLE_TABLE))) and (yield from kept_payloads.has_table())
+
+
+# --- the relay ----------------------------------------------------------------------------------
+
+
+def mark_as_services() -> Operation[None]:
+    """Have every relay of this Outbox keep rejected messages."""
+    yield Sql(
+        "INSERT INTO ciphermq_outbox_source VALUES ($1::text, 1) ON CONFLICT DO NOTHING",
+        marks.SERVICE,
+    )
+
+
+def is_of_service() -> Operation[bool]:
+    """Whether this is a service's Outbox. Its relay may be any program."""
+    return (yield from marks.read(marks.SERVICE)) is not None
+
+
+def enter(rows: Sequence[Entry], receipt: bytes, now_ms: int) -> Operation[None]:
+    """Note that a receipt has rejected messages of these kept rows."""
+    insert = (
+        f"INSERT INTO {TABLE} (id, route, receipt, rejected_ms, at_ms) SELECT *, its_ms"
+        " FROM unnest($1::bytea[], $2::bigint[], $3::bytea[], $4::bigint[])"
+        " AS t (its_id, its_route, its_receipt, its_ms) WHERE true ON CONFLICT DO NOTHING"
+    )
+    yield from together(for_rows(insert, [(*row, receipt, now_ms) for row in rows]))
+
+
+def release(bases: Sequence[bytes], *, keep: bool = False) -> Operation[None]:
+    """Delete the entries with these ids that have no messages left, and their payloads unless
+    `keep`. A row of several messages stays, since `resend` may need the others."""
+    for some in key_order.pages(bases):
+        entries = yield Sql(
+            "SELECT id, route, receipt,"
+            f" (SELECT count(*) FROM ciphermq_outbox_outcome o WHERE {_ITS_OUTCOME}),"
+            f" (SELECT seq FROM {kept_payloads.TABLE} k"
+            "  WHERE k.id = e.id AND k.route = e.route AND count = 1)"
+            f" FROM {TABLE} e WHERE id = ANY ($1::bytea[])",
+            some,
+        )
+        needed = {seq for *_, is_rejected, seq in entries if is_rejected or keep}
+        yield from together(
+            for_rows(
+                f"DELETE FROM {TABLE} WHERE (id, route, receipt) IN (SELECT *"
+                " FROM unnest($1::bytea[], $2::bigint[], $3::bytea[]) AS t (a, b, c))",
+                [tuple(row[:3]) for row in entries if not row[3]],
+            ),
+            for_any(
+                f"DELETE FROM {kept_payloads.TABLE} WHERE seq = ANY ($1::bigint[])",
+                sorted({row[-1] for row in entries} - needed - {None}),
+            ),
+        )
+
+
+def prolong_holding(tables: Sequence[str], before_ms: int, now_ms: int) -> Operation[None]:
+    """Give a new time to the rejections from before that time which hold their keys, to their
+    receipts, and to their rows in `tables`. Then no relay deletes them for another `keep`."""
+    rows = yield Sql(
+        "SELECT id, receipt FROM ciphermq_outbox_outcome o WHERE at_ms < $1::bigint AND done = 0"
+        " AND length(bits) > 0 AND (SELECT count(*) FROM ciphermq_outbox_failed f"
+        f" WHERE f.id = o.id AND {key_holds.IS_HOLD}) > 0",
+        before_ms,
+    )
+    renew = f"AS r SET at_ms = {max(before_ms, now_ms):d} WHERE id = ANY ($1::bytea[])"
+    for some in key_order.pages(rows):
+        bases = [base for base, _ in some]
+        yield from together(
+            Sql(f"UPDATE ciphermq_outbox_outcome {renew} AND done = 0", bases),
+            *(Sql(f"UPDATE {it} {renew} AND {key_holds.has_hold('r')}", bases) for it in tables),
+        )
+        # Also those of other receivers' rejections, which were prolonged with these.
+        yield Sql(
+            f"UPDATE ciphermq_outbox_receipt SET at_ms = {max(before_ms, now_ms):d} WHERE id IN"
+            " (SELECT receipt FROM ciphermq_outbox_outcome"
+            " WHERE id = ANY ($1::bytea[]) AND done = 0)",
+            bases,
+        )
+
+
+# --- an operator --------------------------------------------------------------------------------
+
+
+def count(now_ms: int) -> Operation[int]:
+    """How many messages `listed` has."""
+    if not (yield from has_tables()) or not (yield Sql(f"SELECT 1 FROM {TABLE} LIMIT 1")):
+        return 0
+    rows = yield Sql(
+        f"SELECT bits, count(*) FROM (SELECT DISTINCT k.seq, o.bits {_JOINED} AND {_NOT_EXPIRED}) t"
+        " GROUP BY bits",
+        now_ms,
+    )
+    return sum(int.from_bytes(bits, "little").bit_count() * times for bits, times in rows)
+
+
+def listed(now_ms: int) -> Operation[list[RejectedMessage]]:
+    """The rejected messages that can be sent again, the oldest first."""
+    if not (yield from has_tables()):
+        return []
+    rows = yield Sql(
+        "SELECT t.id, bits, receivers, routing_key, rejected_ms, holds FROM (SELECT e.id, e.route,"
+        f" o.bits, added, rejected_ms, {key_holds.has_hold('e')} AS holds {_JOINED}"
+        f" AND {_NOT_EXPIRED}) t JOIN ciphermq_outbox_route r ON r.id = t.route"
+        " ORDER BY substr(t.id, 1, 6), added",  # an id begins with its time
+        now_ms,
+    )
+    found = {}
+    for base, bits, to, queue, at_ms, holds in rows:
+        for index in bitmap.indices(int.from_bytes(bits, "little")):
+            found[base, index, to] = RejectedMessage(
+                ids.message_id(base, index), tuple(to.split(",")), queue or to, at_ms, bool(holds)
+            )
+    return list(found.values())
+
+
+def find(bases: Sequence[bytes], now_ms: int = 0) -> Operation[list[Rejection]]:
+    """The rejections with these ids, without those that have expired by `now_ms`."""
+    found: list[Rejection] = []
+    for some in key_order.pages(bases) if (yield from has_tables()) else ():
+        rows = yield Sql(
+            f"{_REJECTIONS} AND {_NOT_EXPIRED}"
+            " AND e.id = ANY ($2::bytea[]) ORDER BY substr(e.id, 1, 6), added",
+            *(now_ms, some),
+        )
+        found += (Rejection(*row) for row in rows)
+    return found
+
+
+def of_routes(routes: list[int]) -> Operation[list[Rejection]]:
+    """The rejections of these routes."""
+    if not (yield from has_tables()):
+        return []
+    rows = yield Sql(f"{_REJECTIONS} AND e.route = ANY ($1::bigint[])", routes)
+    return [Rejection(*row) for row in rows]
+
+
+def withdraw(rejections: Sequence[Rejection], asked: Mapping[bytes, Bitmap]) -> Operation[None]:
+    """These messages of these rejections wait again or are cancelled, so they are not rejected."""
+    for some in key_order.pages(rejections):
+        rows = []
+        for each in some:
+            left = each.bits & ~asked[each.base]
+            rest = left.to_bytes((left.bit_length() + 7) // 8, "little")
+            rows.append((rest, each.base, each.receipt, each.stored_bits))
+        yield from together(for_rows(REPLACE_BITS, rows))
+        yield from release([each.base for each in some])
+
+
+def send_again(asked: Mapping[bytes, Bitmap], now_ms: int) -> Operation[int]:
+    """Make these rejected messages wait again, under the relay's lock. Returns their number."""
+    found = yield from find(list(asked), now_ms)
+    if not (rejections := [each for each in found if each.bits & asked[each.base]]):
+        return 0
+    rows: defaultdict[int, Bitmap] = defaultdict(int)
+    messages: defaultdict[bytes, Bitmap] = defaultdict(int)
+    for each in rejections:
+        rows[each.kept_seq] |= each.bits & asked[each.base]
+        messages[each.base] |= rows[each.kept_seq]
+    yield from kept_payloads.restore_keys(now_ms)
+    yield from kept_payloads.restore(rows)
+    yield from withdraw(rejections, asked)
+    yield from key_order.put_back([(each.base, each.route) for each in rejections])
+    return sum(bits.bit_count() for bits in messages.values())
