@@ -16,6 +16,7 @@ from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import InboxError, StoreError
+from ciphermq.service.call_slots import CallSlots
 from ciphermq.service.postgres import database as postgres
 from ciphermq.service.postgres import own_pool
 from support.databases import DRIVERS, application
@@ -83,7 +84,7 @@ async def test_a_service_whose_pool_stays_read_only_exits(pair, broker, shop, mo
 async def test_a_pool_leaves_a_primary_that_has_gone_silent(name, pair, broker, monkeypatch):
     monkeypatch.setattr(own_pool, "SERVICE_SILENT_CONNECTION", 1.0)
     monkeypatch.setattr(login, "DATABASE_CONNECT", 2.0)
-    stack, pool = Stack(name), own_pool.OwnPool(pair.url())
+    stack, pool = Stack(name), own_pool.OwnPool(pair.url(), CallSlots())
 
     async def write():
         async with stack.inside(

@@ -24,6 +24,7 @@ from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import enclosing, outside_writes
+from ciphermq.service.call_slots import CallSlots
 
 T = TypeVar("T")
 
@@ -61,6 +62,7 @@ class ServiceDatabase(ABC):
     def __init__(self, identity: Callable[[], Identity], receipts: Receipts) -> None:
         self.identity = identity
         self.receipts = receipts
+        self.call_slots = CallSlots()
         self._sends = 0
         """Changes with each message that is added."""
         self._warned: set[str] = set()
@@ -107,6 +109,10 @@ class ServiceDatabase(ABC):
     def slots(self, concurrency: int | None) -> int:
         """How many calls of a handler with this `concurrency` run at a time."""
         return 1
+
+    def check_login(self, refusal: Exception | None) -> None:  # noqa: B027 - SQLite has no login
+        """Raise if a new login shows that waiting won't end an outage. `refusal`: why a call has
+        got no connection."""
 
     @abstractmethod
     def open(self) -> OutboxStore[Any]:

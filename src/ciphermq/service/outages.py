@@ -1,11 +1,17 @@
-"""Which errors a service outlasts, and how it waits for their end."""
+"""Which errors a service outlasts, and how it waits for their end.
+
+One rule holds for the database and the broker, at the start and later: a service waits, unless the
+error is known to need a person and a new connection meets it too.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import Final, TypeVar
 
+from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.connection.reconnect import is_unreachable
@@ -15,7 +21,12 @@ from ciphermq.errors import (
     ClockWrong,
     ConnectFailed,
     ConnectionLost,
+    InternalError,
+    NoSpace,
     NotFound,
+    Refused,
+    RemoteProtocolError,
+    ResourceLimit,
     RevocationListStale,
     TokenAway,
     Unavailable,
@@ -29,12 +40,20 @@ _TEMPORARY = (
     ClockWrong,
     ConnectFailed,  # also an unknown host: a container has no name before it runs
     ConnectionLost,
+    InternalError,
+    NoSpace,
     NotFound,  # another service may be about to create the group or the exchange
     RevocationListStale,
     TokenAway,
     Unavailable,
     WaitTimeout,
 )
+
+BROKER_LOGIN: Final = (RemoteProtocolError, ResourceLimit)
+"""Temporary only at a login, where the limit is that of connections."""
+
+_CONFIRMATION: Final = 300.0
+"""Seconds in which a second error of the database confirms the first."""
 
 _log = get_logger("client")
 
@@ -43,22 +62,42 @@ def is_temporary(error: Exception) -> bool:
     """Whether an error can end without a change to the service."""
     if not isinstance(error, CipherMQError):
         return failures.is_database_failure(error)
+    if type(error) is Refused:  # a code that this version doesn't know
+        return True
     return isinstance(error, _TEMPORARY) or is_unreachable(error) or is_unavailable(error)
 
 
 async def retrying(
-    what: str, step: Callable[[], Awaitable[T]], *, also: tuple[type[Exception], ...] = ()
+    what: str,
+    step: Callable[[], Awaitable[T]],
+    *,
+    also: tuple[type[Exception], ...] = (),
+    confirms: bool = True,
 ) -> T:
-    """Repeat `step` after each temporary error, and after those in `also`."""
-    backoff, logged = Backoff(), ""
+    """Repeat `step` after each temporary error, and after those in `also`.
+
+    `confirms`: whether to repeat it once after any other error of one of our statements. That may
+    be the fault of its connection alone, which has been closed.
+    """
+    backoff = Backoff()
+    logged = ""
+    confirms_until = -math.inf
     while True:
         try:
             return await step()
         except Exception as error:
             # The clean-up after a cancellation may have raised this error in its place.
-            cancelled = (task := asyncio.current_task()) is not None and task.cancelling()
-            if cancelled or not (is_temporary(error) or isinstance(error, also)):
+            if (task := asyncio.current_task()) is not None and task.cancelling():
                 raise
+            if not (is_temporary(error) or isinstance(error, also)):
+                now = clock.source.monotonic()
+                if not (confirms and _is_of_statement(error)) or now < confirms_until:
+                    raise
+                confirms_until = now + _CONFIRMATION
             if (reason := failures.reason(error)) != logged:
                 _log.warning(f"the service waits for {what}", reason=(logged := reason))
         await asyncio.sleep(backoff.next())
+
+
+def _is_of_statement(error: Exception) -> bool:
+    return isinstance(error, CipherMQError) and any(map(failures.sqlstate, failures.causes(error)))

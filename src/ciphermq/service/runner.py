@@ -32,7 +32,7 @@ from ciphermq.service.handlers import (
     starts_async,
 )
 from ciphermq.service.metrics import ServiceMetrics
-from ciphermq.service.outages import is_temporary, retrying
+from ciphermq.service.outages import BROKER_LOGIN, is_temporary, retrying
 from ciphermq.service.setup_warnings import keep_advising
 from ciphermq.service.unawaited import requiring_await
 
@@ -160,14 +160,17 @@ class ServiceRunner:
         self.opened.set_result(None)
 
         connect = partial(self._connect, identity=self.database.identity())
-        client = await stack.enter_async_context(await retrying("the broker", connect))
+        connected = await retrying("the broker", connect, also=BROKER_LOGIN)
+        client = await stack.enter_async_context(connected)
         await retrying("the broker", client.register_key)
 
         async def relay() -> None:
             monitor.relay = made = client.relay(OutboxBase(outbox), standby=True)
             await _run_relay(made)
 
-        stack.push_async_callback(_cancel, self._spawn(retrying("its Outbox", relay)))
+        # The relay raises only what new logins have met for a while, also those to the broker.
+        relaying = retrying("its Outbox", relay, also=BROKER_LOGIN, confirms=False)
+        stack.push_async_callback(_cancel, self._spawn(relaying))
         tasks = {worker: self._spawn(worker.run(client)) for worker in self._workers}
         stack.push_async_callback(_stop_workers, tasks)
         return client

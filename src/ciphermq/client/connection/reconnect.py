@@ -24,6 +24,7 @@ from ciphermq.errors import (
     ConnectFailed,
     ConnectionLost,
     HostUnknown,
+    ProtocolNotOffered,
     Refused,
     TlsFailed,
     Unavailable,
@@ -109,7 +110,7 @@ class ReconnectingConnection:
     def refusal(self) -> Exception | None:
         """Why there is no connection, if TLS or the broker has refused the last attempt."""
         error = self._last_error
-        if self.current is None and isinstance(error, TlsFailed | Refused):
+        if self.current is None and isinstance(error, TlsFailed | ProtocolNotOffered | Refused):
             return None if is_unreachable(error) else error
         return None
 

@@ -22,12 +22,12 @@ import threading
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from ciphermq._common import clock, greenlets, limits, threads
-from ciphermq.client.database import failures
+from ciphermq.client.database import failures, shortage
 from ciphermq.client.database.guard import DURABLE
 from ciphermq.client.database.guard_hooks import STANDBY_WAIT
 from ciphermq.client.database.login import (
@@ -64,6 +64,8 @@ class OwnConnection:
         if not isinstance(cast("object", timeout), int | float) or not 0 < timeout < math.inf:
             raise UsageError(f"timeout is a number of seconds above 0, not {timeout!r}")
         self._login = where if isinstance(where, DatabaseLogin) else DatabaseLogin(where)
+        self._is_reserved = self._login is not where
+        """A connection with a login of its own has no others that could need its slot."""
         self._tables = tables
         self._timeout = timeout
         self._starting = threading.Lock()
@@ -74,6 +76,13 @@ class OwnConnection:
     def place(self) -> str:
         """Where the database is, without a password."""
         return str(self._login)
+
+    def reserve(self) -> None:
+        """Keep the connection while it is idle, even if others with its login lack a slot."""
+        with self._starting:
+            self._is_reserved = True
+            if self._session is not None:
+                self._session.is_reserved = True
 
     def run(self, operation: Operation[T]) -> T:
         """Run `operation` in a transaction of its own, and wait for its commit."""
@@ -171,6 +180,7 @@ class OwnConnection:
     def _started(self) -> _DatabaseSession:
         if self._session is None:
             self._session = _DatabaseSession(self, self._login, self._tables, self._timeout)
+            self._session.is_reserved = self._is_reserved
         return self._session
 
     def _submit(
@@ -192,6 +202,8 @@ class _DatabaseSession:
         self.has_connected = self.has_pooler = False
         self.listener: ChannelListener | None = None
         self._timeout = timeout
+        self.is_reserved = True
+        self._expiry: asyncio.TimerHandle | None = None
         self._has_ended = False
         self._login = login
         self._place = str(login)
@@ -214,6 +226,8 @@ class _DatabaseSession:
         self.end = weakref.finalize(owner, lambda: self.submit(self._end()))
         """Ends the thread. It is also called if the owner is dropped without being closed."""
         self.end.atexit = False
+        self._process = os.getpid()
+        login.shortage.on_refusal(self._release)
 
     def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
         with _untraced():  # the task copies this context
@@ -228,6 +242,27 @@ class _DatabaseSession:
         if self._has_ended:
             return []
         return await self.transact(query(text), self._timeout, reading=True)
+
+    def _is_spare(self) -> bool:
+        return not (self.is_reserved or self._connection is None or self._lock.locked())
+
+    def _release(self) -> bool:
+        """Any thread may call this."""
+        if is_spare := self._process == os.getpid() and self._is_spare():
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._close_if_spare)
+        return is_spare
+
+    def _close_if_spare(self) -> None:
+        if self._is_spare():
+            self._disconnect()
+
+    def _expire_later(self) -> None:
+        if self.is_reserved:
+            return
+        if self._expiry is not None:
+            self._expiry.cancel()
+        self._expiry = self._loop.call_later(shortage.SERVICE_IDLE_CONNECTION, self._close_if_spare)
 
     def _serve(self) -> None:
         try:
@@ -309,6 +344,7 @@ class _DatabaseSession:
                         self.interrupted_at = clock.source.monotonic()
                     raise failures.explained(error, self._tables, self._place) from error
                 raise
+            self._expire_later()
             return result
 
     async def _listen(self, seconds: float) -> None:
@@ -363,7 +399,8 @@ class _DatabaseSession:
         self._described, self._lacks_standby = {}, False
         try:
             # A pooler would not keep named statements.
-            self._connection, session = await self._login.asyncpg(self._tables, prepares=False)
+            login = partial(self._login.asyncpg, self._tables, prepares=False)
+            self._connection, session = await self._login.shortage.connect_async(login)
         except (InboxError, StoreError):
             self.interrupted_at = clock.source.monotonic()
             raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, Final
 
@@ -27,6 +28,26 @@ _DISCONNECTED: Final = ("OperationalError", "InterfaceError", "InternalClientErr
 
 _LIBRARIES: Final = ("psycopg", "psycopg2", "asyncpg", "sqlalchemy", "django")
 _NO_SLOT: Final = re.compile("too many (clients|connections)|remaining connection slots")
+
+_WRONG_LOGIN: Final = ("22", "28", "3D", "3F", "42")
+"""The beginnings of the SQLSTATEs of a wrong setting, user, database or schema, and of a missing
+right."""
+
+_WRONG_LOGIN_TEXT: Final = re.compile(
+    r"(password|SASL|certificate) authentication failed|no password supplied|no pg_hba.conf entry"
+    r'|pg_hba.conf rejects|(database|role) ".*" does not exist|not permitted to log in'
+    r"|permission denied for database|no such database|certificate verify failed"
+    r"|root certificate file|does not match host name|unsupported startup parameter"
+)
+"""libpq passes on no SQLSTATE while it connects, and a proxy has one for all its refusals."""
+
+_REFUSAL_TEXT: Final = re.compile("(FATAL|ERROR):  (?!the database system|terminating)")
+
+_UNEXPLAINED: Final = "XX000"
+"""The SQLSTATE of an error that has no other. Providers' proxies use it while they are full, and so
+does PostgreSQL at a login while its disk is full ("could not write init file")."""
+
+_LACKS_SLOT: Final = "_ciphermq_may_lack_slot"
 
 
 def original(error: BaseException) -> BaseException:
@@ -61,12 +82,63 @@ def is_temporary(error: BaseException) -> bool:
     if is_login_refused(error):
         return False
     if state := sqlstate(error):
-        return state.startswith(_TEMPORARY)
+        return state.startswith(_TEMPORARY) or _ends_session(error)
     error = original(error)
     names = [kind.__name__ for kind in type(error).__mro__]
     disconnected = any(name in names for name in _DISCONNECTED)
     # A wrong setting and a refused certificate are `ValueError`s too.
     return (disconnected or isinstance(error, OSError)) and not isinstance(error, ValueError)
+
+
+def _ends_session(error: BaseException) -> bool:
+    """Whether the server has closed the connection for an unknown reason."""
+    error = original(error)
+    fields = getattr(error, "diag", error)
+    names = ("severity_nonlocalized", "severity_en", "severity")
+    is_fatal = any(getattr(fields, name, None) in ("FATAL", "PANIC") for name in names)
+    return is_fatal and sqlstate(error) == _UNEXPLAINED
+
+
+def is_timeout(error: BaseException) -> bool:
+    """Whether a driver or a pool has waited in vain. Each has a class of its own for that."""
+    is_named = re.search("timeout expired|no answer in time", reason(error))
+    return bool(is_named) or "Timeout" in type(original(error)).__name__
+
+
+def is_wrong_login(error: BaseException) -> bool:
+    """Whether the error of a login shows that a person has to change something."""
+    if isinstance(error, CipherMQError):
+        return not getattr(error, "temporary", False)
+    is_named = bool(_WRONG_LOGIN_TEXT.search(reason(error)))
+    return is_named or is_login_refused(error) or sqlstate(error).startswith(_WRONG_LOGIN)
+
+
+def is_temporary_at_login(error: BaseException) -> bool:
+    """Whether a later login may succeed. That is assumed of each refusal that we don't know."""
+    may_end = bool(sqlstate(error)) or is_timeout(error) or is_temporary(error)
+    return may_end and not is_wrong_login(error)
+
+
+def may_lack_slot(error: BaseException) -> bool:
+    """Whether a login may have failed because too many connections are open. A pooler that is full
+    refuses in its own words, or doesn't answer."""
+    if isinstance(error, CipherMQError):
+        return getattr(error, _LACKS_SLOT, False)
+    is_refusal = sqlstate(error) in ("53300", "08004", "08P01", _UNEXPLAINED)
+    is_refusal = is_refusal or bool(_REFUSAL_TEXT.search(reason(error)))
+    return (is_refusal or is_timeout(error)) and not is_wrong_login(error)
+
+
+def failed_login(tables: TableSet, message: str, errors: Sequence[BaseException]) -> CipherMQError:
+    """Our error for a login that has failed with one of `errors` at each host."""
+    failure = tables.error(message, temporary=any(map(is_temporary_at_login, errors)))
+    setattr(failure, _LACKS_SLOT, any(map(may_lack_slot, errors)))
+    return failure
+
+
+def explained_login(error: BaseException, tables: TableSet, place: str) -> CipherMQError:
+    """Our error for that of the application's pool or engine, which was to connect."""
+    return failed_login(tables, str(explained(error, tables, place)), [error])
 
 
 def causes(error: BaseException) -> list[BaseException]:
@@ -120,7 +192,7 @@ def is_full(error: BaseException) -> bool:
 def is_lost(error: BaseException) -> bool:
     """Whether the error may be that of a connection which has ended, or could not be made."""
     state = sqlstate(error)
-    return is_temporary(error) and (not state or state.startswith(_LOST))
+    return is_temporary(error) and (not state or state.startswith(_LOST) or _ends_session(error))
 
 
 def lacks_standby(tables: TableSet) -> CipherMQError:

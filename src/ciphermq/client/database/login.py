@@ -23,6 +23,7 @@ from ciphermq.client.database.address import DatabaseAddress, host_text
 from ciphermq.client.database.operations import Operation, Rows, Sql, perform, perform_async
 from ciphermq.client.database.schema import TableSet
 from ciphermq.client.database.session_check import ActualSession, SessionCheck
+from ciphermq.client.database.shortage import ConnectionShortage
 from ciphermq.errors import CipherMQError, KeyServiceFailed, UsageError
 
 DATABASE_CONNECT: Final = 10.0  # limit
@@ -90,6 +91,7 @@ class DatabaseLogin:
         django = type(where).__module__.startswith("django.") or hasattr(where, "settings_dict")
         self.adopted: Mapping[str, str] = {}
         """The role and the search path that the application's own connections have."""
+        self.shortage = ConnectionShortage()
         self._where = where
         self._fixed = None if django else DatabaseAddress(where)
         self._last_host: _Host | None = None
@@ -239,7 +241,7 @@ class DatabaseLogin:
         except CipherMQError:
             raise
         except Exception as error:  # of the application's listeners, or its driver
-            raise failures.explained(error, tables, "SQLAlchemy's engine") from error
+            raise failures.explained_login(error, tables, "SQLAlchemy's engine") from error
 
     def _lacks_password(self, address: DatabaseAddress) -> bool:
         """Whether the key service has the password, and was not asked yet."""
@@ -260,10 +262,11 @@ class DatabaseLogin:
             self._password = None
             if not fetched and self._lacks_password(attempt.address):
                 return
-        raise tables.error(
+        raise failures.failed_login(
+            tables,
             f"the {tables.name} can't connect to {attempt.address} ({'; '.join(attempt.reasons)})"
             + attempt.remedy,
-            temporary=attempt.is_temporary,
+            attempt.failures,
         )
 
 
@@ -291,7 +294,8 @@ class _Attempt:
         self.local = local
         self.reasons: list[str] = []
         self.remedy = ""
-        self.is_temporary = self.is_refused = False
+        self.failures: list[BaseException] = []
+        self.is_refused = False
         self._errors = errors
 
     @contextmanager
@@ -300,7 +304,7 @@ class _Attempt:
             yield
         except self._errors as error:
             self.reasons.append(f"{host_text(*host)}: {self._reason(error)}")
-            self.is_temporary |= failures.is_temporary(error)
+            self.failures.append(error)
             # libpq passes on no SQLSTATE while it connects.
             self.is_refused |= failures.is_login_refused(error) or "authentication" in str(error)
             self.remedy = self._remedy(error) or self.remedy

@@ -264,6 +264,7 @@ class PostgresRelayDatabase:
         """Nothing to do: the first operation connects, and checks the tables."""
 
     def acquire(self) -> bool:
+        self._connection.reserve()
         self.active = self.deposed = False
         if self._sleep_lock.is_held:
             self._connection.read(self._sleep_lock.release())

@@ -221,6 +221,8 @@ class HandlerScheduler:
         now = clock.source.monotonic()
         if now >= self._paused_until:  # otherwise this handler began before the pause
             pause = self._backoff.next()
+            if not self._source.feed.counts_every_nack:
+                pause = min(pause, self._settler.longest_pause())
             self._paused_until = now + pause
             self._settler.paused(self._paused_until)
             _log.warning("handlers can't work now", reason=str(error), pause=round(pause, 1))
@@ -279,6 +281,8 @@ class HandlerScheduler:
         for call in list(self._calls.values()):
             if call.overdue:
                 continue
+            if (beginning := min(self._settler.beginning(call.message), now)) > call.began:
+                call.began = beginning
             if (left := self._deadline(call) - now) > 0:
                 delay = min(delay, left)
             else:

@@ -6,6 +6,7 @@ this class as it is, and a `Service` uses a subclass.
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 from ciphermq._common.telemetry import get_logger
@@ -72,6 +73,15 @@ class Settler:
         """The call has outlasted its timeout, and may still be running. This is called in the
         client's event loop, and returns a nack or a release."""
         return settlements.nack()
+
+    def beginning(self, message: Message) -> float:
+        """When the call's timeout begins, on the monotonic clock, if that is later than the call.
+        A time in the future means that the call still waits to begin."""
+        return -math.inf
+
+    def longest_pause(self) -> float:
+        """The most seconds of the pause that begins now."""
+        return math.inf
 
     def paused(self, until: float) -> None:
         """All handlers pause until this time of the monotonic clock."""

@@ -16,11 +16,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 
-from ciphermq._common import clock
+from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client import tracing
 from ciphermq.client.receiving import handling, settlements
+from ciphermq.client.receiving.call_groups import CallGroup
 from ciphermq.client.receiving.handling import HandlerFailure
 from ciphermq.client.receiving.inbox_base import InboxBase, refusal
 from ciphermq.client.receiving.messages import Message
@@ -39,6 +40,7 @@ from ciphermq.errors import (
     UsageError,
 )
 from ciphermq.service.attempt_counts import FURTHER_COPY, CrashIsolation, MessageHistory
+from ciphermq.service.call_slots import NoConnection
 from ciphermq.service.calls.handler_message import HandlerMessage
 from ciphermq.service.calls.queue_limit import QueueLimit
 from ciphermq.service.database import ServiceDatabase, is_unavailable
@@ -81,7 +83,7 @@ class HandlerCaller(Settler):
     ) -> None:
         super().__init__()
         self.group_size = handler.batch
-        self.running: dict[object, float] = {}
+        self.running: dict[Message | CallGroup, float] = {}
         """When each running call began, on the monotonic clock."""
         self.on_coroutine: Callable[[], None] = lambda: None
         """Is told, in the call's thread, that the handler needs `call_async`."""
@@ -94,7 +96,7 @@ class HandlerCaller(Settler):
         """Those in `running`, and those that use the database before or after that."""
         self._threads: dict[tuple[object, int], int] = {}
         """The thread of each plain call, by its delivery."""
-        self._database_failed = False
+        self.database_failed = False
         """Whether a call has met the database's outage, and no transaction has begun since."""
         self._paused_until = -math.inf
 
@@ -102,7 +104,7 @@ class HandlerCaller(Settler):
     def waits_for_database(self) -> bool:
         """Whether the calls are paused for an outage of the database, or are trying it again."""
         is_paused = clock.source.monotonic() < self._paused_until + _RESUMING
-        return self._database_failed and (is_paused or bool(self._calls))
+        return self.database_failed and (is_paused or bool(self._calls))
 
     def call(self, source: CallSource, delivered: Message) -> Settlement:
         """Handle a message with a plain function."""
@@ -177,6 +179,19 @@ class HandlerCaller(Settler):
             self._database.cancel_statement(message)
         return settlements.release()
 
+    def beginning(self, message: Message) -> float:
+        """See `Settler.beginning`."""
+        return self._database.call_slots.beginning(message)
+
+    def longest_pause(self) -> float:
+        """The database is tried as often as the broker, so that a pause ends with its cause."""
+        return limits.RECONNECT_BACKOFF_MAX if self.database_failed else math.inf
+
+    def asking_database(self, message: Message) -> AbstractContextManager[None]:
+        """The block between a call that has met the database's outage and the pause."""
+        self.database_failed = True
+        return self._calling(message, is_async=True)
+
     def paused(self, until: float) -> None:
         """See `Settler.paused`."""
         self._paused_until = until
@@ -219,7 +234,7 @@ class HandlerCaller(Settler):
                 raise RuntimeError("the handler awaited something that was cancelled") from error
 
     def _invoke(self, payload: object, db: object, message: HandlerMessage) -> Any:
-        message.was_handled, self._database_failed = True, False
+        message.was_handled, self.database_failed = True, False
         handler = self._handler
         if handler.key is not None:
             hash(key := handler.key(payload))  # raises what `key_of` has hidden
@@ -275,6 +290,9 @@ class HandlerCaller(Settler):
 
     def _end(self, source: CallSource, message: HandlerMessage, error: Exception) -> Settlement:
         """Record a call that has raised `error`, and return what to do."""
+        if isinstance(error, NoConnection):
+            self._end_uncounted(message)
+            raise error
         if message.settling.timed_out & message.bits:
             raise error
         if isinstance(error, DuplicateConflict | BatchTooOld) and not message.was_handled:
@@ -291,7 +309,7 @@ class HandlerCaller(Settler):
             self._end_uncounted(message)
             return retry
         if failure is HandlerFailure.OUTAGE:
-            self._database_failed |= _is_of_database(error, message)
+            self.database_failed |= _is_of_database(error, message)
             self._end_uncounted(message)
             raise Requeue(str(error).partition("\n")[0]) from error
         if failure is HandlerFailure.RECEIVER:
@@ -365,7 +383,7 @@ class HandlerCaller(Settler):
             yield
         except InboxError as error:
             if is_unavailable(error):
-                self._database_failed = True
+                self.database_failed = True
                 raise Requeue(str(error)) from error
             raise
 

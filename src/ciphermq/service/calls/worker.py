@@ -11,10 +11,12 @@ from ciphermq._common import clock, django_connections
 from ciphermq._common.threads import in_daemon_thread
 from ciphermq.client import sync
 from ciphermq.client.client import Client
+from ciphermq.client.receiving.call_groups import CallGroup
 from ciphermq.client.receiving.gaps import MessageGap
 from ciphermq.client.receiving.receiver import Receiver
 from ciphermq.errors import AccessRefused, Refused, Unfinished
 from ciphermq.service import topology
+from ciphermq.service.calls.admission import CallAdmission
 from ciphermq.service.calls.borrowed_loop import BorrowedLoop
 from ciphermq.service.calls.group_key import GroupKeyWatch
 from ciphermq.service.calls.handler_calls import CallSource, HandlerCaller
@@ -54,12 +56,12 @@ class QueueWorker:
         self.handler = handler
         self.concurrency = database.slots(handler.concurrency)
         self._caller = caller
+        self._admission = CallAdmission(caller, database)
         self._database = database
         self._metrics = metrics
         self._receiver: Receiver | sync.Receiver | None = None
         self._group_key: GroupKeyWatch | None = None
         self._receiving = False
-        self._stopping = False
         self._hung_checks = 0
         self._is_async = starts_async(handler.function, database.check_function)
         caller.on_coroutine = self._switch_to_async
@@ -96,9 +98,15 @@ class QueueWorker:
             )
 
     def _ages(self) -> list[float]:
-        """How long each running call has taken, in timeouts."""
-        now, running = clock.source.monotonic(), self._caller.running.copy()
-        return [(now - began) / self.handler.timeout for began in running.values()]
+        """How long each running call has taken, in timeouts, unless it waits for a connection."""
+        now = clock.source.monotonic()
+        beginnings = [
+            max(
+                began, self._caller.beginning(call.message if isinstance(call, CallGroup) else call)
+            )
+            for call, began in self._caller.running.copy().items()
+        ]
+        return [(now - began) / self.handler.timeout for began in beginnings if began <= now]
 
     async def run(self, client: Client) -> None:
         """Receive until `stop`."""
@@ -113,7 +121,7 @@ class QueueWorker:
 
     async def stop(self, task: asyncio.Task[None]) -> None:
         """Let the running calls end within their timeout. `task` is that of `run`."""
-        self._stopping = True
+        self._admission.is_stopping = True
         if self._receiver is not None:
             self._receiver.stop()
         while not task.done() and min(self._ages(), default=1) < 1:
@@ -135,10 +143,10 @@ class QueueWorker:
         try:
             if not self._is_async:
                 await in_daemon_thread(partial(self._receive_blocking, client, loop))
-                if self._stopping or not self._needs_async():
+                if self._admission.is_stopping or not self._needs_async():
                     return
             with self._database.inbox() as inbox:
-                await self._run_receiver(client, loop, inbox, self._caller.call_async)
+                await self._run_receiver(client, loop, inbox, self._admission.call_async)
         finally:
             self._receiving, loop.returned = False, True
 
@@ -157,7 +165,7 @@ class QueueWorker:
     def _receive_blocking(self, client: Client, loop: BorrowedLoop) -> None:
         try:
             with self._database.inbox() as inbox:
-                self._run_receiver(sync.Client(loop, client), loop, inbox, self._caller.call)
+                self._run_receiver(sync.Client(loop, client), loop, inbox, self._admission.call)
         finally:
             django_connections.close_all()  # this thread ends
 
@@ -181,7 +189,7 @@ class QueueWorker:
             whole_stream=True,
             on_gap=self._count_gap,
         )
-        if self._stopping:
+        if self._admission.is_stopping:
             receiver.stop()
         key = None if handler.key is None else partial(self._caller.key_of, handler.key)
         source = CallSource(inbox, QueueLimit(receiver.source.counts, loop))

@@ -100,7 +100,4 @@ def _explained() -> Iterator[None]:
     except CipherMQError:
         raise
     except Exception as error:  # of the pool, its hooks or its driver
-        explained = failures.explained(error, TABLES, "the application's pool")
-        is_timeout = type(error).__name__ == "TimeoutError"  # SQLAlchemy's pool is in use
-        explained.temporary = is_timeout or failures.is_temporary(error)  # type: ignore[attr-defined]
-        raise explained from error
+        raise failures.explained_login(error, TABLES, "the application's pool") from error

@@ -6,9 +6,10 @@ As in `client.database.drivers`, an object is recognised by the package of its c
 from __future__ import annotations
 
 import inspect
+import math
 import re
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from importlib import import_module
 from typing import Any
 from urllib.parse import quote, urlencode
@@ -20,14 +21,15 @@ from ciphermq.client.database.login import DatabaseLogin
 from ciphermq.errors import UsageError
 from ciphermq.service import outside_writes
 from ciphermq.service.borrowed import BorrowedConnection
+from ciphermq.service.call_slots import CallSlots
 from ciphermq.service.orm.sources import AlchemySource, DjangoSource, OrmSource
 from ciphermq.service.postgres.own_pool import OwnPool
 
 
-def connections_of(database: Any) -> OwnPool | ApplicationPool:
+def connections_of(database: Any, slots: CallSlots) -> OwnPool | ApplicationPool:
     """Raises `UsageError` for something that gives no connections."""
     if isinstance(database, str):
-        return OwnPool(database)
+        return OwnPool(database, slots)
     if isinstance(database, DjangoSource):
         return ApplicationPool(database.given, database.connect, False, source=database)
     if isinstance(database, AlchemySource):
@@ -38,8 +40,10 @@ def connections_of(database: Any) -> OwnPool | ApplicationPool:
         is_async = inspect.iscoroutinefunction(database.open)
         settings = _fixed(database.kwargs) or {}
         address = _with_settings(_fixed(database.conninfo), settings)
+        slots.pool_size = lambda: database.max_size or math.inf
         return ApplicationPool(address, database.connection, is_async, psycopg_pool=database)
     if "asyncpg" in packages and hasattr(database, "acquire"):
+        slots.pool_size = database.get_max_size
         return ApplicationPool(_address_of_asyncpg(database), database.acquire, True)
     raise arguments.wrong(
         "database",
@@ -122,7 +126,8 @@ class ApplicationPool:
     @contextmanager
     def borrow(self) -> Iterator[BorrowedConnection]:
         """Borrow a blocking connection."""
-        with self._connect() as connection:
+        with ExitStack() as stack:
+            connection = self.login.shortage.connect(lambda: stack.enter_context(self._connect()))
             borrowed = self._wrap(connection)
             try:
                 yield borrowed
@@ -137,7 +142,10 @@ class ApplicationPool:
     @asynccontextmanager
     async def borrow_async(self) -> AsyncIterator[BorrowedConnection]:
         """Borrow an asynchronous connection."""
-        async with self._connect() as connection:
+        async with AsyncExitStack() as stack:
+            connection = await self.login.shortage.connect_async(
+                lambda: stack.enter_async_context(self._connect())
+            )
             borrowed = self._wrap(connection)
             try:
                 yield borrowed

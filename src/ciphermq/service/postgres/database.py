@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -31,10 +32,11 @@ from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.store import OutboxStore
 from ciphermq.client.receiving.inbox_base import TransactionWork
 from ciphermq.client.receiving.messages import Message
-from ciphermq.errors import CipherMQError, InboxError, Requeue, UsageError
+from ciphermq.errors import CipherMQError, InboxError, StoreError, UsageError
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import attempt_counts
 from ciphermq.service.borrowed import APPLICATION, BorrowedConnection
+from ciphermq.service.call_slots import NoConnection
 from ciphermq.service.database import ServiceDatabase, claim_outbox, staying_done
 from ciphermq.service.orm.sessions import in_greenlet
 from ciphermq.service.orm.sources import AlchemySource
@@ -64,6 +66,10 @@ SERVICE_STALE_POOL: Final = 30.0  # limit
 """How long the application's pool may give a service read-only connections while the database has
 a primary. Then the service exits, for its supervisor to restart it."""
 
+SERVICE_CONNECTION_WAIT: Final = 150.0  # limit
+"""How long a call may wait for a pool or a login before its handler's timeout begins. psycopg's
+default for a login is 130 seconds."""
+
 
 class PostgresDatabase(ServiceDatabase):
     """One schema, which all replicas of the service share."""
@@ -72,11 +78,14 @@ class PostgresDatabase(ServiceDatabase):
 
     def __init__(self, where: object, identity: Callable[[], Identity], receipts: Receipts) -> None:
         super().__init__(identity, receipts)
-        self._pool = connections_of(where)
+        self._pool = connections_of(where, self.call_slots)
+        self._pool.login.shortage.on_refusal(self.call_slots.lower)
         self._alchemy = where if isinstance(where, AlchemySource) else None
         self._inbox = ServiceInbox(self._pool.login, prepare=not self._pool.is_applications)
         self._settings = KnownSettings()
-        self._history = OwnConnection(self._pool.login, HISTORY_TABLES)
+        self._checking_login = threading.Lock()
+        self._was_refused = False
+        """Whether the pool's last login was wrong, although our own was right."""
         self._is_adopted = not self._pool.is_applications
         """Whether our own connections are known to have the schema of the application's."""
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -103,16 +112,41 @@ class PostgresDatabase(ServiceDatabase):
 
     def open(self) -> OutboxStore[Any]:
         if self._pool.is_applications:
-            try:
-                self._adopt(self._borrowed_session())
-            finally:
-                django_connections.close_all()  # this thread ends
+            self._adopt(self._first_session())
         outbox = self._outbox()
         self._inbox.create_tables()
-        self._history.create_tables()
-        self.update_history(attempt_counts.prune())  # a missing right shows now
-        self._history.close()  # until a message fails
+        self._inbox.close()  # until a handler needs it
+        with closing(OwnConnection(self._pool.login, HISTORY_TABLES)) as history:
+            history.create_tables()
+            history.run(attempt_counts.prune())  # a missing right shows now
         return outbox
+
+    def _first_session(self) -> ApplicationSession:
+        try:
+            return self._borrowed_session()
+        except StoreError as error:
+            failure = error
+        finally:
+            django_connections.close_all()  # this thread ends
+        if failure.temporary:  # psycopg's pool reports a wrong password as a timeout
+            self.check_login(None)
+        raise failure
+
+    def check_login(self, refusal: Exception | None) -> None:
+        if not self._checking_login.acquire(blocking=False):
+            return  # another call's login decides
+        try:
+            with closing(OwnConnection(self._pool.login, HISTORY_TABLES)) as new:
+                new.first_schema()
+        except InboxError as error:
+            if not error.temporary:
+                raise
+        finally:
+            self._checking_login.release()
+        if refusal is not None and failures.is_wrong_login(refusal):
+            if self._was_refused:
+                raise InboxError(f"the service's pool can't connect: {failures.reason(refusal)}")
+            self._was_refused = True
 
     @asynccontextmanager
     async def pooling(self, size: int) -> AsyncIterator[None]:
@@ -122,7 +156,6 @@ class PostgresDatabase(ServiceDatabase):
                 yield
         finally:
             self._inbox.close()
-            self._history.close()
             if self._opened_outbox is not None:
                 self._opened_outbox.close()
 
@@ -134,9 +167,10 @@ class PostgresDatabase(ServiceDatabase):
         return self._outbox().read(operation)
 
     def update_history(self, operation: Operation[T]) -> T:
-        return self._history.run(operation)
+        return self._inbox.connection.run(operation)
 
     def inbox(self) -> AbstractContextManager[PostgresInbox]:
+        self._inbox.connection.reserve()
         return nullcontext(self._inbox)
 
     # --- transactions ---------------------------------------------------------------------------
@@ -144,7 +178,7 @@ class PostgresDatabase(ServiceDatabase):
     @contextmanager
     def handler_transaction(self, inbox: PostgresInbox, message: Message) -> Iterator[Any]:
         work = TransactionWork(inbox, [message])
-        with staying_done(work, message), self._borrowed() as borrowed:
+        with staying_done(work, message), self._borrowed(message) as borrowed:
             with (
                 self._inbox_transaction(inbox, borrowed, work),
                 self.cancellable(canceller(borrowed), message),
@@ -160,7 +194,7 @@ class PostgresDatabase(ServiceDatabase):
     ) -> AsyncIterator[Any]:
         work = TransactionWork(inbox, [message])
         with staying_done(work, message):
-            async with self._borrowed_async() as borrowed:
+            async with self._borrowed_async(message) as borrowed:
                 async with self._inbox_transaction_async(inbox, borrowed, work):
                     with self.enclosing(borrowed):
                         async with borrowed.working_async() as db:
@@ -172,7 +206,7 @@ class PostgresDatabase(ServiceDatabase):
         self, inbox: PostgresInbox, messages: list[Message]
     ) -> Iterator[PostgresSharedTransaction]:
         work = TransactionWork(inbox, messages)
-        with staying_done(work, messages[0]), self._borrowed() as borrowed:
+        with staying_done(work, messages[0]), self._borrowed(messages[0]) as borrowed:
             group = PostgresSharedTransaction(borrowed, self._settings, self.enclosing)
             with (
                 disconnecting(borrowed) as end,
@@ -192,7 +226,7 @@ class PostgresDatabase(ServiceDatabase):
     ) -> AsyncIterator[PostgresSharedTransaction]:
         work = TransactionWork(inbox, messages)
         with staying_done(work, messages[0]):
-            async with self._borrowed_async() as borrowed:
+            async with self._borrowed_async(messages[0]) as borrowed:
                 group = PostgresSharedTransaction(borrowed, self._settings, self.enclosing)
                 with disconnecting(borrowed) as end, self.cancellable(end, *messages):
                     async with self._inbox_transaction_async(inbox, borrowed, work):
@@ -204,11 +238,14 @@ class PostgresDatabase(ServiceDatabase):
                         await part.committed_async()
 
     @contextmanager
-    def _borrowed(self) -> Iterator[BorrowedConnection]:
+    def _borrowed(self, message: Message) -> Iterator[BorrowedConnection]:
         self._check_pool()
+        self.call_slots.begin(message, after=SERVICE_CONNECTION_WAIT)
         borrowed = None
         try:
             with self._pool.borrow() as borrowed, self.waking_relay():
+                self._was_refused = False
+                self.call_slots.begin(message)
                 yield borrowed
         except Exception as error:
             if borrowed is None:
@@ -216,12 +253,15 @@ class PostgresDatabase(ServiceDatabase):
             raise
 
     @asynccontextmanager
-    async def _borrowed_async(self) -> AsyncIterator[BorrowedConnection]:
+    async def _borrowed_async(self, message: Message) -> AsyncIterator[BorrowedConnection]:
         self._check_pool()
+        self.call_slots.begin(message, after=SERVICE_CONNECTION_WAIT)
         borrowed = None
         try:
             async with self._pool.borrow_async() as borrowed:
                 with self.waking_relay():
+                    self._was_refused = False
+                    self.call_slots.begin(message)
                     yield borrowed
         except Exception as error:
             if borrowed is None:
@@ -274,7 +314,7 @@ class PostgresDatabase(ServiceDatabase):
         now = clock.source.monotonic()
         since = self._read_only_since
         self._read_only_since = None
-        self._history.probe(anew=False)  # raises while there is no primary
+        self._inbox.connection.probe(anew=False)  # raises while there is no primary
         self._read_only_since = now if since is None else since
         self._has_stale_pool = now - self._read_only_since > SERVICE_STALE_POOL
 
@@ -392,4 +432,4 @@ def _not_borrowed(error: Exception) -> Exception:
     """It is never a message's fault that there is no connection."""
     if isinstance(error, UsageError):
         return InboxError(str(error))
-    return Requeue(f"no connection to the database: {failures.reason(error)}")
+    return NoConnection(error)

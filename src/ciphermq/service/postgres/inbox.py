@@ -5,6 +5,7 @@ Other receivers can't: their application may use a message without a transaction
 
 from __future__ import annotations
 
+from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import Operation
 from ciphermq.client.inbox import postgres_tables as tables
 from ciphermq.client.inbox.postgres_inbox import PostgresInbox
@@ -14,6 +15,12 @@ from ciphermq.protocol.bitmap import Bitmap
 
 class ServiceInbox(PostgresInbox):
     """Looks messages up until an entry has shown that the transactions are not serialisable."""
+
+    @property
+    def connection(self) -> OwnConnection:
+        """Its own connection. The service counts attempts there too, so that a failed call needs no
+        further connection."""
+        return self._own
 
     def _claim(self, work: tables.Work, seq: int = 0) -> Operation[list[Bitmap]]:
         searches = any(origin.count == 1 for origin, _ in work)

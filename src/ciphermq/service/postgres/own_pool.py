@@ -11,8 +11,10 @@ import asyncio
 import os
 import select
 import socket
+from collections import deque
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Final
@@ -22,12 +24,13 @@ import asyncpg
 from ciphermq._common import clock
 from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.database import failures, guard_hooks, private_attributes
+from ciphermq.client.database import failures, guard_hooks, private_attributes, shortage
 from ciphermq.client.database.guard import PooledSession
 from ciphermq.client.database.login import DatabaseLogin, SessionInfo
 from ciphermq.client.outbox.postgres_tables import TABLES
-from ciphermq.errors import CipherMQError, NotInstalled
+from ciphermq.errors import CipherMQError, InboxError, NotInstalled
 from ciphermq.service.borrowed import BorrowedConnection
+from ciphermq.service.call_slots import CallSlots
 from ciphermq.transport import sockets
 
 SERVICE_SPARE_CONNECTIONS: Final = 10  # limit
@@ -63,6 +66,7 @@ class _Session(PooledSession):
         super().__init__(settings, "; ".join([_RESET, *info.poolers_settings]))
         self.server = info.server
         self.borrowed_at: float | None = None
+        self.returned_at = 0.0
         self.socket = sockets.duplicate(descriptor)
         """A descriptor of our own: the driver's may be closed and reused at any time."""
 
@@ -90,9 +94,13 @@ class OwnPool:
 
     is_applications = False
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, slots: CallSlots) -> None:
         self.login = DatabaseLogin(address)
-        self._idle: list[Any] = []
+        self.login.shortage.on_refusal(self._release_idle)
+        self._slots = slots
+        self._idle: deque[Any] = deque()
+        """psycopg's idle connections. The newest is used first, so that the others can expire."""
+        self._idle_async: set[Any] = set()
         self._most_idle = 0
         self._process = 0
         """The process in which the service runs. A forked child must not use its connections."""
@@ -117,7 +125,11 @@ class OwnPool:
             guard_hooks.hooks_for(driver, import_module(driver).Connection)
         self._most_idle, self._process = size + SERVICE_SPARE_CONNECTIONS, os.getpid()
         pool = self._async_pools[asyncio.get_running_loop()] = await asyncpg.create_pool(
-            min_size=0, max_size=self._most_idle, connect=self._connect_async, reset=_check_reset
+            min_size=0,
+            max_size=self._most_idle,
+            max_inactive_connection_lifetime=shortage.SERVICE_IDLE_CONNECTION,
+            connect=self._connect_async,
+            reset=self._keep_async,
         )
         watch = asyncio.create_task(restarting(self._watch), name="ciphermq pool")
         try:
@@ -127,9 +139,7 @@ class OwnPool:
             self._process = 0
             self._async_pools.clear()
             pool.terminate()
-            with suppress(IndexError):
-                while True:
-                    self._close(self._idle.pop())
+            self._close_idle()
 
     @contextmanager
     def borrow(self) -> Iterator[BorrowedConnection]:
@@ -147,7 +157,7 @@ class OwnPool:
             connection.row_factory, connection.cursor_factory = rows, cursors
             is_wanted = self._process == os.getpid() and len(self._idle) < self._most_idle
             is_idle = not connection.pgconn.transaction_status and not borrowed.must_discard
-            if is_wanted and is_idle and connection.ciphermq_session.is_reset:
+            if is_wanted and is_idle and self._may_keep(connection.ciphermq_session):
                 self._idle.append(connection)
             else:
                 self._close(connection)
@@ -157,6 +167,7 @@ class OwnPool:
         """Borrow a connection of asyncpg."""
         pool = self._async_pools.get(asyncio.get_running_loop())
         connection = await (self._connect_async() if pool is None else pool.acquire())
+        self._idle_async.discard(private_attributes.driver_connection(connection))
         try:
             with self._lending(connection.ciphermq_session):
                 yield BorrowedConnection(connection, is_async=True)
@@ -173,12 +184,16 @@ class OwnPool:
         try:
             yield
         except Exception as error:
-            if failures.is_read_only(error):  # the others lead to the former primary too
+            # The others lead to the former primary too. And only a new connection can confirm an
+            # error that ends the service.
+            is_final = isinstance(error, InboxError) and not error.temporary
+            if is_final or failures.is_read_only(error):
                 session.interrupt()
                 self._interrupt_idle()
             raise
         finally:
             session.borrowed_at = None
+            session.returned_at = clock.source.monotonic()
 
     def _take_idle(self) -> Any:
         with suppress(IndexError):
@@ -189,7 +204,7 @@ class OwnPool:
         return None
 
     def _connect(self) -> Any:
-        connection, info = self.login.psycopg(TABLES)
+        connection, info = self.login.shortage.connect(partial(self.login.psycopg, TABLES))
         session = _Session(info, connection.fileno())
         failures.unwrapped(connection).ciphermq_session = session
         self._sessions.add(session)
@@ -200,18 +215,49 @@ class OwnPool:
         self._forget(connection.ciphermq_session)
 
     async def _connect_async(self, *_: object, **_of_pool: object) -> Any:
-        connection, info = await self.login.asyncpg(
-            TABLES, prepares=True, connection_class=_AsyncpgConnection
+        connection, info = await self.login.shortage.connect_async(
+            partial(self.login.asyncpg, TABLES, prepares=True, connection_class=_AsyncpgConnection)
         )
         descriptor = private_attributes.asyncpg_socket(connection).fileno()
         session = connection.ciphermq_session = _Session(info, descriptor)
         self._sessions.add(session)
         connection.add_termination_listener(lambda _: self._forget(session))
+        connection.add_termination_listener(lambda _: self._idle_async.discard(connection))
         return connection
 
     def _forget(self, session: _Session) -> None:
         self._sessions.discard(session)
         session.socket.close()
+
+    # --- idle connections -----------------------------------------------------------------------
+
+    def _may_keep(self, session: _Session) -> bool:
+        return session.is_reset and len(self._sessions) <= self._slots.limit
+
+    async def _keep_async(self, connection: Any) -> None:
+        """In place of asyncpg's own reset, which takes a round trip."""
+        if not self._may_keep(connection.ciphermq_session):
+            raise asyncpg.InterfaceError("the connection is not kept")  # the pool closes it
+        self._idle_async.add(connection)
+
+    def _release_idle(self) -> bool:
+        if self._process != os.getpid():
+            return False
+        has_idle = bool(self._idle or self._idle_async)
+        self._close_idle()
+        for loop in self._async_pools.copy():
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(self._close_idle_async)
+        return has_idle
+
+    def _close_idle(self, age: float = 0.0) -> None:
+        with suppress(IndexError):
+            while clock.source.monotonic() - self._idle[0].ciphermq_session.returned_at >= age:
+                self._close(self._idle.popleft())
+
+    def _close_idle_async(self) -> None:
+        while self._idle_async:
+            self._idle_async.pop().terminate()
 
     # --- connections that go silent -------------------------------------------------------------
 
@@ -219,6 +265,7 @@ class OwnPool:
         """A frozen server, or a proxy before a dead one, still answers TCP's keep-alives."""
         while True:
             await asyncio.sleep(SERVICE_SILENT_CONNECTION / 2)
+            self._close_idle(shortage.SERVICE_IDLE_CONNECTION)
             now = clock.source.monotonic()
             ages = {each: now - (each.borrowed_at or now) for each in self._sessions.copy()}
             if max(ages.values(), default=0) < SERVICE_SILENT_CONNECTION:
@@ -243,9 +290,3 @@ class OwnPool:
         for session in self._sessions.copy():
             if session.borrowed_at is None:
                 session.interrupt()
-
-
-async def _check_reset(connection: Any) -> None:
-    """In place of asyncpg's own reset, which takes a round trip."""
-    if not connection.ciphermq_session.is_reset:
-        raise asyncpg.InterfaceError("the connection was not reset")  # the pool closes it

@@ -1,0 +1,130 @@
+"""A service takes a bounded number of connections, returns them, and works with few."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from ciphermq import Service
+from ciphermq.client.database import shortage
+from ciphermq.service import call_slots
+from ciphermq.service.postgres import own_pool
+from support.services import count_of, place
+from support.tenancy import tenant_on
+from support.waiting import until
+
+# The reference has these figures.
+KEPT = 2
+LEAST = 3
+BESIDE_CALLS = 4
+
+WAITS = "wait_event = 'advisory'"
+FAILED = 'failed_attempts_total{queue="billing"}'
+
+
+def block_calls(tenant):
+    tenant.statement = "SELECT pg_advisory_xact_lock_shared(1)"
+    tenant.database.execute("SELECT pg_advisory_lock(1)")
+
+
+def unblock_calls(tenant):
+    tenant.database.execute("SELECT pg_advisory_unlock_all()")
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        *((name, {}) for name in ("url", "url async", "django")),
+        *((name, {}) for name in ("engine psycopg2", "pool asyncpg async")),
+        ("url", {"batch": 4}),
+        ("url async", {"key": str}),
+    ],
+)
+async def test_the_least_connections_serve_any_concurrency(name, options, database, broker, shop):
+    async with tenant_on(name, database, broker, shop) as tenant:
+        tenant.alter_role(f"CONNECTION LIMIT {LEAST}")
+        await tenant.start(concurrency=8, **options)
+        await tenant.ready()
+        await tenant.service.metrics()
+        await tenant.order(*range(16))
+        await tenant.billed(*range(16))
+        assert count_of(tenant.service, FAILED) <= 1
+
+
+@pytest.mark.parametrize("name", ["url", "url async"])
+async def test_the_wait_for_a_connection_is_no_part_of_the_timeout(name, database, broker, shop):
+    async with tenant_on(name, database, broker, shop) as tenant:
+        tenant.alter_role(f"CONNECTION LIMIT {LEAST + 1}")
+        tenant.statement = "SELECT pg_sleep(0.2)"
+        await tenant.start(concurrency=16, timeout=2)
+        await tenant.ready()
+        await tenant.order(*range(1, 17))
+        await tenant.billed(*range(1, 17))
+        assert count_of(tenant.service, FAILED) == 0
+
+
+@pytest.mark.parametrize("name", ["url", "url async"])
+async def test_connections_grow_to_the_most_and_go_back(name, database, broker, shop, monkeypatch):
+    monkeypatch.setattr(call_slots, "SERVICE_FEWER_CALLS", 0.0)
+    monkeypatch.setattr(shortage, "SERVICE_IDLE_CONNECTION", 0.5)
+    monkeypatch.setattr(own_pool, "SERVICE_SILENT_CONNECTION", 2.0)
+    async with tenant_on(name, database, broker, shop) as tenant:
+        tenant.alter_role(f"CONNECTION LIMIT {LEAST + 1}")
+        block_calls(tenant)
+        await tenant.start(concurrency=4)
+        await tenant.ready()
+        await tenant.order(*range(8))
+        slots = tenant.service._runner.database.call_slots
+        await tenant.until(lambda: tenant.connections(WAITS) and slots.limit < 4)
+        tenant.alter_role("CONNECTION LIMIT -1")
+        await tenant.until(lambda: len(tenant.connections(WAITS)) == 4)
+        unblock_calls(tenant)
+        await tenant.billed(*range(8))
+        await tenant.until(lambda: len(tenant.connections()) == KEPT)
+
+
+@pytest.mark.parametrize("name", ["url", "url async"])
+async def test_a_refused_login_closes_all_idle_connections(name, database, broker, shop):
+    async with tenant_on(name, database, broker, shop) as tenant:
+        block_calls(tenant)
+        await tenant.start(concurrency=4)
+        await tenant.order(*range(8))
+        await tenant.until(lambda: len(tenant.connections(WAITS)) == 4)
+        of_calls = set(tenant.connections(WAITS))
+        unblock_calls(tenant)
+        await asyncio.to_thread(broker.wait_until_idle, tenant.service, allow_errors=True)
+        tenant.alter_role(f"CONNECTION LIMIT {len(tenant.connections())}")
+        await tenant.service.metrics()  # needs a further connection
+        await tenant.until(lambda: not of_calls & set(tenant.connections()), seconds=20)
+
+
+@pytest.mark.parametrize("name", ["url", "url async", "django"])
+async def test_a_busy_service_has_four_connections_beside_its_calls(name, database, broker, shop):
+    async with tenant_on(name, database, broker, shop) as tenant:
+        await tenant.start(concurrency=3)
+        await tenant.order(0)
+        await tenant.billed(0)
+        block_calls(tenant)
+        await tenant.order(*range(1, 7))
+        await tenant.until(lambda: len(tenant.connections(WAITS)) == 3)
+        await tenant.service.metrics()
+        count = len(tenant.connections())
+        unblock_calls(tenant)
+        assert count == 3 + BESIDE_CALLS
+
+
+async def test_a_service_without_handlers_keeps_one_connection(database, broker, shop, monkeypatch):
+    monkeypatch.setattr(shortage, "SERVICE_IDLE_CONNECTION", 0.1)
+    async with tenant_on("url", database, broker, shop) as tenant:
+        await tenant.start(handles=False)
+        await tenant.ready()
+        await tenant.until(lambda: len(tenant.connections()) == 1)
+
+
+def test_a_process_that_only_sends_keeps_no_connection(database, broker, monkeypatch):
+    monkeypatch.setattr(shortage, "SERVICE_IDLE_CONNECTION", 0.1)
+    service = Service("shop", database=database.url, identity=broker.identity("shop"))
+    service.state(*place(service, 1))
+    sessions = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()"
+    until(lambda: database.rows(sessions) == [(1,)])
