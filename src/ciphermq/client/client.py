@@ -90,6 +90,7 @@ class Client(Administration):
         self._unsealer = Unsealer(context)
         self._receipts = ReceiptSender(context, self._publisher, self._sealer)
         context.on_settled = self._receipts.note
+        context.ack_gate = self._receipts.ack_gate
         self._v1: V1Peers | None = None
         self.groups = self._made(Groups(context, self._key_cache.discard))
         """Names that messages are sealed for, and whose members share a queue."""

@@ -23,6 +23,7 @@ from ciphermq.client.connection.kept_topology import KeptTopology
 from ciphermq.client.connection.reconnect import ReconnectingConnection
 from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.client.connection.store_changes import StoreChanges
+from ciphermq.client.connection.withheld_acks import AckGate
 from ciphermq.client.identity.files import AUDIT_HEADS
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.key_registration import KeyRegistration
@@ -82,6 +83,8 @@ class ClientContext:
         """Each stops a running consumer within the given seconds; `close` calls those left."""
         self.on_settled: Callable[..., None] | None = None
         """Returns a receipt for messages that ask for one: `ReceiptSender.note`."""
+        self.ack_gate: Callable[..., AckGate | None] = lambda _: None
+        """Tells what a batch's acks wait for: `ReceiptSender.ack_gate`."""
         self.presented = identity.certificate
         """The certificate that the identity had at its last connection."""
         self.witness = AuditWitness(identity.state / AUDIT_HEADS)

@@ -105,8 +105,8 @@ class QueueConsumer:
                 else:
                     former.settling.drop(former.bits)
             elif key in self._acked:
-                message.ack()
                 self._receipt(message, rejected=False)
+                message.ack()
             elif self.cancelled:
                 message.release()
             elif (accepted := self._admission.accept(message)) is not None:
@@ -127,9 +127,9 @@ class QueueConsumer:
             return
         # First, or the source would give the freed credit to this queue, whichever is next.
         self._source.feed.set_prefetch(self.unacked + self.credit)
-        answer(message)
-        if answer in (Message.ack, Message.reject):
+        if answer in (Message.ack, Message.reject):  # first, so that an ack can wait for it
             self._receipt(message, rejected=answer is Message.reject)
+        answer(message)
         if answer is Message.ack:
             self._acked[key] = None
             if len(self._acked) > _REMEMBERED:

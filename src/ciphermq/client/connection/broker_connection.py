@@ -15,6 +15,7 @@ from typing import Any, Final, Protocol, TypeVar, cast
 from ciphermq._common.clock import RemoteClock, now_ms
 from ciphermq._common.escaping import printable
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client.connection.withheld_acks import WithheldAcks
 from ciphermq.errors import (
     CipherMQError,
     ConnectionLost,
@@ -128,6 +129,7 @@ class BrokerConnection:
         self._fetching = asyncio.Lock()
         self._fetched: list[DeliverFrame] = []
         self._to_fetch = 0
+        self.withheld_acks = WithheldAcks()
         self._acks_sent = 0
         self._acks_confirmed = 0
         self._nacks: set[asyncio.Future[Any]] = set()
@@ -272,6 +274,7 @@ class BrokerConnection:
 
     def _cancel_without_waiting(self, consumer: int) -> None:
         self._sinks.pop(consumer, None)
+        self.withheld_acks.flush()
         if self.alive:
             number = self._send_request(frames.Cancel, {"consumer": consumer, "release": True})
             # The broker refuses this if it has ended the consumer itself.
@@ -279,6 +282,7 @@ class BrokerConnection:
 
     async def cancel(self, consumer: int, *, release: bool) -> None:
         """End a consumer. With `release` its unacked messages return to the queue."""
+        self.withheld_acks.flush()
         if release:
             self._sinks.pop(consumer, None)
         try:
@@ -356,7 +360,7 @@ class BrokerConnection:
     @property
     def settled(self) -> bool:
         """Whether every ack and nack has been confirmed."""
-        return self._acks_confirmed >= self._acks_sent and not self._nacks
+        return self._acks_confirmed >= self._acks_sent and not (self._nacks or self.withheld_acks)
 
     async def wait_for_nacks(self) -> None:
         """Wait until the nacks so far are stored, or the connection has ended."""
@@ -489,6 +493,7 @@ class BrokerConnection:
 
     def close(self, reason: str = "") -> None:
         """Close in order: frames already sent still arrive, answers are not awaited."""
+        self.withheld_acks.flush()
         if self.transport is not None:
             self.transport.close(reason)
         self._end(ConnectionLost("the client has closed this connection"))
@@ -501,6 +506,7 @@ class BrokerConnection:
     def _closing(self, frame: Close) -> None:
         if self._error is None:
             self._owner.ending(self)
+            self.withheld_acks.flush()
         why = printable(frame.reason) or "no reason given"
         error: CipherMQError = ConnectionLost(f"the broker ({self.peer}) closed: {why}")
         if frame.code:

@@ -317,13 +317,13 @@ class Inbox(InboxBase):
         batches = []
         for arrival, origin, done, fresh, seq in stored:
             self.duplicates += (arrival.live & ~fresh).bit_count()
-            arrival.delivery.ack(arrival.live)
-            if arrival.origin.sighting is not None and teller.numbers is not None:
-                teller.numbers.acked(arrival.origin, arrival.live, stored=True)
-            if origin.receipts and done:
+            if origin.receipts and done:  # first, so that the ack can wait for the receipt
                 rejected = self._kept.rejected_among(origin, done)
                 teller.receipt(origin, done & ~rejected, rejected=False)
                 teller.receipt(origin, rejected, rejected=True)
+            arrival.delivery.ack(arrival.live)
+            if arrival.origin.sighting is not None and teller.numbers is not None:
+                teller.numbers.acked(arrival.origin, arrival.live, stored=True)
             if fresh and seq is not None:
                 delivery = PendingDelivery(self._kept, seq, origin, teller)
                 settling = BatchAcks(origin, fresh, delivery, teller)

@@ -529,13 +529,13 @@ class AckFlusher:
             settling.acked ^= bits
             if not settling.acked:
                 del self._unflushed[key]
+            origin = settling.origin
+            if origin.receipts:  # first, so that the ack can wait for the receipt
+                self.receipt(origin, bits & ~settling.answered, rejected=False)
             if type(run := settling.delivery) is RunDelivery:
                 carriers[run.whole] = carriers.get(run.whole, 0) | bits << run.start
             else:
                 settling.delivery.ack(bits)
-            origin = settling.origin
-            if origin.receipts:
-                self.receipt(origin, bits & ~settling.answered, rejected=False)
             if origin.sighting is not None and self.numbers is not None:
                 self.numbers.acked(origin, bits, stored=self.memory is not None)
             if not (settling.open or settling.acked):

@@ -8,18 +8,23 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
 from ciphermq._common import clock, limits
 from ciphermq.client.connection.broker_connection import BrokerConnection
+from ciphermq.client.connection.withheld_acks import AckGate
 from ciphermq.client.receiving.credit import CreditWindow
 from ciphermq.errors import BatchError, Refused, RemoteProtocolError
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.cmq2.frames import FIRST_TRANSIENT_TAG, DeliverFrame, Ok, ReadPiece
 from ciphermq.protocol.envelope import ReceiverRef, read_header
+
+RECEIPT_ACK_WAIT: Final = 2.0  # limit
+"""How long the ack of a message with a key waits for the confirm of its receipt, at most."""
 
 _NOTHING: Final = b"\0"
 """A bitmap without any message: it says only that the delivery is still wanted."""
@@ -207,6 +212,8 @@ class BrokerDelivery:
     __slots__ = (
         "_consumer",
         "_nacked",
+        "_names_messages",
+        "ack_gate",
         "batch",
         "count",
         "frame",
@@ -219,6 +226,9 @@ class BrokerDelivery:
     def __init__(self, consumer: ConsumerDeliveries, frame: DeliverFrame) -> None:
         self._consumer = consumer
         self._nacked = False
+        self._names_messages = False
+        """Set once an ack was withheld: "all that is left" would include its messages."""
+        self.ack_gate: AckGate | None = None
         self.frame = frame
         self.batch, self.count, self.receivers, self.route = _batch(frame)
         """The batch's key, empty if it can't be read, the number of messages in the whole batch,
@@ -269,10 +279,18 @@ class BrokerDelivery:
         if bits:
             self.live ^= bits
             consumer = self._consumer
+            connection = consumer.connection
+            receipt = None if self.ack_gate is None else self.ack_gate()
+            self._names_messages |= receipt is not None
             # A released broker ignores a nack after the ack timeout, and would take those messages
             # for part of "all that is left".
             named = bitmap.encode(bits, self.count) if self._nacked else self._encoded(bits)
-            consumer.connection.ack(self.tag, named, linger=consumer.next_linger())
+            if receipt is None:
+                connection.ack(self.tag, named, linger=consumer.next_linger())
+            else:
+                send = partial(connection.ack, self.tag, named, linger=consumer.next_linger())
+                timeout = min(RECEIPT_ACK_WAIT, consumer.ack_timeout / 4)
+                connection.withheld_acks.add(send, receipt, timeout)
             consumer.acked(self.batch, bits)
             consumer.settled(self, bits.bit_count())
 
@@ -310,7 +328,7 @@ class BrokerDelivery:
 
     def _encoded(self, bits: Bitmap) -> bytes:
         # An empty bitmap means "all that is left", which is true for most batches.
-        return b"" if not self.live else bitmap.encode(bits, self.count)
+        return bitmap.encode(bits, self.count) if self.live or self._names_messages else b""
 
 
 def _batch(frame: DeliverFrame) -> tuple[bytes, int, tuple[ReceiverRef, ...], tuple[str, str]]:

@@ -138,8 +138,8 @@ class InboxBase(ABC):
             return []
         if done := arrival.live & known:
             self.duplicates += done.bit_count()
+            teller.duplicate(origin, done)  # first, so that the ack can wait for the receipt
             delivery.ack(done)
-            teller.duplicate(origin, done)
         fresh = arrival.live & ~known
         # Delivered twice at the same time, by a broker that redelivered too early or is hostile,
         # or because an Outbox has sent it again.

@@ -1,13 +1,14 @@
 """Returns receipts to the senders that ask for them.
 
-Nothing here is stored or retried. A sender that gets no receipt sends the message again, and the
-duplicate gets another receipt.
+A receipt that fails for a temporary reason is retried, but none is stored. A sender that gets no
+receipt sends the message again, and the duplicate gets another receipt.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
+from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,13 +18,24 @@ from ciphermq._common.background import restarting
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
+from ciphermq.client.connection.backoff import Backoff
+from ciphermq.client.connection.withheld_acks import AckGate
 from ciphermq.client.context import ClientContext
+from ciphermq.client.receiving import deliveries
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.inbox_base import queue_of
+from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
 from ciphermq.client.sending.sealing import Route, Sealer
+from ciphermq.client.sending.window import TEMPORARY
 from ciphermq.crypto import receipts
-from ciphermq.errors import CipherMQError
+from ciphermq.errors import (
+    CipherMQError,
+    InternalError,
+    KeyServiceFailed,
+    ReceiverFault,
+    TransportError,
+)
 from ciphermq.protocol import ids
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.body import Body
@@ -32,6 +44,15 @@ from ciphermq.protocol.receipt import MAX_RECEIPT_RANGES, SettledRange, ranges_o
 RECEIPT_LINGER: Final = 0.05  # limit
 """How long a receiver waits for more settled messages before it sends a receipt, which costs two
 signatures and a commit at the sender. Under steady traffic it waits five times as long."""
+
+MAX_OWED_RANGES: Final = 100_000  # limit
+"""Ranges of message ids that a client keeps for receipts which have failed for a temporary reason.
+A range is one `add`, or a part of one `add_many`. Above it the client drops the oldest."""
+
+_LEAST_WEIGHT: Final = 32
+"""A receipt counts as at least so many ranges, because it may have a task of its own."""
+
+_TEMPORARY: Final = (*TEMPORARY, TransportError, InternalError, ReceiverFault, KeyServiceFailed)
 
 _MOST_LINGERS: Final = 5
 
@@ -54,8 +75,22 @@ class ReceiptAddress(NamedTuple):
     queue: str
 
 
+class _Unsent(NamedTuple):
+    """The content of one receipt."""
+
+    ranges: list[SettledRange]
+    reached_ms: int
+
+    @property
+    def weight(self) -> int:
+        return max(len(self.ranges), _LEAST_WEIGHT)
+
+
 @dataclass(slots=True)
 class _Owed:
+    answered: asyncio.Future[None]
+    """Done when the first attempt to send its receipts has ended."""
+    sent_at: float = 0.0
     bits: dict[tuple[bytes, bool], Bitmap] = field(default_factory=dict)
     """The messages, by their base id and by whether they are done."""
     reached_ms: int = 0
@@ -65,6 +100,15 @@ class _Owed:
     """How many of the messages hold up a key at their sender."""
     awaited: asyncio.Event = field(default_factory=asyncio.Event)
     """Set with the first of those."""
+
+    def receipts(self) -> list[_Unsent]:
+        ranges = [
+            each
+            for (base_id, done), bits in self.bits.items()
+            for each in ranges_of(base_id, bits, done=done)
+        ]
+        starts = range(0, len(ranges), MAX_RECEIPT_RANGES)
+        return [_Unsent(ranges[at : at + MAX_RECEIPT_RANGES], self.reached_ms) for at in starts]
 
 
 class ReceiptSender:
@@ -79,6 +123,9 @@ class ReceiptSender:
         self._owed: dict[ReceiptAddress, _Owed] = {}
         self._tasks: dict[ReceiptAddress, asyncio.Task[None]] = {}
         """One for each address, so that a sender's full queue holds up no other sender."""
+        self._sending: dict[ReceiptAddress, _Owed] = {}
+        self._retained = 0
+        """The weight of the receipts that wait for a retry."""
         self._closed = False
         self._quiet_until = 0.0
 
@@ -86,11 +133,11 @@ class ReceiptSender:
         """Send a receipt for these messages soon. Any thread may call this."""
         if origin.sender is None or not origin.receipts or not bits:
             return
-        address = ReceiptAddress(origin.sender, origin.receipts, origin.receiver, queue_of(origin))
+        address = _address_of(origin)
         which, keyed = (origin.batch_id, not rejected), ids.is_keyed(origin.batch_id)
         with self._lock:
             if begins := address not in self._owed:
-                self._owed[address] = _Owed()
+                self._owed[address] = _Owed(self._loop.create_future())
             owed = self._owed[address]
             owed.bits[which] = owed.bits.get(which, 0) | bits
             owed.reached_ms = max(owed.reached_ms, origin.created_ms)
@@ -100,6 +147,24 @@ class ReceiptSender:
         if begins or is_first_key:
             with suppress(RuntimeError):  # the event loop has ended
                 self._loop.call_soon_threadsafe(self._start, address)
+
+    def ack_gate(self, arrival: UnsealedBatch) -> AckGate | None:
+        """What the acks of this batch wait for; None unless it has a message with a key."""
+        origin = arrival.origin
+        runs = arrival.numbering.runs if arrival.numbering else ()
+        if any(ids.is_keyed(run.batch_id or origin.batch_id) for run in runs):
+            return partial(self._last_keyed, _address_of(origin))
+        return None
+
+    def _last_keyed(self, address: ReceiptAddress) -> asyncio.Future[None] | None:
+        """The answer to the last receipt that a key waits for."""
+        sending = self._sending.get(address)
+        if sending is not None:
+            is_late = self._loop.time() - sending.sent_at > deliveries.RECEIPT_ACK_WAIT
+            if is_late or sending.answered.done():
+                return None  # an outage of receipts must not hold up every ack
+        pending = (self._owed.get(address), sending)
+        return next((each.answered for each in pending if each and each.keys), None)
 
     async def close(self, limit: float) -> None:
         """Wait up to `limit` seconds for the receipts that are owed."""
@@ -138,18 +203,57 @@ class ReceiptSender:
             await self._linger(self._owed[address])
             with self._lock:
                 owed = self._owed.pop(address)
-            ranges = [
-                each
-                for (base_id, done), bits in owed.bits.items()
-                for each in ranges_of(base_id, bits, done=done)
-            ]
+            owed.sent_at = self._loop.time()
+            self._sending[address] = owed
             try:
-                for at in range(0, len(ranges), MAX_RECEIPT_RANGES):
-                    await self._send(address, ranges[at : at + MAX_RECEIPT_RANGES], owed.reached_ms)
-            except CipherMQError as error:
-                self._warn(address, error)
+                unsent = deque(owed.receipts())
+                while unsent and await self._attempt(address, unsent[0]):
+                    unsent.popleft()
+                owed.answered.set_result(None)
+                if unsent:
+                    owed.bits.clear()
+                    await self._retry(address, unsent)
+            finally:
+                del self._sending[address]
             if owed.keys > 1:
                 await asyncio.sleep(min((owed.keys - 1) * _LINGER_PER_KEY, 2 * RECEIPT_LINGER))
+
+    async def _retry(self, address: ReceiptAddress, unsent: deque[_Unsent]) -> None:
+        """Send receipts after a temporary failure, oldest first.
+
+        They are not merged: after a `resend`, a sender tells by `reached_ms` whether a receipt is
+        from before the receiver's restore.
+        """
+        backoff = Backoff()
+        self._retained += sum(each.weight for each in unsent)
+        try:
+            while unsent:
+                with self._lock:
+                    owed = self._owed.pop(address, None)
+                if owed is not None:
+                    owed.answered.set_result(None)
+                    for receipt in owed.receipts():
+                        unsent.append(receipt)
+                        self._retained += receipt.weight
+                    owed.bits.clear()
+                while unsent and self._retained > MAX_OWED_RANGES:
+                    self._retained -= unsent.popleft().weight
+                await asyncio.sleep(backoff.next())
+                while unsent and await self._attempt(address, unsent[0]):
+                    self._retained -= unsent.popleft().weight
+        finally:
+            self._retained -= sum(each.weight for each in unsent)
+
+    async def _attempt(self, address: ReceiptAddress, receipt: _Unsent) -> bool:
+        """Send a receipt. Returns False if it stays owed."""
+        try:
+            await self._send(address, receipt.ranges, receipt.reached_ms)
+        except CipherMQError as error:
+            is_open = not (self._closed or self._context.connection.closed)
+            retries = is_open and isinstance(error, _TEMPORARY)
+            self._warn(address, error, retries=retries)
+            return not retries
+        return True
 
     async def _linger(self, owed: _Owed) -> None:
         for _ in range(_MOST_LINGERS):
@@ -189,12 +293,18 @@ class ReceiptSender:
         if (error := await asyncio.shield(answer)) is not None:
             raise error
 
-    def _warn(self, address: ReceiptAddress, error: CipherMQError) -> None:
+    def _warn(self, address: ReceiptAddress, error: CipherMQError, *, retries: bool) -> None:
         if self._loop.time() >= self._quiet_until:
             self._quiet_until = self._loop.time() + _WARNING_INTERVAL
             _log.warning(
-                "a receipt can't be returned, so its messages will be sent again",
+                "a receipt can't be returned now, and is retried"
+                if retries
+                else "a receipt can't be returned, so its messages will be sent again",
                 sender=address.sender,
                 code=error.code,
                 reason=str(error),
             )
+
+
+def _address_of(origin: DeliveryInfo) -> ReceiptAddress:
+    return ReceiptAddress(origin.sender or "", origin.receipts, origin.receiver, queue_of(origin))

@@ -173,6 +173,8 @@ class Subscription:
                         "the token is available again: receiving resumes", queue=self.queue
                     )
                 if arrival is not None:
+                    if arrival.origin.receipts:
+                        delivery.ack_gate = self._context.ack_gate(arrival)
                     arrivals.append(arrival)
         except TokenAway as away:
             self.feed.put_back(taken[-1:])
