@@ -86,7 +86,7 @@ TOPICS: Final = {
     "catalogs": Topic(catalogs, "a minute or two"),
     "transactions": Topic(
         transactions,
-        "four minutes",
+        "five minutes",
         ("messages", "rounds", "parts", "systems", "stored"),
         transactions.table,
     ),

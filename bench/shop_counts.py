@@ -53,6 +53,15 @@ def count(shop: Shop, messages: int) -> dict[str, float]:
     return {"commits": commits, "round_trips": trips, "polls": polled}
 
 
+def idle_statements(shop: Shop, seconds: float) -> float:
+    """Return the statements a second of the processes that run, with BEGIN and COMMIT."""
+    with (shop.servers.postgres.directory / "server.log").open() as log:
+        time.sleep(_IDLE)
+        log.read()
+        time.sleep(seconds)
+        return sum(len(each.split(";")) for each in _ENTRY.findall(log.read())) / seconds
+
+
 def _commits(shop: Shop) -> int:
     if shop.system == "sqlite":  # `iChange` in the header of the WAL's index
         headers = (path.read_bytes() for path in shop.folder.glob("*.db-shm"))

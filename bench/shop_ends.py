@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 import sqlite3
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -21,6 +23,7 @@ from ciphermq._common.threads import in_daemon_thread
 
 PAYLOAD: Final = 200
 PEER: Final = "pgqueuer"
+BUSY_SENDERS: Final = 16
 MESSAGES_A_ROW: Final = 10
 """Messages in each of the Outbox's rows, in a backlog that `fill` makes."""
 _MESSAGES_A_COMMIT: Final = 500
@@ -51,6 +54,7 @@ class _End(ABC):
         self._system, self._sender, self._worker = system, sender, worker
         self._stack = AsyncExitStack()
         self._calls = 0
+        self._own: list[Any] = []
 
     @abstractmethod
     async def start_sender(self) -> None:
@@ -68,6 +72,44 @@ class _End(ABC):
         """Commit each order by itself."""
         for each in _slices(orders, 1):
             await self.commit(each)
+
+    @abstractmethod
+    async def _commit_on(self, db: Any, order: int) -> float:
+        """Do what `commit` does, on one of the application's own connections."""
+
+    async def _connect_own(self) -> Any:
+        db = await asyncpg.connect(self._sender.database)
+        self._stack.push_async_callback(db.close)
+        return db
+
+    async def connect(self, count: int) -> None:
+        """Open the application's own connections, until it has `count`."""
+        while len(self._own) < count:
+            self._own.append(await self._connect_own())
+
+    async def commit_own(self, orders: range) -> float:
+        """Commit one order on the application's own connection, as a Django view does."""
+        await self.connect(1)
+        return await self._commit_on(self._own[0], orders[0])
+
+    async def produce_together(self, orders: range) -> None:
+        """Commit each order by itself, on all of the application's connections at once."""
+        left = iter(orders)
+
+        async def produce(db: Any) -> None:
+            for order in left:
+                await self._commit_on(db, order)
+
+        await asyncio.gather(*map(produce, self._own))
+
+    async def pace(self, command: str, orders: range, rate: float) -> list[float]:
+        """Commit `rate` orders a second by `command`, and return the time before each commit."""
+        times, due = [], time.monotonic()
+        for each in _slices(orders, 1):
+            due += random.uniform(0.5, 1.5) / rate  # so that no poll can keep step
+            await asyncio.sleep(due - time.monotonic())
+            times.append(await getattr(self, command)(each))
+        return times
 
     async def store(self, orders: range, keys: int = 0) -> None:
         """Commit many orders at a time, which share `keys` keys."""
@@ -92,6 +134,7 @@ class _ServiceEnd(_End):
             ciphermq.Service(each.name, database=each.database, identity=each.identity)
             for each in (sender, worker)
         )
+        self._threads = self._stack.enter_context(ThreadPoolExecutor(BUSY_SENDERS))
 
     async def start_sender(self) -> None:
         await self._start(self._shop)
@@ -133,6 +176,33 @@ class _ServiceEnd(_End):
             db.execute(_ORDER.format("?" if self._system == "sqlite" else "%s"), [orders[0]])
             for order in orders:
                 self._shop.send(db, _payload(order), **self._address(order, keys))
+            return time.time()
+
+    async def _connect_own(self) -> Any:
+        if self._system == "async":
+            return await super()._connect_own()
+        import psycopg  # most benchmarks don't need it
+
+        db: Any
+        if self._system == "sqlite":
+            db = sqlite3.connect(self._sender.database, timeout=60, check_same_thread=False)
+        else:
+            db = psycopg.connect(self._sender.database)
+        return self._stack.enter_context(closing(db))
+
+    async def _commit_on(self, db: Any, order: int) -> float:
+        def blocking() -> float:
+            db.execute(_ORDER.format("?" if self._system == "sqlite" else "%s"), [order])
+            self._shop.send(db, _payload(order), to=self._worker.name)
+            before = time.time()
+            db.commit()
+            return before
+
+        if self._system != "async":
+            return await asyncio.get_running_loop().run_in_executor(self._threads, blocking)
+        async with db.transaction():
+            await db.execute(_ORDER.format("$1"), order)
+            await self._shop.send_async(db, _payload(order), to=self._worker.name)
             return time.time()
 
     def _address(self, order: int, keys: int) -> dict[str, Any]:
@@ -211,6 +281,14 @@ class _PeerEnd(_End):
         async with self._db.transaction():
             await self._db.execute(_ORDER.format("$1"), orders[0])
             await self._queries.enqueue(["bill"] * count, [*map(_payload, orders)], [0] * count)
+            return time.time()
+
+    async def _commit_on(self, db: Any, order: int) -> float:
+        import pgqueuer
+
+        async with db.transaction():
+            await db.execute(_ORDER.format("$1"), order)
+            await pgqueuer.Queries(pgqueuer.AsyncpgDriver(db)).enqueue("bill", _payload(order))
             return time.time()
 
 

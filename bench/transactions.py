@@ -8,13 +8,16 @@ tuning    finds PGQueuer's fastest settings for a backlog, which the other parts
 backlog   a 500th of --messages wait at the broker when the worker starts; for PGQueuer a 200th
 batch     a backlog of a 200th of --messages, for a handler with batch=64
 stream    one sender commits a 4000th of --messages one by one, while the worker runs
-latency   from before the sender's COMMIT to the worker's INSERT; 7 messages for each of --rounds
+crowd     as many from 16 connections at once, in another process than the relay
+latency   from before the sender's COMMIT to the worker's INSERT; 7 messages for each of --rounds.
+          The sender uses service.transaction(), and then its own connection
 replicas  the latency from a second replica of the sender, whose relay is on standby
-idle      the CPU time of the worker's process, without PostgreSQL's
-counts    the commits and round trips of a lone message
+idle      the CPU time of the worker's and of the sender's process, without PostgreSQL's
+counts    the commits and round trips of a lone message, and an idle sender's statements
 
-The systems take turns, and a rate is the median of --rounds. Two parts run only when named:
+The systems take turns, and a rate is the median of --rounds. Three parts run only when named:
 
+paced     the three latencies at 10 and at 50 messages a second: three minutes
 level     works off --stored messages with batch=64, and shows rate and memory for each fifth.
           A million take about five minutes for each system
 drivers   transactions of 1 and of 100 messages, with and without Outbox and Inbox: four minutes
@@ -30,16 +33,27 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any, Final
 
 from bench import drivers, machine, shop_counts, shops
-from bench.shop_ends import MESSAGES_A_ROW, PAYLOAD, PEER
+from bench.shop_ends import BUSY_SENDERS, MESSAGES_A_ROW, PAYLOAD, PEER
 from bench.shops import SYSTEMS, Shop
 
 BATCH: Final = 64
-_USUAL: Final = ("tuning", "backlog", "batch", "stream", "latency", "replicas", "idle", "counts")
-PARTS: Final = (*_USUAL, "level", "drivers")
+_USUAL: Final = (
+    *("tuning", "backlog", "batch", "stream", "crowd"),
+    *("latency", "replicas", "idle", "counts"),
+)
+PARTS: Final = (*_USUAL, "paced", "level", "drivers")
+_WAYS: Final = {
+    "latency": ("sender", "commit"),
+    "own": ("sender", "commit_own"),
+    "replicas": ("replica", "commit"),
+}
+"""For each latency, the process that commits, and its command."""
+_PACES: Final = (10, 50)
 _PEER_SETTINGS: Final = {
     "batch_size": (1000, 100, 10),
     "connections": (32, 8, 64),
@@ -52,9 +66,19 @@ _ROWS: Final = {
     "backlog": "working off a backlog, a second",
     "batch": f"backlog with batch={BATCH}, a second",
     "stream": "one busy sender, end to end, a second",
+    "crowd": f"{BUSY_SENDERS} busy senders, a second",
     "latency": "commit to effect at 1/s, p50, ms",
-    "replicas": "from a standby replica, p50, ms",
+    "own": "  on the application's connection",
+    "replicas": "  from a standby replica, at 1/s",
+    "latency_10": "commit to effect at 10/s, p50, ms",
+    "own_10": "  on the application's connection",
+    "replicas_10": "  from a standby replica",
+    "latency_50": "commit to effect at 50/s, p50, ms",
+    "own_50": "  on the application's connection",
+    "replicas_50": "  from a standby replica",
     "idle": "CPU of an idle worker, %",
+    "idle_sender": "CPU of an idle sender, %",
+    "idle_statements": "an idle sender's statements a second",
     "commits": "a lone message's commits",
     "round_trips": "  round trips, without polls",
     "polls": "  polls in the next 0.7 s",
@@ -68,7 +92,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         type=partial(_chosen, PARTS),
         default=_USUAL,
         metavar="NAME,…",
-        help=f"of transactions: which of {', '.join(PARTS)} (all but the last two)",
+        help=f"of transactions: which of {', '.join(PARTS)} (all but the last three)",
     )
     parser.add_argument(
         "--systems",
@@ -132,36 +156,56 @@ class _Comparison:
             shop["sender"].ask("produce", orders := shop.new_orders(count))
             return count / (max(shop.invoiced(orders)) - began)
 
+    def crowd(self, shop: Shop, count: int) -> float:
+        """Messages a second from many connections, whose commits must not wait for each other."""
+        with self._running(shop):
+            shop["replica"].ask("start_sender")
+            shop["replica"].ask("connect", BUSY_SENDERS)
+            began = time.time()
+            shop["replica"].ask("produce_together", orders := shop.new_orders(count))
+            return count / (max(shop.invoiced(orders)) - began)
+
     def quiet(self, parts: set[str], messages: int) -> None:
         """Measure the parts that mostly wait. All systems run, but send at different times."""
         with ExitStack() as stack:
             for shop in self._shops:
                 stack.enter_context(self._running(shop))
             if "latency" in parts:
-                self.in_turns("latency", partial(self._latency, "sender"), messages)
+                for way in ("latency", "own"):
+                    self.in_turns(way, partial(self._latency, way), messages)
             if "idle" in parts:
                 self._idle(min(10, messages * self._rounds))  # PGQueuer has a timer of 10 s
-            if "replicas" in parts:
+            if parts & {"replicas", "paced"}:
                 for shop in self._shops:
                     # The first sender has sent messages, so its relay is the active one.
                     shop["replica"].ask("start_sender")
                     _warm_up(shop, "replica")
-                self.in_turns("replicas", partial(self._latency, "replica"), messages)
+            if "replicas" in parts:
+                self.in_turns("replicas", partial(self._latency, "replicas"), messages)
+            if "paced" in parts:
+                for rate, way in product(_PACES, _WAYS):
+                    self.in_turns(f"{way}_{rate}", partial(_paced, way, rate, rate * messages // 3))
 
-    def _latency(self, sender: str, shop: Shop) -> float:
+    def _latency(self, way: str, shop: Shop) -> float:
+        sender, command = _WAYS[way]
         share = 1 / len(self._shops)
         time.sleep(jitter := random.uniform(0, 0.1))  # so that no poll can keep step
-        committed: float = shop[sender].ask("commit", orders := shop.new_orders(1))
+        committed: float = shop[sender].ask(command, orders := shop.new_orders(1))
         time.sleep(share - jitter)
         return (shop.invoiced(orders)[0] - committed) * 1000
 
     def _idle(self, seconds: float) -> None:
         time.sleep(1)
-        before = [machine.cpu_seconds(shop["worker"].pid) for shop in self._shops]
+        pids = {
+            (row, shop.system): shop[process].pid
+            for row, process in (("idle", "worker"), ("idle_sender", "sender"))
+            for shop in self._shops
+            if (shop.system, process) != (PEER, "sender")  # that one runs nothing
+        }
+        before = {pid: machine.cpu_seconds(pid) for pid in pids.values()}
         time.sleep(seconds)
-        for shop, earlier in zip(self._shops, before, strict=True):
-            used = machine.cpu_seconds(shop["worker"].pid) - earlier
-            self.rows["idle"][shop.system] = 100 * used / seconds
+        for (row, system), pid in pids.items():
+            self.rows[row][system] = 100 * (machine.cpu_seconds(pid) - before[pid]) / seconds
 
     def counts(self) -> None:
         """Fill the rows of `shop_counts`."""
@@ -169,6 +213,8 @@ class _Comparison:
             with shop_counts.logging_statements(shop), self._running(shop):
                 for row, value in shop_counts.count(shop, self._rounds + 1).items():
                     self.rows[row][shop.system] = value
+            if shop.system not in ("sqlite", PEER):
+                self.rows["idle_statements"][shop.system] = _idle_statements(shop, 4 * self._rounds)
 
     @contextmanager
     def _running(self, shop: Shop) -> Iterator[None]:
@@ -186,6 +232,20 @@ def _warm_up(shop: Shop, sender: str) -> None:
     """The first messages open keys and connections, and prepare statements."""
     shop[sender].ask("produce", shop.new_orders(_FEWEST))
     shop.wait_until_settled()
+
+
+def _paced(way: str, rate: int, count: int, shop: Shop) -> float:
+    """The median latency in milliseconds, at `rate` messages a second."""
+    sender, command = _WAYS[way]
+    times: list[float] = shop[sender].ask("pace", command, orders := shop.new_orders(count), rate)
+    pairs = zip(times, shop.invoiced(orders), strict=True)
+    return statistics.median(invoiced - committed for committed, invoiced in pairs) * 1000
+
+
+def _idle_statements(shop: Shop, seconds: float) -> float:
+    with shop_counts.logging_statements(shop), shop.measurement():
+        shop["sender"].ask("start_sender")
+        return shop_counts.idle_statements(shop, seconds)
 
 
 def _level(shop: Shop, count: int) -> list[dict[str, float]]:
@@ -226,11 +286,12 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
             "backlog": lambda shop: run.backlog(shop, size(200 if shop.system == PEER else 500)),
             "batch": partial(run.backlog, count=size(200), batch=BATCH),
             "stream": partial(run.stream, count=size(4000)),
+            "crowd": partial(run.crowd, count=size(4000)),
         }
         for row, once in rates.items():
             if row in parts:
                 run.in_turns(row, once)
-        if parts & {"latency", "replicas", "idle"}:
+        if parts & {"latency", "replicas", "idle", "paced"}:
             run.quiet(parts, min(7, options.messages))
         if "counts" in parts:
             run.counts()
