@@ -33,6 +33,7 @@ from ciphermq.client.outbox import (
     marks,
     polling,
     postgres_sequences,
+    rejected_messages,
 )
 from ciphermq.client.outbox.postgres_waking import CHANNEL, SleepLock
 from ciphermq.client.sending.sealing import Route
@@ -195,7 +196,7 @@ EXECUTE 'CREATE TABLE ' || beside
     || '.ciphermq_outbox_kept_key (id bytea PRIMARY KEY, sealed bytea NOT NULL)';
 END IF; END $kept$"""
 """A service calls `create_tables` at each start, also as a role that may create nothing. Only
-`keep_payloads` needs these tables, so such a role goes on without them."""
+`keep_payloads` and rejected messages need these tables, so such a role goes on without them."""
 
 _ORDER: Final = f"""DO $order$ DECLARE beside regnamespace = (SELECT relnamespace
     FROM pg_catalog.pg_class WHERE oid = 'ciphermq_outbox_waiting'::regclass); BEGIN
@@ -218,16 +219,33 @@ EXECUTE 'CREATE INDEX ciphermq_outbox_order_open ON ' || beside
 END IF; END $order$"""
 """Only messages with a key need this table."""
 
+_REJECTED: Final = f"""DO $rejected$ DECLARE beside regnamespace = (SELECT relnamespace
+    FROM pg_catalog.pg_class WHERE oid = 'ciphermq_outbox_waiting'::regclass); BEGIN
+IF has_schema_privilege(beside, 'CREATE')
+    AND NOT EXISTS ({failed_payloads.find_table(rejected_messages.TABLE)}) THEN
+EXECUTE 'CREATE TABLE ' || beside || '.ciphermq_outbox_rejected (
+    route bigint NOT NULL,
+    rejected_ms bigint NOT NULL,
+    at_ms bigint NOT NULL,
+    id bytea NOT NULL,
+    receipt bytea NOT NULL,
+    PRIMARY KEY (id, route, receipt)
+)';
+EXECUTE 'CREATE INDEX ciphermq_outbox_rejected_by_time ON ' || beside
+    || '.ciphermq_outbox_rejected (at_ms)';
+END IF; END $rejected$"""
+
 
 class _OutboxTableSet(TableSet):
-    """Adds the tables of `failed_payloads`, `kept_payloads` and `key_order`, without a version: an
-    older release refuses a higher one."""
+    """Adds the tables of `failed_payloads`, `kept_payloads`, `key_order` and `rejected_messages`,
+    without a version: an older release refuses a higher one."""
 
     def _statements(self, since: int) -> Iterator[str]:
         yield from super()._statements(since)
         yield _RETAINED
         yield _KEPT
         yield _ORDER
+        yield _REJECTED
 
 
 TABLES: Final = _OutboxTableSet("outbox", (_FIRST,), failure=StoreError)
