@@ -108,12 +108,12 @@ def has_table() -> Operation[bool]:
 # --- adding -------------------------------------------------------------------------------------
 
 
-def checked(key: object, route: Route, *, receipts: bool, expires: bool) -> bytes:
+def checked(key: object, *, exchange: str, receipts: bool, expires: bool) -> bytes:
     """A key's bytes. Raises `UsageError` for a message whose order could not be kept."""
-    if route.exchange:
+    if exchange:
         raise UsageError(
             "`key` needs a receipt for each message, and nobody owes one through an `exchange`: "
-            "name each receiver in `to` instead"
+            "give a service's `topic`, or only `to`, instead"
         )
     if not receipts:
         raise UsageError("`key` needs `receipts=True`: a key's next message waits for a receipt")

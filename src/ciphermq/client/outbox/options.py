@@ -57,9 +57,11 @@ class SendOptions(NamedTuple):
         asked = policy if self.receipts else None
         routes = self._routes(receipts=bool(asked))
         key = None
-        if self.key is not None and routes:
+        if self.key is not None:
             expires = self.ttl is not None
-            key = key_order.checked(self.key, routes[0], receipts=bool(asked), expires=expires)
+            key = key_order.checked(
+                self.key, exchange=self.exchange, receipts=bool(asked), expires=expires
+            )
         if asked and self.exchange:
             raise UsageError(
                 "a sender can't know who owes a receipt for a message through an exchange: send "
