@@ -255,6 +255,37 @@ async def test_a_triggers_setting_is_restored_to_that_of_the_pools_hook(rig):
     assert max(rig.transactions) > 1
 
 
+@pytest.mark.parametrize(
+    ("rig", "cause"),
+    [
+        ("session psycopg", "func.set_config"),
+        ("session psycopg", None),
+        ("url async", "savepoint"),
+        ("sqlite", "savepoint"),
+        ("django", "on_commit"),
+        ("django sqlite", "on_commit"),
+        ("sqlite", "too long"),
+    ],
+    indirect=["rig"],
+)
+async def test_calls_that_never_share_log_why_once(rig, cause, caplog, monkeypatch):
+    async def act(n, db, message):
+        if cause == "func.set_config":
+            db.execute(sqlalchemy.select(sqlalchemy.func.set_config("app.a", "x", True)))
+        elif cause == "savepoint":
+            await rig.stack.execute(db, "SAVEPOINT left_open")
+        elif cause == "on_commit":
+            db.on_commit(lambda: None)
+        elif cause is None:  # what the warning advises
+            db.execute(sqlalchemy.text("SELECT set_config('app.a', :value, true)"), {"value": "x"})
+
+    if cause == "too long":
+        monkeypatch.setattr(call_groups, "GROUP_COMMIT_TIME", 1e-9)
+    assert await rig.run(20, act) == []
+    warnings = [str(vars(it)) for it in caplog.records if "has no effect" in it.getMessage()]
+    assert [cause in each for each in warnings] == [True] * bool(cause)
+
+
 @on("engine psycopg2")
 async def test_psycopg2s_hidden_settings_dont_reach_the_next_call(rig, caplog):
     async def act(n, db, message):

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
     contextmanager,
 )
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, Final, TypeVar
 
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database import failures
@@ -28,6 +28,9 @@ from ciphermq.service.call_slots import CallSlots
 
 T = TypeVar("T")
 
+HAS_HOOKS: Final = "each call has an `on_commit` hook or an `after_commit` listener"
+HAS_SQLITE_STATE: Final = "each call leaves a savepoint open, or sets `defer_foreign_keys`"
+
 _log = get_logger("client")
 
 
@@ -41,8 +44,8 @@ class SharedTransaction(ABC):
     def __init__(self) -> None:
         self.count = 0
         """Calls that have returned."""
-        self.may_go_on = True
-        """False once a call has left something behind that would reach the next call."""
+        self.ends_because = ""
+        """For the log: what a call has left behind that would reach the next call, if anything."""
 
     @abstractmethod
     def call(self) -> AbstractContextManager[Any]:
@@ -133,6 +136,10 @@ class ServiceDatabase(ABC):
     @abstractmethod
     def inbox(self) -> AbstractContextManager[Any]:
         """The Inbox for a receiver in this thread."""
+
+    @abstractmethod
+    def prune_inbox(self, remember: float) -> AsyncIterator[int]:
+        """Delete older entries in short steps, and yield how many each step has deleted."""
 
     @abstractmethod
     def handler_transaction(self, inbox: Any, message: Message) -> AbstractContextManager[Any]:

@@ -33,6 +33,7 @@ from ciphermq.service.handlers import (
 )
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.outages import BROKER_LOGIN, is_temporary, retrying
+from ciphermq.service.pruning import keep_pruning
 from ciphermq.service.setup_warnings import keep_advising
 from ciphermq.service.unawaited import requiring_await
 
@@ -53,6 +54,7 @@ class ServiceRunner:
         handlers: Sequence[HandlerDefinition],
         on_start: Sequence[Callable[[Any], Any]],
         connect: Callable[..., ConnectContext],
+        remember: float | None,
     ) -> None:
         self.database = database
         self.queues = [each.queue for each in handlers]
@@ -76,6 +78,7 @@ class ServiceRunner:
         ]
         self._on_start = on_start
         self._connect = connect
+        self._remember = remember
         self._monitor: RelayMonitor | None = None
         self._client: Client | None = None
         self._stack = AsyncExitStack()
@@ -173,6 +176,9 @@ class ServiceRunner:
         stack.push_async_callback(_cancel, self._spawn(relaying))
         tasks = {worker: self._spawn(worker.run(client)) for worker in self._workers}
         stack.push_async_callback(_stop_workers, tasks)
+        if self._remember is not None:
+            pruning = self._spawn(keep_pruning(self.database, self._remember))
+            stack.push_async_callback(_cancel, pruning)
         return client
 
     async def _call_at_start(self, function: Callable[[Any], Any]) -> None:

@@ -32,6 +32,7 @@ from ciphermq.client.outbox.outcomes import MessageState
 from ciphermq.client.outbox.resending import Receipts, for_service
 from ciphermq.client.receiving.acceptance import Senders
 from ciphermq.client.receiving.handling import check_result
+from ciphermq.client.receiving.inbox_base import check_remember
 from ciphermq.client.sending.outgoing import outgoing_message
 from ciphermq.errors import IdentityNotFound, UsageError
 from ciphermq.protocol import ids
@@ -74,6 +75,8 @@ class Service:
         url: The broker's address. The default is `$CIPHERMQ_URL`, else the identity's URL.
         receipts: When to send a message again. The default never stops trying. A `Receipts` of your
             own has its `max_attempts`.
+        remember: How long the Inbox keeps the entry of a done message, at least a day. An older
+            message may become a dead letter without a receipt, done or not. None: forever.
 
     Attributes:
         name: The service's client id.
@@ -90,6 +93,7 @@ class Service:
         identity: Identity | str | Path | None = None,
         url: str | None = None,
         receipts: Receipts | None = None,
+        remember: Seconds | None = None,
     ) -> None:
         self.name = arguments.name("name", name)
         if not ids.is_client_id(self.name):
@@ -97,6 +101,7 @@ class Service:
         if not isinstance(cast("object", receipts), Receipts | None):
             raise arguments.wrong("receipts", "a `ciphermq.Receipts`", receipts)
         self._receipts = for_service(receipts)
+        self._remember = check_remember(arguments.optional_seconds("remember", remember))
         self._where = database
         self._identity = identity
         self._url = None if url is None else arguments.text("url", url)
@@ -538,7 +543,7 @@ class Service:
         connecting = partial(
             connect, url or self._url, **{"close_timeout": SERVICE_CLOSE, **options}
         )
-        self._runner = ServiceRunner(database, defined, self._on_start, connecting)
+        self._runner = ServiceRunner(database, defined, self._on_start, connecting, self._remember)
         try:
             yield self._runner
         finally:

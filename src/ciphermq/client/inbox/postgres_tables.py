@@ -152,14 +152,19 @@ _SEEN_BY_ALL: Final = """
 """The stored time, if every snapshot has it. A statement with an older snapshot would insert a
 deleted entry again, and take its message for a new one. Autovacuum has no user."""
 _FORGET: Final = """
-    WITH gone AS (
-        DELETE FROM ciphermq_inbox_done WHERE ctid = ANY (ARRAY(
-            SELECT ctid FROM ciphermq_inbox_done
-            WHERE (batch_id < $1::bytea AND seen_ms IS NULL) OR seen_ms < $2::bigint
-            LIMIT $3::int FOR UPDATE SKIP LOCKED))
+    WITH signed AS (
+        SELECT ctid FROM ciphermq_inbox_done WHERE batch_id < $1::bytea AND seen_ms IS NULL
+        ORDER BY batch_id LIMIT $3::int FOR UPDATE SKIP LOCKED
+    ), unsigned AS (
+        SELECT ctid FROM ciphermq_inbox_done WHERE seen_ms < $2::bigint
+        ORDER BY seen_ms LIMIT $3::int FOR UPDATE SKIP LOCKED
+    ), gone AS (
+        DELETE FROM ciphermq_inbox_done
+        WHERE ctid = ANY (ARRAY(TABLE signed UNION ALL TABLE unsigned LIMIT $3::int))
         RETURNING 1
     ) SELECT count(*) FROM gone
 """
+"""Each order is that of an index. Otherwise each step of a large prune could scan the table."""
 
 
 def find(work: Work, marked: Mapping[_Key, Bitmap] | None = None) -> Operation[list[Known]]:

@@ -21,9 +21,9 @@ can make it accept a forgotten batch.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -139,12 +139,12 @@ _NEWEST_BEFORE: Final = """
 _FORGET: Final = (
     """
     DELETE FROM ciphermq_inbox_done WHERE (source, batch_id) IN (
-        SELECT source, batch_id FROM ciphermq_inbox_source JOIN ciphermq_inbox_done
+        SELECT source, batch_id FROM ciphermq_inbox_source CROSS JOIN ciphermq_inbox_done
         ON source = number WHERE sender != '' AND batch_id < :before LIMIT :together)
     """,
     """
     DELETE FROM ciphermq_inbox_done WHERE (source, batch_id) IN (
-        SELECT source, batch_id FROM ciphermq_inbox_source JOIN ciphermq_inbox_done
+        SELECT source, batch_id FROM ciphermq_inbox_source CROSS JOIN ciphermq_inbox_done
         ON source = number WHERE sender = '' AND seen_ms < :seen_before_ms LIMIT :together)
     """,
     """
@@ -340,8 +340,12 @@ class InboxTables:
 
     def prune(self) -> int:
         """Forget what is older than `remember`, and return how many batches."""
+        return sum(self.prune_in_steps())
+
+    def prune_in_steps(self) -> Iterator[int]:
+        """Yield how many batches each transaction has deleted. The caller may stop after any."""
         if self._remember is None:
-            return 0
+            return
         remember_ms, now_ms = int(self._remember * 1000), self._now_ms()
         # By the clock, but not beyond the newest batch: a clock that runs ahead for a moment must
         # not make the Inbox forget everything.
@@ -361,16 +365,12 @@ class InboxTables:
             "seen_before_ms": now_ms - remember_ms,
             "together": _TOGETHER,
         }
-        return sum(self._forget(statement, values) for statement in _FORGET)
-
-    def _forget(self, statement: str, values: dict[str, Any]) -> int:
-        forgotten = 0
-        while True:
-            with self._store.transaction():
-                count = self._store.run(statement, values).rowcount
-            forgotten += count
-            if count < _TOGETHER:
-                return forgotten
+        for statement in _FORGET:
+            count = _TOGETHER
+            while count == _TOGETHER:
+                with self._store.transaction():
+                    count = self._store.run(statement, values).rowcount
+                yield count
 
     def _forgotten_ms(self) -> int:
         rows = self._store.ask("SELECT before_ms FROM ciphermq_inbox_forgotten")

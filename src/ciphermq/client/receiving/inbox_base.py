@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
@@ -36,6 +36,11 @@ SHORT_DIGEST: Final = 8
 """Bytes stored of a done batch's digest, which only distinguishes a sender's mistake from a
 duplicate.
 """
+
+_TOO_OLD_REMEDY: Final = (
+    "the message may have been handled, so it gets no receipt, and its sender keeps sending it: "
+    "check its effect, and give its id to `ciphermq outbox cancel` at the sender"
+)
 
 T = TypeVar("T")
 
@@ -367,11 +372,16 @@ def refuse(arrival: UnsealedBatch, error: BatchError) -> None:
 
 def refusal(origin: DeliveryInfo, bits: Bitmap, error: BatchError) -> Settlement:
     """Log that messages are refused. They get no receipt: their ids may be those of done ones."""
+    advice: dict[str, Any] = {}
+    if isinstance(error, BatchTooOld) and origin.receipts:
+        first = ids.message_id(origin.batch_id, (bits & -bits).bit_length() - 1)
+        advice = {"sender": origin.sender, "message": first, "remedy": _TOO_OLD_REMEDY}
     _log.warning(
         "the inbox refuses a batch, which becomes a dead letter",
         queue=origin.queue,
         messages=bits.bit_count(),
         code=error.code,
         reason=str(error),
+        **advice,
     )
     return Settlement(Disposition.REJECT, reason=error.code, receipt=False)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import copy_context
+from functools import cached_property
 
 from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
@@ -20,6 +21,7 @@ from ciphermq.client.receiving.settlements import Settlement
 from ciphermq.errors import Requeue
 from ciphermq.service.calls.handler_calls import CallSource, HandlerCaller, RollBack, span_of
 from ciphermq.service.calls.handler_message import HandlerMessage
+from ciphermq.service.calls.sharing_watch import SharingWatch
 from ciphermq.service.database import CannotShare, SharedTransaction
 from ciphermq.service.handlers import ReturnsCoroutine
 
@@ -70,8 +72,20 @@ class SharedCaller(HandlerCaller):
             self.running[group] = group.began
             called.append(message := HandlerMessage(delivered, is_async=is_async))
             yield message
-            if not shared.may_go_on:
-                return
+            if shared.ends_because:
+                break
+        self._watch.group_ended(len(called), shared.ends_because)
+
+    @cached_property
+    def _watch(self) -> SharingWatch:
+        return SharingWatch(self._handler.name)
+
+    @contextmanager
+    def _measured(self, message: HandlerMessage) -> Iterator[None]:
+        began = clock.source.monotonic()
+        with super()._measured(message):
+            yield
+        self._watch.single_call_ended(clock.source.monotonic() - began)
 
     def _call_in(self, shared: SharedTransaction, message: HandlerMessage) -> None:
         payload = self._decode_quietly(message)

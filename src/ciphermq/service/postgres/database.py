@@ -97,7 +97,10 @@ class PostgresDatabase(ServiceDatabase):
     def _outbox(self) -> PostgresOutboxStore:
         if self._opened_outbox is None:  # threads that race do this twice, which does no harm
             identity, address = self.identity(), self._pool.login
-            remedy = "a database or a schema of its own, as in ?options=-csearch_path%3DSCHEMA"
+            remedy = (
+                "a database or a schema of its own, as in ?options=-csearch_path%3DSCHEMA, or "
+                "behind a pooler by `ALTER ROLE … SET search_path`"
+            )
             with closing(PostgresOutboxStore(address, identity, self.receipts)) as outbox:
                 outbox.create_tables()
                 outbox.write(claim_outbox(identity.name, remedy))
@@ -172,6 +175,9 @@ class PostgresDatabase(ServiceDatabase):
     def inbox(self) -> AbstractContextManager[PostgresInbox]:
         self._inbox.connection.reserve()
         return nullcontext(self._inbox)
+
+    def prune_inbox(self, remember: float) -> AsyncIterator[int]:
+        return self._inbox.prune_in_steps(remember)
 
     # --- transactions ---------------------------------------------------------------------------
 

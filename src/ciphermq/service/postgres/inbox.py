@@ -5,6 +5,8 @@ Other receivers can't: their application may use a message without a transaction
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import Operation
 from ciphermq.client.inbox import postgres_tables as tables
@@ -21,6 +23,23 @@ class ServiceInbox(PostgresInbox):
         """Its own connection. The service counts attempts there too, so that a failed call needs no
         further connection."""
         return self._own
+
+    async def prune_in_steps(self, remember: float) -> AsyncIterator[int]:
+        """See `ServiceDatabase.prune_inbox`. This takes no further connection."""
+        remember_ms = int(remember * 1000)
+        # First by the former time: a long snapshot may keep the new one from being used yet.
+        async for count in self._deleting(remember_ms):
+            yield count
+        await self._own.run_async(tables.forget_before(self._now_ms(), remember_ms))
+        yield 0  # statements that began before it end meanwhile
+        async for count in self._deleting(remember_ms):
+            yield count
+
+    async def _deleting(self, remember_ms: int) -> AsyncIterator[int]:
+        count = tables.PRUNED_TOGETHER
+        while count == tables.PRUNED_TOGETHER:
+            count = await self._own.run_async(tables.forget(self._now_ms() - remember_ms))
+            yield count
 
     def _claim(self, work: tables.Work, seq: int = 0) -> Operation[list[Bitmap]]:
         searches = any(origin.count == 1 for origin, _ in work)

@@ -14,11 +14,17 @@ from typing import Any, Final
 from ciphermq.client.database import guard_hooks
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.service.borrowed import BorrowedConnection
-from ciphermq.service.database import CannotShare, SharedTransaction
+from ciphermq.service.database import HAS_HOOKS, CannotShare, SharedTransaction
 from ciphermq.service.postgres.setting_changes import UNKNOWN, SettingChanges
 
 _MOST_NAMES: Final = 64
 """Settings that are restored. Text in a statement's literals can look like further ones."""
+
+_UNKNOWN_STATE: Final = (
+    "each call may leave state that can't be restored: by DDL, DO, COPY or SET CONSTRAINTS, or by "
+    "a setting whose name is a parameter, as with SQLAlchemy's `func.set_config`. Write that name "
+    "into the SQL: text(\"SELECT set_config('app.tenant', :value, true)\")"
+)
 
 # Objects from 16384 on are the application's, and an index finds them.
 _DEPENDENCIES: Final = (
@@ -126,16 +132,18 @@ class PostgresSharedTransaction(SharedTransaction):
         self._parts.append(ended)
         self.count += 1
         if self._savepoints:  # the next call could roll back to one, and undo this call's writes
-            self.may_go_on = False
+            self.ends_because = "each call leaves a savepoint open"
         if ended.has_hooks():  # they may read a thread's state, which the next call would change
-            self.may_go_on, self._context_of_hooks = False, copy_context()
+            self.ends_because = HAS_HOOKS
+            self._context_of_hooks = copy_context()
         return bool(self._changed)
 
     def _restore(self) -> Operation[None]:
         if self._has_deferred:
             raise CannotShare("a deferred trigger would not see the settings of its own call")
         if new := self._changed - self._values.keys():
-            self.may_go_on, names = False, self._known.names
+            self.ends_because = _UNKNOWN_STATE if UNKNOWN in new else "each call sets a new setting"
+            names = self._known.names
             self._known.names = (*names, *sorted(new - {UNKNOWN, *names}))[:_MOST_NAMES]
         yield Sql(_RESTORE, list(self._values), list(self._values.values()))
         self._changed.clear()

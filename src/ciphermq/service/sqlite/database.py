@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cached_property
@@ -12,9 +12,12 @@ from pathlib import Path
 from typing import Any, ClassVar, Final, NoReturn, TypeVar
 
 from ciphermq._common import clock
+from ciphermq._common.threads import in_thread
 from ciphermq.client.database.operations import Operation
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.inbox import sqlite_tables as inbox_tables
 from ciphermq.client.inbox.sqlite_inbox import Inbox
+from ciphermq.client.inbox.sqlite_store import DurableStore
 from ciphermq.client.outbox import rejected_messages
 from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.resending import Receipts
@@ -100,6 +103,22 @@ class SqliteDatabase(ServiceDatabase):
         )
         with closing(store), store.transaction():
             return perform_on(store, operation)
+
+    async def prune_inbox(self, remember: float) -> AsyncIterator[int]:
+        while count := await in_thread(self._prune_step, remember):
+            yield count
+
+    def _prune_step(self, remember: float) -> int:
+        store = DurableStore(
+            self._file(),
+            name="inbox",
+            schema=inbox_tables.SCHEMA,
+            failure=InboxError,
+            guest=self.is_guest,
+        )
+        with closing(store):
+            tables = inbox_tables.InboxTables(store, clock.source.time, remember, lambda *_: None)
+            return next(filter(None, tables.prune_in_steps()), 0)
 
     @contextmanager
     def handler_transaction(self, inbox: Inbox, message: Message) -> Iterator[Any]:

@@ -18,7 +18,7 @@ from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.receiving.inbox_base import TransactionWork
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import InboxError, UsageError
-from ciphermq.service.database import SharedTransaction
+from ciphermq.service.database import HAS_SQLITE_STATE, SharedTransaction
 from ciphermq.service.sqlite.database import SqliteDatabase, refuse_async
 from ciphermq.service.sqlite.guard import SqliteGuard, cancelling, guarding
 
@@ -130,7 +130,8 @@ class SqliteSharedTransaction(SharedTransaction):
         with self._database.enclosing(db):
             yield db
         self.count += 1
-        self.may_go_on = not guard.has_state
+        if guard.has_state:
+            self.ends_because = HAS_SQLITE_STATE
 
     def call_async(self) -> NoReturn:
         refuse_async("define the handler without `async`")

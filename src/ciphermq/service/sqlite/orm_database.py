@@ -35,7 +35,7 @@ from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import outside_writes
 from ciphermq.service.borrowed import BorrowedConnection
-from ciphermq.service.database import SharedTransaction, staying_done
+from ciphermq.service.database import HAS_HOOKS, HAS_SQLITE_STATE, SharedTransaction, staying_done
 from ciphermq.service.orm.sources import (
     AlchemySource,
     DjangoSource,
@@ -222,7 +222,10 @@ class _OrmSharedTransaction(SharedTransaction):
         self.count += 1
         self._context_of_hooks = copy_context()
         # Hooks may read a thread's state, which the next call would change.
-        self.may_go_on = not (self._guard.has_state or part.has_hooks())
+        if self._guard.has_state:
+            self.ends_because = HAS_SQLITE_STATE
+        elif part.has_hooks():
+            self.ends_because = HAS_HOOKS
 
     def call_async(self) -> NoReturn:
         refuse_async("define the handler without `async`")

@@ -1,0 +1,47 @@
+"""Deletes the Inbox's old entries in the background, for a service with `remember`.
+
+The handlers' Inboxes don't know `remember`. Like those of every other replica, whatever its setting
+or release, they refuse a message by the time that a prune stores before it deletes anything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from ciphermq._common import clock
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.receiving.inbox_base import STORE_PRUNE
+from ciphermq.errors import CipherMQError
+from ciphermq.service.database import ServiceDatabase
+
+_PAUSE: Final = 0.25
+"""The least seconds between two steps. A writer that waits for SQLite's lock looks every 0.1 s."""
+_RETRY: Final = 60.0
+
+_log = get_logger("client")
+
+
+async def keep_pruning(database: ServiceDatabase, remember: float) -> None:
+    """Prune now and every hour, until cancelled. A failure delays only the pruning."""
+    remember = min(remember, clock.source.time())  # infinity fits no column
+    while True:
+        try:
+            await _prune(database, remember)
+        except CipherMQError as error:
+            _log.warning("the service can't prune its inbox", reason=str(error))
+            await asyncio.sleep(_RETRY)
+        else:
+            await asyncio.sleep(STORE_PRUNE)
+
+
+async def _prune(database: ServiceDatabase, remember: float) -> None:
+    deleted = 0
+    began = clock.source.monotonic()
+    async for count in database.prune_inbox(remember):
+        deleted += count
+        # Handlers get at least half of the time, even on a slow disk.
+        await asyncio.sleep(max(_PAUSE, clock.source.monotonic() - began))
+        began = clock.source.monotonic()
+    if deleted:
+        _log.info("the service has pruned its inbox", entries=deleted)
