@@ -144,6 +144,8 @@ def services_of(world: World) -> Services:
 class ServiceProgram(Application):
     """Runs a new `Service` in each life."""
 
+    remember: float | None = None
+
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
         self.feature = services_of(world)
@@ -177,7 +179,9 @@ class ServiceProgram(Application):
             max_attempts=None,
             keep_payloads=self.feature.keeps_payloads,
         )
-        service = ciphermq.Service(self.name, database=self.file, receipts=receipts)
+        service = ciphermq.Service(
+            self.name, database=self.file, receipts=receipts, remember=self.remember
+        )
         service.on_start(self._create_tables)
         self.define(service)
         identity, url = self.world.deployment.identity(self.name), "cmq://{}:{}".format(*ADDRESS)
