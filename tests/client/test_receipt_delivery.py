@@ -156,6 +156,24 @@ async def test_a_receipt_outlasts_its_send_timeout(
     assert worker.payloads == [b"1", b"2"]
 
 
+@pytest.mark.needs("cluster")
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("engine", ["cluster"], indirect=True)
+async def test_a_key_goes_on_after_rabbitmq_has_lost_its_queue(
+    broker, alice, bob, inbox, make_outbox, caplog
+):
+    stored = make_outbox(receipts=ONCE)
+    stored.add(b"1", key="a")
+    stored.add(b"2", key="a")
+    async with alice.relay(stored.outbox) as relay:
+        await until_async(lambda: relay.confirmed == 1)
+        await broker.engine._declarations.delete_queue("bob")
+        async with Worker(bob, inbox) as worker:
+            await relay.drained(TIMEOUT)
+    assert worker.payloads == [b"1", b"2"]
+    assert "declaring again" not in caplog.text
+
+
 async def sent_after_outage(error, count):
     """Settle one message at a time while receipts fail. Returns what the later receipts reach."""
     context = SimpleNamespace(connection=SimpleNamespace(closed=False))

@@ -61,7 +61,8 @@ class LostNames:
         self._audit = audit
         self._now_ms = now_ms
         self.store_id = ""
-        """Changes when the queues or the key records are lost as a whole."""
+        """Changes when the queues or the key records are lost as a whole, and see `note_loss`."""
+        self._suffix = ""
         self.has_group: Callable[[str], bool] = lambda _: False
         """Whether the broker has a group's record; set by the key directory."""
         self._awaited: NameList | None = None
@@ -70,7 +71,7 @@ class LostNames:
 
     def start(self, directory: Path, *parts: str) -> None:
         """Read what a data directory awaits. `parts`: the ids of the catalog and the journal."""
-        self.store_id = sha256(" ".join(("store", *parts)).encode()).hexdigest()[:32]
+        self.store_id = sha256(" ".join(("store", *parts)).encode()).hexdigest()[:32] + self._suffix
         self._path = directory / RECOVERY
         self._awaited = read_names(self._path)
         if (awaited := self._recovery()) is not None:
@@ -81,6 +82,11 @@ class LostNames:
                 names=self.count if awaited.complete else "unknown",
                 store_id=self.store_id,
             )
+
+    def note_loss(self, loss_id: str) -> None:
+        """A queue has lost its messages: change the part of the store id after a ``+``."""
+        self._suffix = f"+{loss_id}" if loss_id else ""
+        self.store_id = self.store_id.partition("+")[0] + self._suffix
 
     def _recovery(self, seconds: int = RECOVERY_PERIOD) -> NameList | None:
         """What is awaited, if the loss was less than `seconds` ago."""

@@ -240,6 +240,7 @@ class Server:
         engine.on_failure(self._failed)
         engine.on_event(catalog.note_event, published=False)  # `note_published` says more
         engine.on_group_change(self.context.keys.note_change)
+        engine.on_loss(self._announce_loss)
         engine.clock.on_change(self._follow_clock)
         engine.clock.pause_expiry()
         engine.guard_dead_letters(self.context.dead_letters.allows)
@@ -275,6 +276,12 @@ class Server:
                 needed_mb=-(-disk.needed // limits.MIB),
             )
         return where
+
+    def _announce_loss(self, loss_id: str) -> None:
+        self.context.lost_names.note_loss(loss_id)
+        for session in list(self.context.sessions):
+            if isinstance(session, Session):  # clients of 1.x are sent no store id
+                session.follow_store()
 
     def _follow_clock(self) -> None:
         for session in list(self.context.sessions):

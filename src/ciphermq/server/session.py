@@ -194,6 +194,11 @@ class Session:
             reason = "the broker's clock was corrected"
             self.connection.send(Reconnect(reason=reason, now_ms=self._context.now_ms()))
 
+    def follow_store(self) -> None:
+        """Have the client reconnect, because only a HELLO carries the new store id."""
+        if self.connection.open:
+            self.connection.send(Reconnect(reason="a queue has lost its messages"))
+
     async def _on_alerts(self, frame: Alerts) -> None:
         # Only known names: each would be a series in Prometheus.
         self.alerts = tuple(name for name in CLIENT_ALERTS if name in frame.names)

@@ -120,7 +120,9 @@ class StoreChanges:
     async def compare(self, connection: BrokerConnection) -> None:
         """Act on a new connection's HELLO. Raises a `TransportError` if the connection fails."""
         hello = connection.hello
-        former, self._store_id = self._store_id, hello.store_id[:_MAX_ID] or self._store_id
+        former = self._store_id
+        # What follows a "+" tells relays of lost messages. The broker still has the declarations.
+        self._store_id = hello.store_id[:_MAX_ID].partition("+")[0] or former
         changed = former not in ("", self._store_id)
         if changed:
             _log.warning(

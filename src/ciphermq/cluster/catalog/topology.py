@@ -13,7 +13,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 import asyncpg
 import msgspec
 
-from ciphermq.cluster.catalog import payloads, v1_published
+from ciphermq.cluster.catalog import losses, payloads, v1_published
+from ciphermq.cluster.catalog.losses import PostgresLosses
 from ciphermq.cluster.catalog.payloads import PostgresPayloads
 from ciphermq.cluster.catalog.topology_locks import TopologyLocks
 from ciphermq.cluster.catalog.v1_published import PostgresV1Published
@@ -114,6 +115,7 @@ class PostgresTopology:
         """`pool` is the catalog's; the catalog starts and stops it."""
         self._pool = pool
         self.locks = TopologyLocks(pool, _decode)
+        self.losses = PostgresLosses(pool)
         self.payloads = PostgresPayloads(pool)
         self.v1_published = PostgresV1Published(pool)
 
@@ -128,7 +130,7 @@ class PostgresTopology:
             async with connection.transaction():
                 # Wait for another server that does the same.
                 await connection.execute("SELECT pg_advisory_xact_lock($1)", schema.LOCK)
-                for tables in _TABLES, payloads.TABLES, v1_published.TABLES:
+                for tables in _TABLES, payloads.TABLES, v1_published.TABLES, losses.TABLES:
                     # Looking for an index locks its table, for which other servers would wait.
                     names = _CREATED.findall(tables)
                     if await connection.fetchval(_MISSING, names):

@@ -43,6 +43,7 @@ from ciphermq.cluster.engine.deliveries.settlements import Settlements
 from ciphermq.cluster.engine.fence import DeletionFence
 from ciphermq.cluster.engine.health import ServerHealth
 from ciphermq.cluster.engine.ingress import ClientIngress
+from ciphermq.cluster.engine.losses import QueueLosses
 from ciphermq.cluster.engine.notices import CHANGES, EVERYTHING, GROUP, ServerNotices
 from ciphermq.cluster.engine.pausing import QueuePausing
 from ciphermq.cluster.engine.pool import ConnectionPool
@@ -135,6 +136,7 @@ class RabbitEngine:
         self._readers = QueueReaders()
         self._tasks = EngineTasks()
         self._on_group_change: list[Callable[[str], None]] = []
+        self._losses = QueueLosses(topology.losses)
         self.arrivals = Arrivals()
         """The messages that a move has yet to bring from another engine."""
         self.backlog = Backlog(self.clock.time_of_day)
@@ -164,6 +166,7 @@ class RabbitEngine:
             await self._notices.start()
             await self._topology.learn()
             await self._declare_own()
+            await self._losses.read()
         except BaseException:
             await self._notices.stop()
             await self._writing.close()
@@ -174,6 +177,7 @@ class RabbitEngine:
             lambda: [*self.queue_names(), *self._repair.own], self._manager.consumers_here
         )
         self._tasks.start(restarting(self._repair.watch))
+        self._tasks.start(restarting(self._losses.watch))
         self._tasks.start(restarting(self.backlog.share, self.queue_names, self._notices.send))
         self._tasks.start(restarting(self._manager.requeue_stale))
         self._tasks.start(restarting(self._held_ages.share, self._notices.send))
@@ -225,6 +229,7 @@ class RabbitEngine:
         await self._declarations.stop()
         await self._notices.stop()
         await self._tasks.cancel()
+        await self._losses.record()
         # This closes all channels, which takes less than closing each.
         await self._writing.close()
         await self._pool.close()
@@ -263,7 +268,7 @@ class RabbitEngine:
             self._shared,
             self._declarations,
             self._tasks,
-            on_loss=self.backlog.emptied,
+            on_loss=self._on_queue_lost,
         )
         self._declarations.on_count = self.backlog.counted
         self._declarations.on_missing = self._repair.note_missing
@@ -473,6 +478,10 @@ class RabbitEngine:
         await self._topology.find(name)
         self.arrivals.require(name)
         await self._topology.update_queue(name, changes)
+
+    def _on_queue_lost(self, name: str) -> None:
+        self.backlog.emptied(name)
+        self._losses.note(name)
 
     def _on_update(self) -> None:
         for reader in self._readers:
@@ -793,6 +802,10 @@ class RabbitEngine:
     def on_group_change(self, callback: Callable[[str], None]) -> None:
         """Call `callback` with the name of a group that has changed; empty: any."""
         self._on_group_change.append(callback)
+
+    def on_loss(self, callback: Callable[[str], None]) -> None:
+        """Call `callback` when RabbitMQ has lost a queue, see `losses`."""
+        self._losses.callbacks.append(callback)
 
     def guard_dead_letters(self, guard: DeadLetterGuard) -> None:
         """Let dead letters go only into the queues that `guard` allows."""

@@ -403,6 +403,12 @@ class Engine(Protocol):
         An empty name means that any group may have changed.
         """
 
+    def on_loss(self, callback: Callable[[str], None]) -> None:
+        """Call `callback` with a new id whenever a queue has lost its messages.
+
+        All servers get the same id. `start` reports the last earlier loss.
+        """
+
     def guard_dead_letters(self, guard: DeadLetterGuard) -> None:
         """Let dead letters go only into the queues that `guard` allows; call this before `start`.
 

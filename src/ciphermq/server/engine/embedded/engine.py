@@ -619,6 +619,9 @@ class EmbeddedEngine:
     def on_group_change(self, callback: Callable[[str], None]) -> None:
         """Do nothing: no other server has these queues."""
 
+    def on_loss(self, callback: Callable[[str], None]) -> None:
+        """Do nothing: a journal that has lost data has another id."""
+
     def guard_dead_letters(self, guard: DeadLetterGuard) -> None:
         """Let dead letters go only into the queues that `guard` allows."""
         self._broker.dead_letters.guard = guard
