@@ -274,6 +274,14 @@ groups:
         annotations:
           summary: "The relay at {{ $labels.instance }} can't send"
           action: "Messages stay in the Outbox. The relay's log and /health/ready say why."
+      - alert: CipherMQRelayStalled
+        # A relay that is not ready has its own alert.
+        expr: ciphermq_outbox_stalled_seconds > 0 unless ciphermq_outbox_relay_ready == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The Outbox of {{ $labels.instance }} has had no confirm for {{ $value | humanizeDuration }}"
+          action: "The active relay's log has the reason, such as a full queue, a full disk or an alarm of RabbitMQ."
       - alert: CipherMQOutboxStuck
         expr: ciphermq_outbox_oldest_age_seconds > 900
         for: 1m

@@ -507,8 +507,13 @@ class Service:
     def why_not_ready(self) -> str | None:
         """Answer a readiness probe.
 
+        A service is ready while it is connected to its broker, can use its database, has a valid
+        certificate and the right time, and consumes or stands by for each queue, with its bindings
+        and its group's key. It stays ready while the broker confirms nothing, because `send` still
+        stores messages. The metric `ciphermq_outbox_stalled_seconds` shows that.
+
         Returns:
-            None if the service can handle and send messages now, otherwise the reason.
+            None if the service is ready, otherwise the reason.
         """
         if self._stand_in():
             return None

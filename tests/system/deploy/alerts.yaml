@@ -264,6 +264,12 @@ tests:
         values: 0x60
       - series: ciphermq_outbox_relay_ready{instance="a"}
         values: 1x30 0x30
+      - series: ciphermq_outbox_stalled_seconds{instance="a"}
+        values: 0x30 30+60x30
+      - series: ciphermq_outbox_stalled_seconds{instance="b"}
+        values: 0x30 30+60x30
+      - series: ciphermq_outbox_stalled_seconds{instance="c"}
+        values: 0x39 30 0x20
       - series: ciphermq_outbox_oldest_age_seconds{instance="a"}
         values: 0+60x60
       - series: ciphermq_outbox_oldest_age_seconds{instance="b"}
@@ -281,6 +287,7 @@ tests:
         eval_time: 40m
         exp_samples:
           - {labels: '{alertname="CipherMQRelayDown"}', value: 2}
+          - {labels: '{alertname="CipherMQRelayStalled"}', value: 1}
           - {labels: '{alertname="CipherMQOutboxStuck"}', value: 1}
           - {labels: '{alertname="CipherMQOutboxHasFailedMessages"}', value: 1}
           - {labels: '{alertname="CipherMQOutboxLeavesReaderOut"}', value: 1}

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, ParamSpec, Protocol, TypeVar
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client.database.operations import query
 from ciphermq.client.outbox import kept_payloads
 from ciphermq.client.outbox.data_keys import hold_sealing_keys
 from ciphermq.client.outbox.outcomes import EXPIRED_AFTER_SENDING
@@ -34,6 +35,7 @@ from ciphermq.client.outbox.relay_receipts import ReceiptTracker, RelayClient
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.revoked_readers import RevokedReaders
 from ciphermq.client.outbox.row_reader import WaitingMessages
+from ciphermq.client.outbox.stalls import StallWatch
 from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
 from ciphermq.client.sending.sealing import Route, Sealer
 from ciphermq.client.sending.window import InFlightBatch
@@ -124,6 +126,7 @@ class ActiveRelay:
             parts.client, parts.tables, parts.in_thread, policy, state, parts.wake
         )
         self._parts = parts
+        self._stalls = StallWatch(self._why_unconfirmed)
         self._readers = RevokedReaders(
             parts.client.context, parts.sealer, state.left_out, state.certificates
         )
@@ -200,6 +203,7 @@ class ActiveRelay:
                     await self._review()
             if self.tracker.awaited_by_keys:
                 await self.save_results()
+            await self._report_stall()
             await self._expire_held()
             await self._admit_retries()
         worked = await self._send_sealed()
@@ -498,6 +502,7 @@ class ActiveRelay:
         if error is None:
             self._confirmed.append(row)
             self.paused.confirmed(row.route)
+            self._stalls.confirmed(row.route)
             self._parts.confirmed(row.count)
         elif isinstance(error, _HOPELESS):
             self._failed.append(FailedBatch(row, error))
@@ -531,6 +536,25 @@ class ActiveRelay:
             self._parts.publisher.abandon(batch, ConnectionLost("the relay was closed"))
 
     # --- failing --------------------------------------------------------------------------------
+
+    async def _report_stall(self) -> None:
+        if self._loop.time() < self._stalls.check_at:
+            return
+        database = self._rows.database
+        waiting: set[int | None] = {*self.paused.until, *(row.route for row in self.in_flight)}
+        if self._parts.client.context.connection.current is None:  # then rows are not sealed
+            has_rows = query(f"SELECT 1 WHERE {self._rows.keys.has_rows}")
+            if await self._in_thread(database.read, has_rows):
+                waiting.add(None)
+        if (change := self._stalls.check(waiting, self._loop.time())) is not None:
+            await self._in_thread(database.write, change)
+
+    def _why_unconfirmed(self, route: int | None) -> str:
+        if route is None:
+            return self._parts.client.context.connection.describe()
+        if route in self.paused and route in self.paused.errors:
+            return str(self.paused.errors[route])
+        return str(self._parts.publisher.timeout_error("a batch waits", self._stream(route)))
 
     def _is_held(self, route: int) -> bool:
         """Whether a route's batches don't reach their queue now."""

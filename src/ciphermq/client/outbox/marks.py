@@ -36,6 +36,12 @@ LAST_PLACE: Final = "ciphermq: last place"
 SERVICE: Final = "ciphermq: service"
 """A `Service` uses this Outbox: see `rejected_messages`."""
 
+STALLED_SINCE: Final = "ciphermq: stalled since"
+"""Since when the relay has had no confirm: see `stalls`."""
+
+STALLED_UNTIL: Final = "ciphermq: stalled until"
+"""When `STALLED_SINCE` expires."""
+
 READER: Final = "ciphermq: reader "
 """With a reader's name and certificate, which no number could hold: see `reader_certificates`."""
 

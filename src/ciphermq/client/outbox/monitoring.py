@@ -30,6 +30,7 @@ FAMILIES: Final = (
     Family("failed_messages", "gauge", "Messages that the relay has stopped sending", ("code",)),
     Family("left_out_messages", "gauge", "Messages that a revoked reader has missed", ("reader",)),
     Family("oldest_age_seconds", "gauge", "Age of the first message that is waiting, held or owed"),
+    Family("stalled_seconds", "gauge", "Time without a confirm from the broker, or 0 if short"),
     Family("held_messages", "gauge", "Messages that wait for an earlier one of their key"),
     Family("oldest_held_age_seconds", "gauge", "Age of the first message that is held"),
     Family("rejected_messages", "gauge", "Rejected messages whose payloads are kept"),
@@ -67,7 +68,7 @@ class RelayMonitor:
         self._count_at = 0.0
 
     def why_not_ready(self) -> str | None:
-        """None if the relay sends, or could take over."""
+        """None if the relay reaches its database and its broker, also as a standby."""
         if self.relay is None:
             return "the broker is not connected"
         return self.relay._why_not_ready()  # noqa: SLF001
@@ -88,6 +89,7 @@ class RelayMonitor:
             values["failed_messages"] = [((code,), count) for code, count in failed.items()]
             values["left_out_messages"] = [((name,), n) for name, n in status.left_out.items()]
             values["oldest_age_seconds"] = [((), status.oldest_age)]
+            values["stalled_seconds"] = [((), status.stalled_for)]
             values["held_messages"] = [((), status.held)]
             values["oldest_held_age_seconds"] = [((), status.oldest_held_age)]
             values["rejected_messages"] = [((), status.rejected)]

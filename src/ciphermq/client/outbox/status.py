@@ -7,7 +7,7 @@ from contextlib import suppress
 import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import key_holds, key_order, rejected_messages, revoked_readers
+from ciphermq.client.outbox import key_holds, key_order, rejected_messages, revoked_readers, stalls
 from ciphermq.errors import BatchError
 from ciphermq.protocol import bitmap, body, ids
 
@@ -29,6 +29,8 @@ class OutboxStatus(msgspec.Struct, frozen=True):
         held: Messages with a `key` that no relay has released yet. They don't count as waiting.
         oldest_held_age: Seconds since the first held message was added. It is 0 if there is none.
         rejected: Rejected messages whose payloads are kept, so that they can be sent again.
+        stalled_for: Seconds for which a destination's messages have got no confirm from the broker.
+            It is 0 until that has lasted for 30 seconds.
     """
 
     waiting: int
@@ -40,6 +42,7 @@ class OutboxStatus(msgspec.Struct, frozen=True):
     held: int = 0
     oldest_held_age: float = 0.0
     rejected: int = 0
+    stalled_for: float = 0.0
 
 
 def read_status(now_ms: int) -> Operation[OutboxStatus]:
@@ -76,8 +79,18 @@ def read_status(now_ms: int) -> Operation[OutboxStatus]:
     left_out = (yield from revoked_readers.read_missed()) if revoked_readers.CODE in failed else {}
     held_age = (yield from _age(first_held, now_ms)) if held else 0.0
     rejected = yield from rejected_messages.count(now_ms)
+    stalled_for = (yield from stalls.read_duration(sealed_ms, now_ms)) if waiting or held else 0.0
     return OutboxStatus(
-        waiting, owed or 0, sum(failed.values()), failed, age, left_out, held, held_age, rejected
+        waiting,
+        owed or 0,
+        sum(failed.values()),
+        failed,
+        age,
+        left_out,
+        held,
+        held_age,
+        rejected,
+        stalled_for,
     )
 
 

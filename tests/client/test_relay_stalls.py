@@ -1,0 +1,79 @@
+"""A relay without confirms says so in its log, its metrics and `outbox status`."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+
+import pytest
+
+from ciphermq import Receipts
+from ciphermq._common.clock import now_ms
+from ciphermq.cli.main import run
+from ciphermq.client.outbox import stalls
+from ciphermq.client.outbox.monitoring import RelayMonitor
+from ciphermq.client.outbox.status import read_status
+from support.outboxes import make_outbox
+from support.waiting import until_async
+
+__all__ = ["make_outbox"]
+
+
+async def stalled_seconds(outbox):
+    monitor = RelayMonitor(outbox._store)
+    page = await monitor.metrics()
+    await monitor.close()
+    return float(re.search(rb"\nciphermq_outbox_stalled_seconds (\S+)", page)[1])
+
+
+@pytest.mark.parametrize("cause", ["refuses", "has not answered", "no connection"])
+async def test_a_stall_is_reported_until_it_ends(
+    broker, alice, bob, make_outbox, monkeypatch, caplog, capsys, cause
+):
+    monkeypatch.setattr(stalls, "_CHECK_INTERVAL", 0.02)
+    stored = make_outbox(receipts=Receipts(resend_after=3600))
+    stored.add(b"1")
+    async with alice.relay(stored.outbox) as relay:
+        await until_async(lambda: relay.confirmed and not stored.outbox.status().waiting)
+        if cause == "refuses":
+            for session in broker.server.context.sessions:
+                session.publishing.stopping = True
+        elif cause == "has not answered":
+            alice._context.connection.current.transport.send = lambda *_, **__: None
+        else:
+            await broker.stop()
+        stored.add(b"2")
+        await until_async(lambda: cause != "refuses" or relay.refusal)
+        monkeypatch.setattr(stalls, "OUTBOX_STALL", 0.1)
+        await until_async(lambda: "is stalled" in caplog.text)
+        await until_async(lambda: stored.outbox.status().stalled_for)
+        assert re.search(f"is stalled.*{cause}", caplog.text)
+        assert await stalled_seconds(stored.outbox) > 0
+        assert await asyncio.to_thread(run, ["outbox", "status", str(stored.where)]) == 0
+        assert "no confirm" in capsys.readouterr().out
+        assert (relay._why_not_ready() is None) == (cause != "no connection")
+
+        await broker.restart()
+        await until_async(lambda: relay.confirmed == 2 and "no longer stalled" in caplog.text)
+    assert await stalled_seconds(stored.outbox) == 0
+
+
+def test_only_its_own_confirms_keep_a_route_from_stalling(caplog):
+    watch = stalls.StallWatch(lambda route: f"route {route}")
+    written = []
+    for now in range(0, 300, 10):
+        watch.confirmed(1)
+        if watch.check([1, 2] if 100 <= now < 180 else [1], now) is not None:
+            written.append(now)
+    assert written == [130, 150, 170, 180]
+    assert (len(caplog.records), caplog.text.count("route 2")) == (2, 1)
+
+
+def test_the_stall_of_a_former_relay_expires(make_outbox):
+    stored = make_outbox()
+    stored.add(b"x")
+    store = stored.outbox._store
+    at_ms = now_ms()
+    store.write(stalls._store(40, at_ms))
+    assert store.read(read_status(at_ms)).stalled_for == 40
+    assert store.read(read_status(at_ms + stalls._VALID_MS)).stalled_for == 0
