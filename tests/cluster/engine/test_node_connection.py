@@ -19,12 +19,13 @@ from pamqp.body import ContentBody
 from pamqp.commands import Basic, Connection
 from pamqp.header import ContentHeader
 
-from ciphermq.cluster.engine.connections import ClusterConnection
+from ciphermq.cluster.engine.connections import ClusterConnection, ClusterOptions
 from ciphermq.cluster.engine.messages import foreign_properties
 from ciphermq.cluster.engine.node_connection import NodeConnection, NodeSocket
-from ciphermq.errors import ResourceLimit
+from ciphermq.errors import ClusterError, ResourceLimit
 from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
+from support.waiting import until_async
 
 MIB = 1 << 20
 
@@ -40,6 +41,31 @@ def test_messages_of_any_size_go_to_rabbitmq_and_come_back(
     where = options(vhost, nodes=(("localhost", port),), tls=context)
     with asyncio.Runner(loop_factory=loop) as runner:
         runner.run(send_and_receive(ClusterConnection(where, "test")))
+
+
+@pytest.mark.parametrize("greeting", [b"", b"\x01\x00", b"AMQP\x00\x01\x00\x00", b"HTTP/1.1 503"])
+@pytest.mark.parametrize("ends_first", [False, True])
+async def test_a_peer_that_closes_before_the_login_counts_as_an_unreachable_node(
+    greeting: bytes, ends_first: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A load balancer without backends does so. `ends_first`: before aiormq's first read."""
+    open_socket = NodeConnection.open_socket
+
+    async def open_until_ended(*arguments: Any) -> Any:
+        reader, writer = await open_socket(*arguments)
+        await until_async(lambda: reader._eof)
+        return reader, writer
+
+    def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(greeting)
+        writer.close()
+
+    if ends_first:
+        monkeypatch.setattr(NodeConnection, "open_socket", open_until_ended)
+    async with await asyncio.start_server(greet, "127.0.0.1", 0) as peer:
+        node = peer.sockets[0].getsockname()
+        with pytest.raises(ClusterError, match=str(node[1])):
+            await ClusterConnection(ClusterOptions(nodes=(node,)), "test").open()
 
 
 async def send_and_receive(connection: ClusterConnection) -> None:

@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 import msgspec
 from aiormq import AMQPError, Channel
+from pamqp.exceptions import PAMQPException
 
 from ciphermq.cluster.engine.node_connection import HEARTBEAT, READ_TIMEOUT, NodeConnection
 from ciphermq.errors import ClusterError, Unavailable
@@ -253,8 +254,12 @@ class ClusterConnection:
             tls=options.tls,
             name=f"ciphermq: {self._purpose}",
         )
-        async with asyncio.timeout(_CONNECT_TIMEOUT):
-            await connection.connect()
+        try:
+            async with asyncio.timeout(_CONNECT_TIMEOUT):
+                await connection.connect()
+        except (StopAsyncIteration, EOFError, PAMQPException) as error:
+            # aiormq lets these escape, as when a load balancer without backends closes at once.
+            raise ConnectionError("the connection ended before AMQP's login") from error
         return connection
 
     def _explain(self, error: BaseException) -> str:
