@@ -1,0 +1,171 @@
+"""`Service(remember=…)` bounds the Inbox, and no forgotten message has its effect again."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import time
+from contextlib import AsyncExitStack, closing
+from datetime import UTC, datetime, timedelta
+
+import psycopg
+import pytest
+
+from ciphermq import Outbox, Receipts, Service
+from ciphermq._common.limits import DAY
+from ciphermq.client.inbox import postgres_tables, sqlite_tables
+from ciphermq.errors import UsageError
+from ciphermq.service import pruning
+from support.handler_stacks import Stack
+from support.service_processes import started
+from support.services import dead_letters
+from support.waiting import until_async
+
+OLD = 3
+KEEPING = Receipts(keep_payloads=True)
+REPLICA = """
+import ciphermq
+service = ciphermq.Service("billing", database={!r})
+print(ciphermq.__file__, flush=True)
+
+@service.handler(senders="shop")
+def handle(word: str, db):
+    db.execute(f"INSERT INTO effects VALUES ('{{word}}')")
+"""
+
+
+class Rig:
+    """A shop that keeps its payloads, and billing's database."""
+
+    def __init__(self, stack, where, broker, directory):
+        self.stack = stack
+        self.where = where
+        self.broker = broker
+        self.shop_file = directory / "shop.db"
+        self.shop = Service("shop", database="unused.db", receipts=KEEPING)
+        broker.run(self.shop, database=self.shop_file)
+        (self.rows if stack.is_sqlite else where.execute)("CREATE TABLE effects (word text)")
+
+    def rows(self, query):
+        if not self.stack.is_sqlite:
+            return [row[0] for row in self.where.rows(query)]
+        with closing(sqlite3.connect(self.where, timeout=60)) as db:
+            return [row[0] for row in db.execute(query)]
+
+    def effects(self):
+        return sorted(self.rows("SELECT word FROM effects"))
+
+    def old_entries(self):
+        yesterday = int((time.time() - DAY) * 1000).to_bytes(6, "big")
+        return sum(it < yesterday for it in self.rows("SELECT batch_id FROM ciphermq_inbox_done"))
+
+    def send(self, word, days_ago=0):
+        def clock():
+            return time.time() - days_ago * DAY
+
+        with self.outbox(clock=clock) as outbox:
+            return outbox.add(word, to="billing")
+
+    def outbox(self, **options):
+        identity = self.broker.identity("shop")
+        return Outbox(self.shop_file, identity=identity, receipts=KEEPING, **options)
+
+    async def billing(self, **options):
+        identity = self.broker.identity("billing")
+        service = Service("billing", database="unused.db", identity=identity, **options)
+
+        @service.handler(senders="shop", batch=4)
+        @self.stack.handler
+        async def handle(word, db, message):
+            await self.stack.execute(db, f"INSERT INTO effects VALUES ('{word}')")
+
+        exits = AsyncExitStack()
+        database = await self.stack.database(self.where, exits)
+        await exits.enter_async_context(service.lifespan(database=database))
+        return exits
+
+    async def until_done(self, *ids):
+        await until_async(lambda: all(self.shop.state(each).status == "done" for each in ids))
+
+    async def fill(self):
+        self.old = [self.send("old", days_ago=3) for _ in range(OLD)]
+        await self.until_done(*self.old)
+        self.new = self.send("new")
+        await self.until_done(self.new)
+
+    async def check_that_copies_are_refused(self):
+        """The relay seals each message again, in a new batch. A first delivery is as old."""
+        with self.outbox() as outbox:
+            since = datetime.now(UTC) - timedelta(days=5)
+            assert outbox.resend(to="billing", since=since).messages == OLD + 1
+        await self.until_done(self.new)
+        refused = [*self.old, self.send("late", days_ago=4)]
+        await self.until_done(self.send("last"))
+        letters = []
+        async with asyncio.timeout(60):
+            while len(letters) < len(refused):
+                letters += await asyncio.to_thread(dead_letters, self.broker)
+        assert {reason for reason, _ in letters} == {"batch-too-old"}
+        assert self.effects() == ["last", "new", *["old"] * OLD]
+        with self.outbox() as outbox:
+            assert outbox.cancel(*refused) == len(refused)  # none has got a receipt
+
+
+@pytest.fixture
+def rig(request, file, monkeypatch):
+    for name in ("STORE_PRUNE", "_RETRY", "_PAUSE"):
+        monkeypatch.setattr(pruning, name, 0.05)
+    monkeypatch.setattr(postgres_tables, "PRUNED_TOGETHER", 2)
+    monkeypatch.setattr(sqlite_tables, "_TOGETHER", 2)
+    where = file if "sqlite" in request.param else request.getfixturevalue("database")
+    return Rig(Stack(request.param), where, request.getfixturevalue("broker"), file.parent)
+
+
+def on(*stacks):
+    return pytest.mark.parametrize("rig", stacks, indirect=True)
+
+
+@on("sqlite", "session sqlite", "url pgbouncer", "pool asyncpg async")
+async def test_a_running_replica_without_remember_refuses_what_another_has_pruned(rig, caplog):
+    async with await rig.billing():
+        await rig.fill()
+        assert rig.old_entries() == OLD
+        async with await rig.billing(remember=timedelta(days=2)):
+            await until_async(lambda: not rig.old_entries())
+        await rig.check_that_copies_are_refused()
+    advice = [text for it in caplog.records if "outbox cancel" in (text := str(vars(it)))]
+    assert all(each in str(advice) for each in rig.old)
+
+
+@on("sqlite", "url")
+async def test_a_replica_of_b4_refuses_what_was_pruned(rig, release_b4, tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(release_b4))
+    module = REPLICA.format(str(getattr(rig.where, "url", rig.where)))
+    with started(rig.broker, tmp_path, module) as replica:
+        replica.wait_for(str(release_b4))
+        await rig.fill()
+        async with await rig.billing(remember=DAY):
+            await until_async(lambda: not rig.old_entries())
+        await rig.check_that_copies_are_refused()
+
+
+@on("url")
+async def test_pruning_waits_for_an_old_snapshot_and_outlasts_a_failure(rig, caplog):
+    async with await rig.billing():
+        await rig.fill()
+    rig.where.execute("ALTER TABLE ciphermq_inbox_forgotten ADD CONSTRAINT fails CHECK (false)")
+    async with await rig.billing(remember=DAY):
+        await until_async(lambda: "can't prune" in caplog.text)
+        with psycopg.connect(rig.where.url) as dump:
+            dump.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+            rig.where.execute("ALTER TABLE ciphermq_inbox_forgotten DROP CONSTRAINT fails")
+            await until_async(lambda: rig.rows("SELECT 1 FROM ciphermq_inbox_forgotten"))
+            await rig.until_done(rig.send("meanwhile"))
+            assert rig.old_entries() == OLD
+        await until_async(lambda: not rig.old_entries())
+
+
+@pytest.mark.parametrize("remember", [0, 30, -1, float("nan"), True, "soon"])
+def test_a_wrong_remember_is_refused_at_once(remember):
+    with pytest.raises(UsageError, match="remember"):
+        Service("billing", database="unused.db", remember=remember)
