@@ -21,10 +21,11 @@ from ciphermq._common import clock, django_connections
 from ciphermq._common.threads import in_thread
 from ciphermq.client.database import failures
 from ciphermq.client.database.connection import OwnConnection
-from ciphermq.client.database.operations import Operation
+from ciphermq.client.database.operations import Operation, query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.inbox.postgres_inbox import PostgresInbox
+from ciphermq.client.outbox import rejected_messages
 from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.postgres_store import PostgresOutboxStore
 from ciphermq.client.outbox.postgres_tables import TABLES
@@ -104,6 +105,9 @@ class PostgresDatabase(ServiceDatabase):
             with closing(PostgresOutboxStore(address, identity, self.receipts)) as outbox:
                 outbox.create_tables()
                 outbox.write(claim_outbox(identity.name, remedy))
+                may_mark = "SELECT 1 WHERE has_table_privilege('ciphermq_outbox_source', 'INSERT')"
+                if outbox.read(query(may_mark)):  # a role that only sends needs no such right
+                    outbox.write(rejected_messages.mark_as_services())
             self._opened_outbox = outbox
         return self._opened_outbox
 
