@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, together
+from ciphermq.client.database.operations import Operation, Rows, Sql, for_any, for_rows, together
 from ciphermq.client.outbox import failed_payloads, kept_payloads, key_holds, key_order, marks
 from ciphermq.client.outbox.key_order import Entry
 from ciphermq.protocol import bitmap, ids
@@ -43,14 +43,12 @@ REPLACE_BITS: Final = (
 )
 """Leaves only some of its messages to a rejection."""
 
-_ITS_OUTCOME: Final = "o.id = e.id AND o.receipt = e.receipt AND o.done = 0 AND length(o.bits) > 0"
-# CROSS JOIN makes SQLite begin with the small table.
-_JOINED: Final = (
-    f"FROM {TABLE} e CROSS JOIN ciphermq_outbox_outcome o CROSS JOIN {kept_payloads.TABLE} k"
-    f" WHERE {_ITS_OUTCOME} AND k.id = e.id AND k.route = e.route"
+# Subqueries, since for a join PostgreSQL may read a week's outcomes.
+_ITS_OUTCOMES: Final = (
+    "FROM ciphermq_outbox_outcome o WHERE o.id = e.id AND o.receipt = e.receipt AND o.done = 0"
+    " AND length(o.bits) > 0"
 )
-_REJECTIONS: Final = f"SELECT e.id, e.route, e.receipt, o.bits, k.seq {_JOINED}"
-_NOT_EXPIRED: Final = "(k.expires_ms = 0 OR k.expires_ms > $1::bigint)"
+_ITS_ROW: Final = f"FROM {kept_payloads.TABLE} k WHERE k.id = e.id AND k.route = e.route"
 
 
 class RejectedMessage(msgspec.Struct, frozen=True):
@@ -69,8 +67,10 @@ class Rejection(NamedTuple):
     base: bytes
     route: int
     receipt: bytes
-    stored_bits: bytes
+    rejected_ms: int
     kept_seq: int
+    holds_key: bool
+    stored_bits: bytes
 
     @property
     def bits(self) -> Bitmap:
@@ -115,9 +115,7 @@ def release(bases: Sequence[bytes], *, keep: bool = False) -> Operation[None]:
     for some in key_order.pages(bases):
         entries = yield Sql(
             "SELECT id, route, receipt,"
-            f" (SELECT count(*) FROM ciphermq_outbox_outcome o WHERE {_ITS_OUTCOME}),"
-            f" (SELECT seq FROM {kept_payloads.TABLE} k"
-            "  WHERE k.id = e.id AND k.route = e.route AND count = 1)"
+            f" (SELECT count(*) {_ITS_OUTCOMES}), (SELECT seq {_ITS_ROW} AND count = 1)"
             f" FROM {TABLE} e WHERE id = ANY ($1::bytea[])",
             some,
         )
@@ -165,55 +163,66 @@ def prolong_holding(tables: Sequence[str], before_ms: int, now_ms: int) -> Opera
 
 def count(now_ms: int) -> Operation[int]:
     """How many messages `listed` has."""
-    if not (yield from has_tables()) or not (yield Sql(f"SELECT 1 FROM {TABLE} LIMIT 1")):
-        return 0
-    rows = yield Sql(
-        f"SELECT bits, count(*) FROM (SELECT DISTINCT k.seq, o.bits {_JOINED} AND {_NOT_EXPIRED}) t"
-        " GROUP BY bits",
-        now_ms,
-    )
-    return sum(int.from_bytes(bits, "little").bit_count() * times for bits, times in rows)
+    by_row: defaultdict[int, Bitmap] = defaultdict(int)
+    for each in (yield from _read("1 = 1", now_ms=now_ms)):
+        by_row[each.kept_seq] |= each.bits
+    return sum(bits.bit_count() for bits in by_row.values())
 
 
 def listed(now_ms: int) -> Operation[list[RejectedMessage]]:
     """The rejected messages that can be sent again, the oldest first."""
-    if not (yield from has_tables()):
-        return []
-    rows = yield Sql(
-        "SELECT t.id, bits, receivers, routing_key, rejected_ms, holds FROM (SELECT e.id, e.route,"
-        f" o.bits, added, rejected_ms, {key_holds.has_hold('e')} AS holds {_JOINED}"
-        f" AND {_NOT_EXPIRED}) t JOIN ciphermq_outbox_route r ON r.id = t.route"
-        " ORDER BY substr(t.id, 1, 6), added",  # an id begins with its time
-        now_ms,
-    )
+    rejections = yield from _read("1 = 1", now_ms=now_ms)
+    rows = yield Sql("SELECT id, receivers, routing_key FROM ciphermq_outbox_route")
+    routes = {number: (tuple(to.split(",")), queue or to) for number, to, queue in rows}
     found = {}
-    for base, bits, to, queue, at_ms, holds in rows:
-        for index in bitmap.indices(int.from_bytes(bits, "little")):
-            found[base, index, to] = RejectedMessage(
-                ids.message_id(base, index), tuple(to.split(",")), queue or to, at_ms, bool(holds)
+    for each in rejections:
+        to, queue = routes.get(each.route, ((), ""))
+        for index in bitmap.indices(each.bits):
+            found[each.kept_seq, index] = RejectedMessage(
+                ids.message_id(each.base, index), to, queue, each.rejected_ms, bool(each.holds_key)
             )
     return list(found.values())
 
 
 def find(bases: Sequence[bytes], now_ms: int = 0) -> Operation[list[Rejection]]:
     """The rejections with these ids, without those that have expired by `now_ms`."""
-    found: list[Rejection] = []
-    for some in key_order.pages(bases) if (yield from has_tables()) else ():
-        rows = yield Sql(
-            f"{_REJECTIONS} AND {_NOT_EXPIRED}"
-            " AND e.id = ANY ($2::bytea[]) ORDER BY substr(e.id, 1, 6), added",
-            *(now_ms, some),
-        )
-        found += (Rejection(*row) for row in rows)
+    found = []
+    for some in key_order.pages(bases):
+        found += yield from _read("id = ANY ($1::bytea[])", some, now_ms=now_ms)
     return found
 
 
 def of_routes(routes: list[int]) -> Operation[list[Rejection]]:
     """The rejections of these routes."""
+    return _read("route = ANY ($1::bigint[])", routes)
+
+
+def _read(condition: str, *values: object, now_ms: int = 0) -> Operation[list[Rejection]]:
+    """The rejections of such entries, in the order in which their messages were added."""
     if not (yield from has_tables()):
         return []
-    rows = yield Sql(f"{_REJECTIONS} AND e.route = ANY ($1::bigint[])", routes)
-    return [Rejection(*row) for row in rows]
+    rows = yield Sql(
+        f"SELECT id, route, receipt, rejected_ms, (SELECT seq {_ITS_ROW}"
+        f"  AND expires_ms NOT BETWEEN 1 AND {now_ms:d}), {key_holds.has_hold('e')},"
+        f" (SELECT count(*) {_ITS_OUTCOMES}), (SELECT bits {_ITS_OUTCOMES} ORDER BY bits LIMIT 1)"
+        # An id begins with its time.
+        f" FROM {TABLE} e WHERE {condition} ORDER BY substr(id, 1, 6), (SELECT added {_ITS_ROW})",
+        *values,
+    )
+    found = []
+    for *columns, outcomes, bits in rows:
+        first = Rejection._make([*columns, bits])
+        if not (outcomes and first.kept_seq):
+            continue
+        parts: Rows = [(bits,)]
+        if outcomes > 1:  # the receipt has settled several parts of a row that went again
+            parts = yield Sql(
+                "SELECT bits FROM ciphermq_outbox_outcome"
+                " WHERE id = $1::bytea AND receipt = $2::bytea AND done = 0",
+                *(first.base, first.receipt),
+            )
+        found += [first._replace(stored_bits=part) for (part,) in parts]
+    return found
 
 
 def withdraw(rejections: Sequence[Rejection], asked: Mapping[bytes, Bitmap]) -> Operation[None]:
