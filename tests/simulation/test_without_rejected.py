@@ -1,0 +1,24 @@
+"""The workload of `rejected-messages` needs both the kept payloads and the holds."""
+
+from __future__ import annotations
+
+import pytest
+
+from simulation.command import unbroken
+
+WITHOUT_BOTH = """
+from ciphermq.client.database.operations import together
+from ciphermq.client.outbox import key_holds, rejected_messages
+
+key_holds.add = rejected_messages.mark_as_services = lambda *_: together()
+"""
+
+
+@pytest.mark.slow
+def test_bookings_are_lost_and_overtaken_when_nothing_is_kept_or_held() -> None:
+    promises = {
+        "a_rejected_message_survives_the_loss_of_its_dead_letter",
+        "nothing_overtakes_a_message_that_holds_its_key",
+    }
+    arguments = "--seeds", "0-9", "--with", "rejected-messages"
+    assert not unbroken(promises, *arguments, first=WITHOUT_BOTH)
