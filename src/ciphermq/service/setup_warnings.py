@@ -12,6 +12,7 @@ from ciphermq._common.quantities import to_seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.client import Client
+from ciphermq.client.database.index_hints import in_index
 from ciphermq.client.database.operations import query
 from ciphermq.errors import CipherMQError
 from ciphermq.protocol import ids
@@ -27,8 +28,9 @@ _LONGEST_INTERVAL: Final = 60.0
 _REPEAT_AFTER: Final = 3600.0
 
 _SILENT_PEERS: Final = (
-    "SELECT DISTINCT receivers FROM ciphermq_outbox_route r WHERE (SELECT attempts"
-    " FROM ciphermq_outbox_waiting WHERE route = r.id AND receipts = 1 ORDER BY seq LIMIT 1) > 1"
+    "SELECT DISTINCT receivers FROM ciphermq_outbox_route r WHERE (SELECT attempts"  # noqa: S608
+    f" FROM ciphermq_outbox_waiting WHERE route = r.id AND {in_index('receipts = 1')}"
+    " ORDER BY seq LIMIT 1) > 1"
 )
 """When no receipts come, only a route's oldest row is sent again."""
 

@@ -80,7 +80,9 @@ def retain(condition: str, now_ms: int) -> Operation[None]:
     yield Sql(
         f"INSERT INTO ciphermq_outbox_retained (attempts, {_COLUMNS})"
         f" SELECT attempts, {_COLUMNS} FROM ciphermq_outbox_waiting"
-        f" WHERE seq IN (SELECT min(seq) {rows} GROUP BY id, route) ORDER BY seq"
+        # With `GROUP BY id` or `ORDER BY seq`, PostgreSQL may read a whole index for its order.
+        f" WHERE {condition} AND seq + 0 IN (SELECT min(seq) {rows} GROUP BY substr(id, 1), route)"
+        " ORDER BY seq + 0"
         " ON CONFLICT (id, route) DO UPDATE SET attempts = 1"
     )
     yield Sql(

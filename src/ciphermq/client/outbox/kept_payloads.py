@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from ciphermq.client.database.index_hints import and_among
 from ciphermq.client.database.operations import Operation, Sql, for_rows, together
 from ciphermq.client.outbox import failed_payloads, recovered
 from ciphermq.protocol.bitmap import Bitmap
@@ -58,7 +59,9 @@ def keep(
         # A `retry` or `resend` of a part of a row makes a copy, and PostgreSQL refuses two at once.
         rows = (
             "FROM ciphermq_outbox_waiting WHERE seq IN (SELECT min(seq)"
-            " FROM ciphermq_outbox_waiting WHERE seq = ANY ($1::bigint[]) GROUP BY id, route)"
+            " FROM ciphermq_outbox_waiting WHERE seq = ANY ($1::bigint[])"
+            # With `GROUP BY id`, PostgreSQL may read the whole index by id for its order.
+            " GROUP BY substr(id, 1), route)" + and_among("seq", "$1::bigint[]")
         )
         yield from _copy("seq", rows, waiting, now_ms)
     if failed and (yield from failed_payloads.has_table()):

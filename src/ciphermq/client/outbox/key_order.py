@@ -26,7 +26,7 @@ from typing import Final, TypeVar
 from uuid import UUID
 
 from ciphermq._common import arguments
-from ciphermq.client.database.index_hints import in_index
+from ciphermq.client.database.index_hints import and_among, first_rows, in_index
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, together
 from ciphermq.client.outbox import failed_payloads, kept_payloads, marks
 from ciphermq.client.sending.sealing import Route
@@ -71,6 +71,7 @@ _WAITING: Final = "ciphermq_outbox_waiting"
 _HOLD: Final = f"UPDATE {_WAITING} SET receipts = {HELD}, again_ms = -{HELD}"
 _THESE: Final = (
     "(id, route) IN (SELECT * FROM unnest($1::bytea[], $2::bigint[]) AS t (its_id, its_route))"
+    + and_among("id", "$1::bytea[]")
 )
 
 
@@ -184,19 +185,19 @@ def has_new() -> Operation[bool]:
 def admit(*, keeps: bool) -> Operation[bool]:
     """Open the oldest new entries, and release the heads among them. Returns whether more may be
     new. `keeps`: whether the table of kept payloads can be used."""
-    new = yield Sql(
+    entries = (
         "SELECT id, route, digest,"
-        " (SELECT position FROM ciphermq_outbox_source WHERE source = $1::text)"
-        f" FROM {TABLE} WHERE {_NEW} ORDER BY place LIMIT {PAGE}",
-        marks.LAST_PLACE,
+        " (SELECT position FROM ciphermq_outbox_source WHERE source = $1::text), place"
+        f" FROM {TABLE} WHERE {_NEW}"
     )
+    new = yield Sql(first_rows(entries, "place", PAGE), marks.LAST_PLACE)
     if new:
         last = new[0][3] or 0
         yield from together(
             for_rows(
                 f"UPDATE {TABLE} SET state = 1, place = its_place FROM unnest($1::bytea[],"
                 " $2::bigint[], $3::bigint[]) AS t (its_id, its_route, its_place)"
-                " WHERE id = its_id AND route = its_route",
+                " WHERE id = its_id AND route = its_route" + and_among("id", "$1::bytea[]"),
                 [(*row[:2], place) for place, row in enumerate(new, last + 1)],
             ),
             *marks.store(marks.LAST_PLACE, last + len(new)),
@@ -239,9 +240,10 @@ def ended_unnoticed(after: bytes) -> Operation[tuple[list[bytes], bytes]]:
     """Check a page of the open entries behind a digest. Returns the ids of those whose messages
     have ended, and the last digest unless this was the last page. The rest of that key can wait:
     only its first entries hold it up."""
+    entries = f"SELECT digest, place, id, route FROM {TABLE} WHERE {_OPEN} AND digest > $1::bytea"
+    page = first_rows(entries, "digest, place", PAGE)
     rows = yield Sql(
-        f"SELECT digest, id, {is_pending('o')} FROM {TABLE} o WHERE {_OPEN}"
-        f" AND digest > $1::bytea ORDER BY digest, place LIMIT {PAGE}",
+        f"SELECT digest, id, {is_pending('o')} FROM ({page}) o ORDER BY digest, place",
         after,
     )
     ended = [base for _, base, pending in rows if not pending]

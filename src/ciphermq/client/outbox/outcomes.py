@@ -15,6 +15,7 @@ import msgspec
 
 from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client.database.index_hints import and_among
 from ciphermq.client.database.operations import Operation, Rows, Sql, for_any, for_rows, together
 from ciphermq.client.outbox import (
     failed_payloads,
@@ -130,10 +131,12 @@ def _bits(data: bytes) -> Bitmap:
     return int.from_bytes(data, "little")
 
 
-def routes_where(condition: str, *, or_none: str = "") -> Operation[list[Any]]:
+def routes_where(condition: str, *, or_none: str = "", oldest: str = "") -> Operation[list[Any]]:
     """The routes that have such a row, the one with the oldest row first. It steps from route to
     route in an index, so a backlog costs nothing. If the condition `or_none` holds, the list also
-    has None, which saves a poll a second statement."""
+    has None, which saves a poll a second statement. `oldest` is another condition for the oldest
+    row. It and `condition` must each be the predicate of an index."""
+    by_age = f"FROM ciphermq_outbox_waiting w WHERE {oldest or condition}"
     such = f"FROM ciphermq_outbox_waiting w WHERE {condition}"
     # With `w.route = found.route`, PostgreSQL may search the primary key through other backlogs.
     rows = yield Sql(
@@ -141,7 +144,7 @@ def routes_where(condition: str, *, or_none: str = "") -> Operation[list[Any]]:
         f" UNION ALL SELECT (SELECT w.route {such} AND w.route > found.route"
         "  ORDER BY w.route LIMIT 1) FROM found WHERE route IS NOT NULL)"
         f" SELECT route FROM found WHERE route IS NOT NULL OR {or_none or '1 = 0'}"
-        f" ORDER BY (SELECT seq {such} AND w.route >= found.route ORDER BY w.route, seq LIMIT 1)"
+        f" ORDER BY (SELECT seq {by_age} AND w.route >= found.route ORDER BY w.route, seq LIMIT 1)"
     )
     return [row[0] for row in rows]
 
@@ -176,7 +179,7 @@ class _Remainders:
         among = "WHERE seq = ANY ($1::bigint[])"
         each = (
             "FROM unnest($1::bigint[], $2::bytea[], $3::bigint[]) AS t (its_seq, rest, number)"
-            " WHERE seq = its_seq"
+            " WHERE seq = its_seq" + and_among("seq", "$1::bigint[]")
         )
         yield from together(
             for_any(f"DELETE FROM ciphermq_outbox_waiting {among}", self._finished),
@@ -620,13 +623,15 @@ def state(message_id: str) -> Operation[MessageState]:
         " JOIN ciphermq_outbox_route r ON r.id = w.route WHERE w.id = $1::bytea"
         " UNION SELECT 'failed', bits, 0, code || ' ' || detail, NULL::bytea"
         " FROM ciphermq_outbox_failed WHERE id = $1::bytea"
-        " UNION SELECT 'settled', bits, done, '', data FROM ciphermq_outbox_outcome o"
-        " JOIN ciphermq_outbox_receipt r ON r.id = o.receipt WHERE o.id = $1::bytea",
+        " UNION SELECT 'settled', bits, done, '',"
+        # For a join, PostgreSQL may read all receipts.
+        " (SELECT data FROM ciphermq_outbox_receipt r WHERE r.id = o.receipt)"
+        " FROM ciphermq_outbox_outcome o WHERE o.id = $1::bytea",
         base,
     )
     found: defaultdict[str, list[tuple[int, str, bytes]]] = defaultdict(list)
     for kind, bits, number, text, data in rows:
-        if _bits(bits) >> index & 1:
+        if _bits(bits) >> index & 1 and (kind != "settled" or data is not None):
             found[kind].append((number, text, data))
     receipts = tuple(dict.fromkeys(data for _, _, data in found["settled"]))
     message_id = ids.message_id(base, index)

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from ciphermq._common import limits
+from ciphermq.client.database.index_hints import as_filter, first_rows, in_index
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import kept_payloads, key_order, marks, rejected_messages
 from ciphermq.client.outbox.outcomes import EXPIRED_AFTER_SENDING, fail_where, numbers
@@ -21,6 +22,9 @@ KEY_PROBES: Final = 8  # limit
 """Further messages that a relay sends again in each `resend_after` to a silent destination that has
 messages with keys. A receiver that is down gets no more copies than these."""
 
+_OWED: Final = in_index("receipts = 1")
+_IS_SENT: Final = as_filter("again_ms > 0")
+
 
 def routes_to_review(evidence: Mapping[int, Evidence], now_ms: int) -> Operation[list[int]]:
     """The routes in which `review` would change something. It takes one statement for all."""
@@ -29,15 +33,15 @@ def routes_to_review(evidence: Mapping[int, Evidence], now_ms: int) -> Operation
         for route, each in evidence.items()
     )
     rows, past = "FROM ciphermq_outbox_waiting WHERE route = its_route", f"BETWEEN 1 AND {now_ms:d}"
+    is_due = as_filter(f"again_ms <= {now_ms:d}")
+    is_not_overtaken = as_filter(f"sent_ms BETWEEN reached_ms AND {now_ms:d}")
     found = yield Sql(
         f"WITH RECURSIVE heard (its_route, reached_ms, silent) AS (VALUES {values})"
         f" SELECT its_route FROM heard WHERE (SELECT min(sent_ms) {rows} AND again_ms > 0"
-        f"  AND sent_ms < reached_ms AND again_ms <= {now_ms:d}) IS NOT NULL"
-        f" OR (SELECT min(expires_ms) {rows} AND expires_ms > 0 AND again_ms > 0) {past}"
-        # With `route = its_route`, PostgreSQL may search the primary key through other backlogs.
-        " OR silent = 1 AND (SELECT again_ms FROM ciphermq_outbox_waiting"
-        "  WHERE route BETWEEN its_route AND its_route AND receipts = 1"
-        f"  AND sent_ms BETWEEN reached_ms AND {now_ms:d} ORDER BY route, seq LIMIT 1) {past}"
+        f"  AND sent_ms < reached_ms AND {is_due}) IS NOT NULL"
+        f" OR (SELECT min(expires_ms) {rows} AND expires_ms > 0 AND {_IS_SENT}) {past}"
+        f" OR silent = 1 AND (SELECT again_ms {rows} AND {_OWED}"
+        f"  AND {is_not_overtaken} ORDER BY seq LIMIT 1) {past}"
     )
     return [row[0] for row in found]
 
@@ -53,15 +57,19 @@ def review(
     expired: CipherMQError = BatchExpired(EXPIRED_AFTER_SENDING)
     exhausted = NoReceipt(f"no receipt came after {policy.max_attempts} attempts")
     endings = [
-        (f"{sent} AND expires_ms > 0 AND expires_ms <= {now_ms:d}", expired),
+        (
+            f"route = {route:d} AND {_IS_SENT} AND expires_ms > 0 AND expires_ms <= {now_ms:d}",
+            expired,
+        ),
     ]
     if (most := policy.max_attempts) is not None:
         endings.append((f"{lost} AND attempts >= {most:d}", exhausted))
     if evidence.silent:
         waiting = f"sent_ms >= {reached_ms:d} AND sent_ms <="
+        is_not_overtaken = as_filter(f"{waiting} {now_ms:d}")
         rows = yield Sql(
             "SELECT seq, attempts, again_ms FROM ciphermq_outbox_waiting"
-            f" WHERE route = {route:d} AND receipts = 1 AND {waiting} {now_ms:d}"
+            f" WHERE route = {route:d} AND {_OWED} AND {is_not_overtaken}"
             " ORDER BY seq LIMIT 1"
         )
         for seq, attempts, again_ms in rows:
@@ -92,10 +100,13 @@ def further_probes(silent: Sequence[int], policy: Receipts, now_ms: int) -> Oper
     )
     seqs = []
     for (route,) in routes:
+        due = (
+            "SELECT seq, sent_ms FROM ciphermq_outbox_waiting"
+            " WHERE route = $1::bigint AND again_ms > 0"
+            f" AND {as_filter('again_ms <= $2::bigint AND attempts < $3::bigint')}"
+        )
         rows = yield Sql(
-            "SELECT seq FROM ciphermq_outbox_waiting WHERE route = $1::bigint AND again_ms > 0"
-            " AND again_ms <= $2::bigint AND attempts < $3::bigint"
-            f" ORDER BY sent_ms LIMIT {KEY_PROBES}",
+            first_rows(due, "sent_ms", KEY_PROBES),
             *(route, now_ms, policy.max_attempts or 1 << 31),
         )
         seqs += [row[0] for row in rows]
@@ -104,7 +115,7 @@ def further_probes(silent: Sequence[int], policy: Receipts, now_ms: int) -> Oper
 
 def send_again(seqs: list[int]) -> Operation[None]:
     """Mark these rows to be sent again, if they still await a receipt."""
-    those = "seq = ANY ($1::bigint[]) AND again_ms > 0"
+    those = f"seq = ANY ($1::bigint[]) AND {_IS_SENT}"
     yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE {those}", seqs)
 
 

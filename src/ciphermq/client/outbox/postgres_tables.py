@@ -35,6 +35,7 @@ from ciphermq.client.outbox import (
     postgres_sequences,
     rejected_messages,
 )
+from ciphermq.client.outbox.old_snapshots import SnapshotCheck
 from ciphermq.client.outbox.postgres_waking import CHANNEL, SleepLock
 from ciphermq.client.sending.sealing import Route
 from ciphermq.errors import StoreError
@@ -277,6 +278,7 @@ class PostgresRelayDatabase:
         self._channel = ""
         self._sleep_lock = SleepLock(connection)
         self._renewed_at = 0.0
+        self._snapshots = SnapshotCheck(connection)
 
     def open(self) -> None:
         """Nothing to do: the first operation connects, and checks the tables."""
@@ -322,6 +324,7 @@ class PostgresRelayDatabase:
             yield _longest_pause()
 
     def renew(self) -> None:
+        self._snapshots.run_if_due()
         if clock.source.monotonic() - self._renewed_at > OUTBOX_LEASE / 4:
             self.write(together())
 

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from ciphermq.client.database.index_hints import and_among
 from ciphermq.client.database.operations import Operation, Rows, Sql, for_any, for_rows, together
 from ciphermq.client.outbox import failed_payloads, kept_payloads, key_holds, key_order, marks
 from ciphermq.client.outbox.key_order import Entry
@@ -40,6 +41,7 @@ REPLACE_BITS: Final = (
     " FROM unnest($1::bytea[], $2::bytea[], $3::bytea[], $4::bytea[])"
     " AS t (rest, its_id, its_receipt, its_bits)"
     " WHERE id = its_id AND receipt = its_receipt AND bits = its_bits AND done = 0"
+    + and_among("id", "$2::bytea[]")
 )
 """Leaves only some of its messages to a rejection."""
 
@@ -123,7 +125,8 @@ def release(bases: Sequence[bytes], *, keep: bool = False) -> Operation[None]:
         yield from together(
             for_rows(
                 f"DELETE FROM {TABLE} WHERE (id, route, receipt) IN (SELECT *"
-                " FROM unnest($1::bytea[], $2::bigint[], $3::bytea[]) AS t (a, b, c))",
+                " FROM unnest($1::bytea[], $2::bigint[], $3::bytea[]) AS t (a, b, c))"
+                + and_among("id", "$1::bytea[]"),
                 [tuple(row[:3]) for row in entries if not row[3]],
             ),
             for_any(

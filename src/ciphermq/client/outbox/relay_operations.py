@@ -34,6 +34,7 @@ import msgspec
 
 from ciphermq._common import chance, limits
 from ciphermq._common.clock import now_ms
+from ciphermq.client.database.index_hints import and_among
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, query, together
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import (
@@ -83,6 +84,7 @@ _NOTE_SENT: Final = (
     " ELSE its_again END"
     " FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::bigint[])"
     " AS t (its_seq, its_first, its_ms, its_again) WHERE seq = its_seq"
+    + and_among("seq", "$1::bigint[]")
 )
 _NOTE_STREAMS: Final = (
     "INSERT INTO ciphermq_outbox_stream (route, stream, next_number, since) SELECT *, 1"

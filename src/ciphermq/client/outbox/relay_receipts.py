@@ -236,7 +236,7 @@ class ReceiptTracker:
             if await self._write(outcomes.prune(before_ms)):
                 self._prune_at = now + _PRUNE_INTERVAL
         read = self._tables.database.read
-        awaiting = outcomes.routes_where("again_ms > 0 AND receipts = 1")
+        awaiting = outcomes.routes_where("again_ms > 0", oldest="receipts = 1")
         if not (evidence := self._evidence(await self._in_thread(read, awaiting), is_held)):
             return []
         await self._probe_keys([route for route, each in evidence.items() if each.silent])

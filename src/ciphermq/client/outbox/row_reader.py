@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from ciphermq._common import clock, limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client.database.index_hints import first_rows
 from ciphermq.client.database.operations import Operation, Sql, query
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import failed_payloads, foreign_rows, kept_payloads
@@ -342,11 +343,14 @@ def _oldest(
     page, has_keys = _FIRST_PAGE, "EXISTS (SELECT 1 FROM ciphermq_outbox_key)"
     condition = f"AND {foreign_rows.not_among(3)}" if skipped else ""
     while True:
-        heads = yield Sql(
+        to_send = (
             f"SELECT {_COLUMNS}, CASE WHEN length(body) < $2::int THEN body END, {has_keys}"
             # With `route =`, PostgreSQL may search the primary key through all rows that were sent.
             " FROM ciphermq_outbox_waiting WHERE route BETWEEN $1::bigint AND $1::bigint"
-            f" AND again_ms = 0 {condition} ORDER BY route, seq LIMIT {page:d}",
+            f" AND again_ms = 0 {condition}"
+        )
+        heads = yield Sql(
+            first_rows(to_send, "route, seq", page),
             route,
             _SMALL_BODY if page == _FIRST_PAGE else 0,
             *([skipped] if skipped else []),

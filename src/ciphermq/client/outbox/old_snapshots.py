@@ -1,0 +1,81 @@
+"""Warns of a session that keeps PostgreSQL from removing the rows of past messages.
+
+Each poll then reads all of those rows. A relay can't skip them by remembering a position, because a
+transaction can commit a low `seq` at any time.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from ciphermq._common import clock
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.database.connection import OwnConnection
+from ciphermq.client.database.operations import query
+from ciphermq.errors import StoreError
+
+OUTBOX_SNAPSHOT_CHECK: Final = 30.0  # limit
+"""How often a relay looks for PostgreSQL's oldest snapshot. It warns of one that it finds twice."""
+
+OUTBOX_DEAD_ROWS: Final = 2000  # limit
+"""The dead rows from which an old snapshot gets a warning. Fewer add little to a poll."""
+
+_OLDEST: Final = """
+    WITH sessions AS (
+        SELECT *, format('session %s (role %s, application %L)', pid, usename, application_name)
+            AS holder
+        FROM pg_catalog.pg_stat_activity WHERE usesysid IS NOT NULL AND pid <> pg_backend_pid()
+            AND pid NOT IN (SELECT pid FROM pg_catalog.pg_stat_progress_vacuum)
+    ), holders (horizon, is_reader, holder) AS (
+        SELECT backend_xid, false, holder FROM sessions
+        UNION ALL SELECT transaction, false, format('prepared transaction %L', gid)
+            FROM pg_catalog.pg_prepared_xacts
+        UNION ALL SELECT backend_xmin, true, holder FROM sessions
+            WHERE datname = current_database() OR datname IS NULL
+        UNION ALL SELECT xmin, true, format('replication slot %L', slot_name)
+            FROM pg_catalog.pg_replication_slots
+    )
+    SELECT horizon::text, holder, pg_stat_get_dead_tuples('ciphermq_outbox_waiting'::regclass)
+        + coalesce(pg_stat_get_dead_tuples(to_regclass('ciphermq_inbox_sighting')), 0)
+    FROM holders WHERE age(horizon) > 0 AND horizon IS NOT NULL
+    ORDER BY age(horizon) DESC, is_reader LIMIT 1
+"""
+"""Every role may read these columns. A transaction that has written, in any database, makes all
+later snapshots as old as itself, so it is named before them. A session without a database is that
+of a standby with ``hot_standby_feedback``."""
+
+_log = get_logger("client")
+
+
+class SnapshotCheck:
+    """Belongs to one relay, and warns once of each snapshot."""
+
+    def __init__(self, connection: OwnConnection) -> None:
+        self._connection = connection
+        self._due = clock.source.monotonic() + OUTBOX_SNAPSHOT_CHECK
+        self._seen = ""
+        self._reported = ""
+
+    def run_if_due(self) -> None:
+        """Look for an old snapshot. This may block, and raises nothing."""
+        if clock.source.monotonic() < self._due:
+            return
+        self._due = clock.source.monotonic() + OUTBOX_SNAPSHOT_CHECK
+        try:
+            rows = self._connection.read(query(_OLDEST))
+        except StoreError as error:
+            if not error.temporary:  # an administrator may have revoked the views
+                self._due = math.inf
+                _log.info("the relay can't look for old snapshots", reason=str(error))
+            return
+        for horizon, holder, dead_rows in rows:
+            if horizon == self._seen != self._reported and dead_rows >= OUTBOX_DEAD_ROWS:
+                self._reported = horizon
+                _log.warning(
+                    "an old snapshot keeps the rows of past messages, so each message takes longer",
+                    holder=holder,
+                    dead_rows=dead_rows,
+                    remedy="end that transaction, or wait until it ends",
+                )
+            self._seen = horizon

@@ -1,0 +1,221 @@
+"""No statement for a message or a poll reads through a backlog, whatever the statistics say.
+
+A real service sends and handles messages, and PostgreSQL's ``auto_explain`` logs what each
+statement has read. So a new statement is judged without being listed here.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import ExitStack, closing
+
+import psycopg
+import pytest
+
+from ciphermq import Receipts
+from ciphermq.client.database.connection import OwnConnection
+from ciphermq.client.outbox import (
+    capacity,
+    old_snapshots,
+    overdue,
+    relay,
+    relay_keys,
+    relay_receipts,
+)
+from ciphermq.client.outbox.postgres_tables import TABLES, PostgresRelayDatabase
+from ciphermq.testing import TemporaryBroker
+from support.databases import Database, url_of
+from support.outboxes import AnyOutbox
+from support.postgres import PASSWORD, Postgres, required_binaries
+from support.services import Order, billing_service, place
+from support.waiting import until
+
+WAITING = 100_000
+MOST_ROWS = 1000
+MOST_PAGES = 30
+"""For each row that an index scan finds. A plan doesn't count the index entries that it skips."""
+
+# Half of the rows are held behind one key of the route that goes on working. The others are to be
+# sent to a receiver without keys, or await the receipts of an absent one.
+FILL = f"""
+    SET LOCAL auto_explain.log_min_duration = -1;
+    CREATE TEMPORARY TABLE backlog AS SELECT n, kind, int8send(n) || int8send(n) AS id,
+        (ARRAY(SELECT min(id) FROM ciphermq_outbox_route GROUP BY receivers
+            ORDER BY receivers = 'billing', receivers))[kind + 1] AS route
+    FROM (SELECT n, least(n * 4 / {WAITING}, 2) AS kind FROM generate_series(1, {WAITING}) n) t;
+    INSERT INTO ciphermq_outbox_waiting (route, id, expires_ms, due_ms, count, unsettled, data_key,
+        body, attempts, sent_ms, again_ms, receipts)
+    SELECT route, id, 0, 0, 1, '\\x01', '', '', (kind = 0)::int, (kind = 0)::int * n,
+        (ARRAY[1, 0, -2])[kind + 1], greatest(kind, 1) FROM backlog;
+    INSERT INTO ciphermq_outbox_order SELECT route, n - {WAITING}, 1, id, 'the stuck key...'
+        FROM backlog WHERE kind = 2;
+    CREATE TEMPORARY VIEW past AS SELECT * FROM backlog WHERE n <= 3000;
+    INSERT INTO ciphermq_outbox_failed (route, at_ms, count, code, detail, id)
+        SELECT route, 2^60, 1, 'no-receipt', '', id FROM past;
+    INSERT INTO ciphermq_outbox_outcome (at_ms, done, id, bits, receipt)
+        SELECT 2^60, 1, id, '', id FROM past;
+    INSERT INTO ciphermq_outbox_receipt SELECT id, 2^60, '' FROM past;
+    INSERT INTO ciphermq_outbox_kept (added, at_ms, route, expires_ms, due_ms, first_number, count,
+        receipts, id, data_key, body) SELECT n, 2^60, route, 0, 0, 0, 1, 1, id, '', '' FROM past;
+    INSERT INTO ciphermq_outbox_rejected (id, route, receipt, rejected_ms, at_ms)
+        SELECT id, route, id, 0, 2^60 FROM past;
+    INSERT INTO ciphermq_inbox_done SELECT id, 'billing', 'billing', 0, '' FROM past;
+"""
+SMALLER = [f"outbox_{name}" for name in ("failed", "outcome", "receipt", "kept", "rejected")]
+"""Their rows are spread over many pages: PostgreSQL is right to scan a table of a few."""
+STATISTICS = {
+    "of an idle table": "SELECT",
+    "of dead rows only": """
+        UPDATE pg_class SET reltuples = 0, relpages = 2
+        WHERE relname LIKE 'ciphermq%' AND relkind IN ('r', 'i')
+    """,
+    "none": """
+        DELETE FROM pg_statistic WHERE starelid::regclass::text LIKE 'ciphermq%';
+        UPDATE pg_class SET reltuples = -(relkind = 'r')::int, relpages = (relkind = 'i')::int,
+            relallvisible = 0 WHERE relname LIKE 'ciphermq%' AND relkind IN ('r', 'i')
+    """,
+    "of the backlog": "ANALYZE",
+}
+
+
+@pytest.fixture
+def explaining():
+    server = Postgres(required_binaries())
+    settings = {"min_duration": "0", "analyze": "on", "buffers": "on", "timing": "off"}
+    server.configure(
+        shared_preload_libraries="auto_explain",
+        jit="off",
+        default_statistics_target="10",
+        **{f"auto_explain.log_{name}": it for name, it in (settings | {"format": "json"}).items()},
+    )
+    with server:
+        yield Database.create(server)
+
+
+def excesses(node):
+    """The scans of a plan that have read too much."""
+    name = node.get("Index Name") or node.get("Relation Name", "")
+    if name.startswith("ciphermq") and node["Node Type"].endswith("Scan"):
+        loops = node["Actual Loops"]
+        rows = loops * (node["Actual Rows"] + node.get("Rows Removed by Filter", 0))
+        pages = node["Shared Hit Blocks"] + node["Shared Read Blocks"]
+        if rows > MOST_ROWS or pages > MOST_PAGES * (rows + loops):
+            yield f"{node['Node Type']} of {name}: {rows} rows, {pages} pages"
+    for child in node.get("Plans", ()):
+        yield from excesses(child)
+
+
+def plans_in(log):
+    for text in re.findall(r"plan:\n(\t\{.*?\n\t\})", log, re.DOTALL):
+        yield json.loads(text)
+
+
+def set_plans(database, mode):
+    database.execute(f"ALTER SYSTEM SET plan_cache_mode = {mode}")
+    database.execute("SELECT pg_reload_conf()")
+
+
+class Traffic:
+    """A service that sends to itself, with and without a key, with a rejection and a redrive."""
+
+    def __init__(self, admin):
+        receipts = Receipts(resend_after=1, keep_payloads=True, max_attempts=None)
+        self.service = billing_service(receipts=receipts)
+        self._admin = admin
+        self._calls = []
+
+        @self.service.handler(senders="billing", batch=4)
+        def handle(order: Order, db, message):
+            if order.id < 0 and message.id not in self._calls:
+                message.reject()
+            self._calls.append(message.id)
+
+    def run(self):
+        place(self.service, 1, 2)
+        first, last = place(self.service, -1, 3, key="a", on_reject="hold")
+        self._wait(first, "rejected")
+        until(lambda: self._admin.redrive("dead.billing"))
+        self._wait(last, "done")
+
+    def _wait(self, message_id, status):
+        until(lambda: message_id in self._calls)
+        until(lambda: self.service.state(message_id).status == status)
+
+
+def until_reviewed(log):
+    """The new part of the log, once it has the rarest of the relay's polls."""
+    parts = []
+    until(lambda: parts.append(log.read()) or "ORDER BY sent_ms" in "".join(parts[-2:]))
+    return "".join(parts)
+
+
+def test_no_statement_for_a_message_or_a_poll_reads_a_backlog(explaining, monkeypatch):
+    database = explaining
+    monkeypatch.setattr(capacity, "_COUNT_AFTER_MS", 10**8)  # a count is meant to read its route
+    monkeypatch.setattr(overdue, "KEY_PROBES", 1)
+    monkeypatch.setattr(relay, "OUTBOX_HOLD", 0.5)
+    monkeypatch.setattr(relay_keys, "OUTBOX_KEY_CHECK", 0.5)
+    monkeypatch.setattr(relay_receipts, "_PRUNE_INTERVAL", 1e5)
+    found = {}
+    with (
+        TemporaryBroker() as broker,
+        broker.connect_sync("billing") as admin,
+        (database.server.directory / "server.log").open() as log,
+    ):
+        broker.connect_sync("absent").close()
+        traffic = Traffic(admin)
+        broker.run(traffic.service, database=database.url)
+        set_plans(database, "force_generic_plan")
+        traffic.run()
+        database.execute("VACUUM ANALYZE")
+        place(traffic.service, 0, to="absent", key="a")
+        for hours in range(1, 10):  # a batch each, so that the relay opens no row behind them
+            place(traffic.service, 0, to="unknown", delay=3600 * hours)
+        traffic.run()  # prepared statements keep these plans for small tables
+        for table in SMALLER:
+            database.execute(f"ALTER TABLE ciphermq_{table} SET (fillfactor = 10)")
+        database.execute(FILL)
+        for statistics, statement in STATISTICS.items():
+            database.execute(statement)
+            for mode in ("force_generic_plan", "force_custom_plan"):
+                set_plans(database, mode)
+                log.read()
+                traffic.run()
+                plans = list(plans_in(until_reviewed(log)))
+                assert any("INTO ciphermq_inbox_done" in each["Query Text"] for each in plans)
+                for plan in plans:
+                    for excess in excesses(plan["Plan"]):
+                        text = re.sub(r"\d{4,}", "N", plan["Query Text"])
+                        found.setdefault(text, {})[f"statistics {statistics}, {mode}"] = excess
+    assert not found, json.dumps(found, indent=2)
+
+
+@pytest.mark.parametrize("statement", ["SELECT 1", "SELECT txid_current()"])
+def test_a_relay_names_the_session_with_an_old_snapshot_once(
+    explaining, deployment, monkeypatch, caplog, statement
+):
+    monkeypatch.setattr(old_snapshots, "OUTBOX_SNAPSHOT_CHECK", 0)
+    monkeypatch.setattr(old_snapshots, "OUTBOX_DEAD_ROWS", 3)
+    with ExitStack() as stack:
+        box = AnyOutbox(stack, explaining.url, deployment.load("alice"))
+        explaining.execute(
+            f"CREATE ROLE relay LOGIN PASSWORD '{PASSWORD}';"
+            " GRANT ALL ON ALL TABLES IN SCHEMA public TO relay"
+        )
+        url = url_of(explaining.name, explaining.server.port, user="relay")
+        tables = stack.enter_context(closing(PostgresRelayDatabase(OwnConnection(url, TABLES))))
+        later, report = (stack.enter_context(psycopg.connect(explaining.url)) for _ in "ab")
+        later.isolation_level = report.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
+        report.execute(statement)
+        tables.acquire()
+        later.execute("SELECT 1")
+        for _ in range(3):
+            box.add(b"x")
+            tables.renew()
+        assert "snapshot" not in caplog.text
+        with psycopg.connect(explaining.url) as db:  # its end reports the dead rows
+            db.execute("DELETE FROM ciphermq_outbox_waiting")
+        until(lambda: tables.renew() or "snapshot" in caplog.text)
+        tables.renew()
+        assert re.findall(r"session (\d+)", caplog.text) == [str(report.info.backend_pid)]
