@@ -64,7 +64,7 @@ async def test_the_wait_for_a_connection_is_no_part_of_the_timeout(name, databas
         assert count_of(tenant.service, FAILED) == 0
 
 
-@pytest.mark.parametrize("name", ["url", "url async"])
+@pytest.mark.parametrize("name", ["url", "url async", "django"])
 async def test_connections_grow_to_the_most_and_go_back(name, database, broker, shop, monkeypatch):
     monkeypatch.setattr(call_slots, "SERVICE_FEWER_CALLS", 0.0)
     monkeypatch.setattr(shortage, "SERVICE_IDLE_CONNECTION", 0.5)
@@ -84,7 +84,7 @@ async def test_connections_grow_to_the_most_and_go_back(name, database, broker, 
         await tenant.until(lambda: len(tenant.connections()) == KEPT)
 
 
-@pytest.mark.parametrize("name", ["url", "url async"])
+@pytest.mark.parametrize("name", ["url", "url async", "django"])
 async def test_a_refused_login_closes_all_idle_connections(name, database, broker, shop):
     async with tenant_on(name, database, broker, shop) as tenant:
         block_calls(tenant)

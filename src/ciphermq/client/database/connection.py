@@ -136,7 +136,7 @@ class OwnConnection:
 
     def create_tables(self) -> None:
         """Create or upgrade the tables, unless that was done."""
-        self._submit(self._tables.create(), creating=True).result()
+        self._submit(self._tables.create(), creating=True, timeout=DATABASE_MIGRATION).result()
 
     def first_schema(self) -> str | None:
         """The schema in which `create_tables` would create the tables."""
@@ -184,11 +184,16 @@ class OwnConnection:
         return self._session
 
     def _submit(
-        self, operation: Operation[T], *, creating: bool = False, reading: bool = False
+        self,
+        operation: Operation[T],
+        *,
+        creating: bool = False,
+        reading: bool = False,
+        timeout: float | None = None,
     ) -> Future[T]:
         with self._starting:
             session = self._started()
-            timeout = DATABASE_MIGRATION if creating else self._timeout
+            timeout = timeout or self._timeout
             return session.submit(session.transact(operation, timeout, creating, reading))
 
 

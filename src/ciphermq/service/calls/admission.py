@@ -13,7 +13,6 @@ from concurrent import futures
 from contextlib import contextmanager
 from typing import Final, NoReturn
 
-from ciphermq._common import django_connections
 from ciphermq._common.threads import in_thread
 from ciphermq.client.database import failures
 from ciphermq.client.receiving.messages import Message
@@ -46,8 +45,6 @@ class CallAdmission:
             self._pause_or_end(message, outage)
         finally:
             self._slots.forget(message)
-            if self._slots.limit < math.inf:
-                django_connections.close_all()  # no other thread can use this one's
 
     async def call_async(self, source: CallSource, message: Message) -> Settlement:
         """See `HandlerCaller.call_async`."""
@@ -63,10 +60,8 @@ class CallAdmission:
     def _call_in_slot(self, source: CallSource, message: Message) -> Settlement:
         while True:
             with self._slot(message) as admission:
-                if admission is not None:
-                    django_connections.close_all()
-                    while self._waits(message, admission):
-                        futures.wait((admission,), _POLL)
+                while admission is not None and self._waits(message, admission):
+                    futures.wait((admission,), _POLL)
                 return self._caller.call(source, message)
 
     async def _call_in_slot_async(self, source: CallSource, message: Message) -> Settlement:

@@ -124,6 +124,11 @@ class QueueWorker:
         self._admission.is_stopping = True
         if self._receiver is not None:
             self._receiver.stop()
+        await self._let_calls_end(task)
+        if min(self._ages(), default=1) < 1:  # a call has got its connection meanwhile
+            await self._let_calls_end(task)
+
+    async def _let_calls_end(self, task: asyncio.Task[None]) -> None:
         while not task.done() and min(self._ages(), default=1) < 1:
             await asyncio.wait((task,), timeout=_POLL)
         if self._receiving and min(self._ages(), default=0) < _ALL_HUNG:

@@ -40,7 +40,7 @@ from ciphermq.service.borrowed import APPLICATION, BorrowedConnection
 from ciphermq.service.call_slots import NoConnection
 from ciphermq.service.database import ServiceDatabase, claim_outbox, staying_done
 from ciphermq.service.orm.sessions import in_greenlet
-from ciphermq.service.orm.sources import AlchemySource
+from ciphermq.service.orm.sources import AlchemySource, DjangoSource
 from ciphermq.service.orm.uncommitted_sends import note_send
 from ciphermq.service.postgres.application_session import (
     ApplicationSession,
@@ -51,6 +51,7 @@ from ciphermq.service.postgres.application_session import (
 )
 from ciphermq.service.postgres.cancelling import canceller, disconnecting
 from ciphermq.service.postgres.connections import connections_of
+from ciphermq.service.postgres.django_idle import IdleDjangoConnections
 from ciphermq.service.postgres.inbox import ServiceInbox
 from ciphermq.service.postgres.shared_transaction import KnownSettings, PostgresSharedTransaction
 
@@ -81,6 +82,10 @@ class PostgresDatabase(ServiceDatabase):
         super().__init__(identity, receipts)
         self._pool = connections_of(where, self.call_slots)
         self._pool.login.shortage.on_refusal(self.call_slots.lower)
+        self._django: IdleDjangoConnections | None = None
+        if isinstance(where, DjangoSource):
+            self._django = IdleDjangoConnections(where, self.call_slots)
+            self._pool.login.shortage.on_refusal(self._django.release)
         self._alchemy = where if isinstance(where, AlchemySource) else None
         self._inbox = ServiceInbox(self._pool.login, prepare=not self._pool.is_applications)
         self._settings = KnownSettings()
@@ -160,7 +165,8 @@ class PostgresDatabase(ServiceDatabase):
         self._loop = asyncio.get_running_loop()
         try:
             async with self._pool.pooling(size):
-                yield
+                with self._django.holding() if self._django else nullcontext():
+                    yield
         finally:
             self._inbox.close()
             if self._opened_outbox is not None:
@@ -253,7 +259,11 @@ class PostgresDatabase(ServiceDatabase):
         self.call_slots.begin(message, after=SERVICE_CONNECTION_WAIT)
         borrowed = None
         try:
-            with self._pool.borrow() as borrowed, self.waking_relay():
+            with (
+                self._django.in_call() if self._django else nullcontext(),
+                self._pool.borrow() as borrowed,
+                self.waking_relay(),
+            ):
                 self._was_refused = False
                 self.call_slots.begin(message)
                 yield borrowed
