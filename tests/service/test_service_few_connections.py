@@ -117,6 +117,7 @@ async def test_a_busy_service_has_four_connections_beside_its_calls(name, databa
 async def test_a_service_without_handlers_keeps_one_connection(database, broker, shop, monkeypatch):
     monkeypatch.setattr(shortage, "SERVICE_IDLE_CONNECTION", 0.1)
     async with tenant_on("url", database, broker, shop) as tenant:
+        tenant.alter_role("CONNECTION LIMIT 2")
         await tenant.start(handles=False)
         await tenant.ready()
         await tenant.until(lambda: len(tenant.connections()) == 1)

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import itertools
 from contextlib import closing
 
 import pytest
 
 from ciphermq import errors
-from ciphermq._common import limits
+from ciphermq._common import limits, system
 from ciphermq.client.database import login
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import query
+from ciphermq.client.inbox.sqlite_store import DurableStore
 from ciphermq.client.outbox import relay
 from ciphermq.client.outbox.postgres_tables import TABLES
 from ciphermq.client.receiving import handling
 from ciphermq.errors import InboxError, StoreError
+from ciphermq.service.outages import is_temporary
 from ciphermq.transport.acceptor import ConnectionAcceptor
 from support.databases import Database, url_of
 from support.mounts import volume
@@ -218,6 +221,17 @@ async def test_a_full_disk_is_waited_out(name, small_database, broker, shop):
         await tenant.until(lambda: log.read_text().count("could not extend file") > 14)
         filler.write_bytes(b"")
         await tenant.billed(0, 1, 2)
+
+
+def test_a_sync_of_sqlites_log_that_finds_no_space_is_waited_out(file, monkeypatch):
+    def sync(_descriptor):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    store = DurableStore(file, name="inbox", schema=["CREATE TABLE t (n)"], failure=InboxError)
+    monkeypatch.setattr(system, "sync_data", sync)
+    with closing(store), pytest.raises(InboxError) as raised:
+        store.sync_log()
+    assert is_temporary(raised.value)
 
 
 @pytest.mark.parametrize("moment", ["at the start", "later"])

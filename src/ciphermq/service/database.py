@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
@@ -222,4 +223,6 @@ def is_unavailable(error: BaseException) -> bool:
     """Whether an error of the Inbox or the Outbox can end without a change to the service."""
     if not isinstance(error, InboxError | StoreError):
         return False
-    return error.temporary or HandlerFailure.OUTAGE in map(failure_of, failures.causes(error))
+    causes = failures.causes(error)
+    is_full = any(getattr(each, "errno", 0) in (errno.ENOSPC, errno.EDQUOT) for each in causes)
+    return error.temporary or is_full or HandlerFailure.OUTAGE in map(failure_of, causes)
