@@ -1,0 +1,383 @@
+"""An Outbox keeps rejected messages, and with ``on_reject="hold"`` their keys wait."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import sys
+from contextlib import closing
+from datetime import UTC, datetime
+
+import pytest
+
+from ciphermq import Inbox, Receipts, Service
+from ciphermq._common.clock import now_ms
+from ciphermq.cli.main import run
+from ciphermq.client.database.operations import Sql, query
+from ciphermq.client.outbox import key_holds, key_order, outcomes, rejected_messages, relay_keys
+from ciphermq.client.outbox.relay_operations import OutboxTables
+from ciphermq.crypto import receipts
+from ciphermq.errors import NoReceipt, UsageError
+from ciphermq.protocol import ids
+from ciphermq.protocol.receipt import parse, ranges_of
+from ciphermq.testing import InlineBroker
+from support.broker import TIMEOUT
+from support.outboxes import Worker, make_outbox
+from support.released import environment
+from support.waiting import until_async
+
+__all__ = ["make_outbox"]
+
+ONCE = Receipts(resend_after=3600)
+HOLD = {"key": "a", "on_reject": "hold"}
+
+
+class Steps:
+    """Takes the steps of a relay and of an operator on a service's Outbox, one at a time."""
+
+    def __init__(self, stored, identity, capsys):
+        self.stored = stored
+        self.add = stored.add
+        self.outbox = stored.outbox
+        self.store = stored.outbox._store
+        self.store.write(self.store._require_order_table())
+        self.store.write(rejected_messages.mark_as_services())
+        self.database = self.store.relay_database(standby=False)
+        self.database.open()
+        self.tables = OutboxTables(self.database, identity, ONCE, encrypted=True)
+        self.tables.begin()
+        self.close = self.tables.close
+        self._signer = identity.signer
+        self._capsys = capsys
+
+    def released(self):
+        self.tables.keys.routes_to_send()
+        while self.tables.keys.has_work:
+            self.tables.keys.routes_to_send()
+        rows = self.stored.sql("SELECT id FROM @waiting WHERE again_ms = 0")
+        return {ids.message_id(base, 0) for (base,) in rows}
+
+    def receipt(self, message_id, *, done, of="bob", keep=False, messages=1):
+        base, index = ids.parse_message_id(message_id)
+        names = {"sender": "alice", "receiver": of, "queue": of}
+        ranges = list(ranges_of(base, ((1 << messages) - 1) << index, done=done))
+        now = now_ms()
+        data = receipts.make(self._signer, **names, ranges=ranges, reached_ms=now + 9, now_ms=now)
+        receipt = receipts.VerifiedReceipt(parse(data).record, of, data)
+        self.released()
+        self.tables.reader.read_routes()
+        self.database.write(outcomes.settle(receipt, self.tables.routes, now, keep=keep))
+        self.database.write(self.tables.keys.answered([base]))
+
+    def fail(self, message_id):
+        base = ids.batch_of(message_id)
+        ((seq,),) = self.stored.sql("SELECT seq FROM @waiting WHERE id = ?", base)
+        self.database.write(outcomes.fail_where(f"seq = {seq}", NoReceipt("late"), now_ms()))
+
+    def command(self, name, *arguments):
+        self._capsys.readouterr()
+        assert run(["outbox", name, str(self.stored.where), *arguments]) == 0
+        return self._capsys.readouterr().out
+
+    def rejected(self):
+        return [each.message_id for each in self.store.read(rejected_messages.listed(now_ms()))]
+
+    def kept(self):
+        return {ids.message_id(base, 0) for (base,) in self.stored.sql("SELECT id FROM @kept")}
+
+
+@pytest.fixture
+def steps(make_outbox, deployment, capsys):
+    with closing(Steps(make_outbox(receipts=ONCE), deployment.load("alice"), capsys)) as steps:
+        yield steps
+
+
+@pytest.mark.parametrize(
+    ("make_outbox", "check_after"), [("sqlite", 0), ("postgresql", 1e5)], indirect=["make_outbox"]
+)
+def test_keys_and_payloads_follow_each_messages_state(steps, monkeypatch, check_after):
+    monkeypatch.setattr(key_order, "PAGE", 3)
+    monkeypatch.setattr(relay_keys, "OUTBOX_KEY_CHECK", check_after)
+    choose = random.Random(check_after)
+    states, keys, holding = {}, {}, set()
+
+    def those(*wanted):
+        return [each for each, state in states.items() if state in wanted]
+
+    def heads():
+        pending = [each for each in states if states[each] != "rejected" or each in holding]
+        firsts = {keys[each] or each: each for each in reversed(pending)}
+        return [each for each in firsts.values() if states[each] == "waiting"]
+
+    for _ in range(130):
+        action = choose.choice(
+            [
+                "add",
+                "done",
+                "reject",
+                "reject",
+                "reject",
+                "fail",
+                "retry",
+                "again",
+                "cancel",
+                "forget",
+                "prune",
+            ]
+        )
+        ended = []
+        if action == "add" or not heads():
+            for key in choose.choices(["a", "b", None], k=3):
+                on_reject = choose.choice(["continue", "hold"]) if key else "continue"
+                states[new := steps.add(b"x", key=key, on_reject=on_reject)] = "waiting"
+                keys[new] = key
+                holding |= {new} if on_reject == "hold" else set()
+        elif action == "done":
+            ended = [choose.choice(heads() + those("rejected", "failed"))]
+            steps.receipt(*ended, done=True)
+        elif action == "reject":
+            steps.receipt(one := choose.choice(heads() + those("rejected", "failed")), done=False)
+            states[one] = "rejected"
+        elif action == "fail":
+            steps.fail(one := choose.choice(heads()))
+            states[one] = "failed"
+        elif action == "retry":
+            assert steps.outbox.retry(*states) == len(those("failed"))
+            states |= dict.fromkeys(those("failed"), "waiting")
+        elif action == "again":
+            again = outcomes.retry_rejected(outcomes.by_row(states).items(), now_ms())
+            assert steps.store.write(again) == len(those("rejected"))
+            states |= dict.fromkeys(those("rejected"), "waiting")
+        elif action == "cancel":
+            ended = choose.sample(list(states), min(2, len(states)))
+            assert steps.outbox.cancel(*ended) == len(ended)
+        elif action == "forget":
+            steps.outbox.forget_failed(now_ms())
+            ended = those("failed")
+        elif action == "prune":
+            steps.database.write(outcomes.prune(now_ms() + 1))
+            ended = set(those("rejected")) - holding
+        for each in ended:
+            del states[each]
+        rejected = set(those("rejected"))
+        assert steps.released() == set(heads()), action
+        assert set(steps.rejected()) == steps.kept() == rejected, action
+        assert all(steps.outbox.state(each).status == "rejected" for each in rejected)
+    steps.outbox.cancel(*states)
+    assert set(steps.stored.codes()) <= {"cancelled"}
+    steps.outbox.forget_failed(now_ms())
+    for table in ("waiting", "order", "failed", "retained", "kept", "rejected"):
+        assert steps.stored.sql(f"SELECT 1 FROM @{table}") == [], table
+
+
+def test_the_commands_count_list_retry_and_cancel_one_receivers_copy(steps):
+    first, second = (steps.add(b"x", ["bob", "carol"], **HOLD) for _ in range(2))
+    steps.receipt(first, done=False)
+    steps.receipt(first, done=False, of="carol")
+    assert (steps.outbox.failed(), steps.outbox.status().failed_by_code) == ([], {})
+    assert "2 rejected" in (status := steps.command("status"))
+    assert f"1 behind {first} (rejected)" in status
+    assert steps.command("rejected").count(first) == 2
+    assert steps.command("retry", "--all").startswith("0 messages")
+    steps.command("cancel", first, "--to", "carol")
+    steps.receipt(second, done=True, of="carol")
+    (left,) = json.loads(steps.command("rejected", "--json"))
+    assert (left["receivers"], left["holds_key"], steps.released()) == (["bob"], True, set())
+    for argument in (first, "--rejected"):
+        assert steps.command("retry", argument).startswith("1 message")
+        assert steps.released() == {first}
+        steps.receipt(first, done=False)
+    steps.receipt(steps.add(b"x"), done=False)
+    assert steps.command("cancel", "--all", "--to", "bob").startswith("3 messages")
+    assert (steps.kept(), steps.stored.sql("SELECT 1 FROM @order")) == (set(), [])
+
+
+def test_only_the_rejected_messages_of_a_row_go_again(steps):
+    sent = steps.stored.add_many([b"x"] * 4)
+    for index, each in enumerate(sent):
+        steps.receipt(each, done=index == 0)
+    steps.command("retry", sent[1])
+    assert steps.outbox.cancel(sent[0], sent[2]) == 1
+    states = [steps.outbox.state(each).status for each in sent]
+    assert (states, steps.rejected()) == (["done", "sent", "failed", "rejected"], sent[3:])
+    steps.command("retry", sent[3])
+    steps.receipt(sent[1], done=False, messages=3)
+    assert {sent[1], sent[3]} <= set(steps.rejected())
+
+
+def test_a_message_holds_its_key_again_after_its_receivers_restore(steps):
+    first, second = (steps.add(b"x", **HOLD) for _ in range(2))
+    steps.receipt(first, done=True, keep=True)
+    steps.outbox.resend(to="bob", since=datetime(2000, 1, 1, tzinfo=UTC))
+    steps.receipt(first, done=False, keep=True)
+    steps.tables.keys._check()
+    assert steps.released() == set()
+    steps.receipt(first, done=True, keep=True)
+    assert (steps.released(), steps.kept()) == ({second}, {first})
+
+
+def test_an_outbox_keeps_only_what_holds_a_key_until_a_service_sends(steps, deployment):
+    steps.stored.sql("DELETE FROM @source")
+    steps.receipt(steps.add(b"x"), done=False)
+    steps.receipt(holding := steps.add(b"x", **HOLD), done=False)
+    service = Service("alice", database=steps.stored.where, identity=deployment.identity("alice"))
+    with service.transaction() as db:
+        sent = service.send(db, b"x", to="bob")
+    steps.tables.begin()
+    steps.receipt(sent, done=False)
+    assert steps.kept() == {holding, sent}
+
+
+def test_a_key_is_held_also_without_the_new_table(steps):
+    steps.database.write(query("DROP TABLE ciphermq_outbox_rejected"))
+    steps.tables.begin()
+    first, second, third = (steps.add(b"x", **HOLD) for _ in range(3))
+    steps.receipt(first, done=False)
+    assert (steps.released(), steps.outbox.status().rejected) == (set(), 0)
+    steps.receipt(first, done=True)
+    steps.receipt(second, done=False)
+    assert (steps.outbox.cancel(second), steps.released()) == (1, {third})
+
+
+BACKLOG = """
+    INSERT INTO @waiting (route, expires_ms, due_ms, again_ms, count, receipts, id, data_key,
+        unsettled, body) SELECT (SELECT min(id) FROM @route), 0, 0, -2, 1, 2, int8send(n), '', '',
+        '' FROM generate_series(1, 100000) n;
+    CREATE TEMP VIEW backlog AS SELECT id, route, 1e15 AS at_ms FROM @waiting WHERE body = '';
+    INSERT INTO @failed (id, route, at_ms, count, code, detail)
+        SELECT *, 0, 'holds-key', '' FROM backlog;
+    INSERT INTO @rejected (id, route, at_ms, rejected_ms, receipt)
+        SELECT *, 0, id FROM backlog LIMIT 20000;
+    INSERT INTO @outcome (id, at_ms, done, bits, receipt)
+        SELECT id, at_ms, 0, 'x', id FROM @rejected WHERE rejected_ms = 0;
+    INSERT INTO @kept (id, route, at_ms, added, expires_ms, due_ms, first_number, count, receipts,
+        data_key, body) SELECT *, 0, 0, 0, 0, 1, 1, '', '' FROM backlog LIMIT 20000
+"""
+ROWS_READ = Sql(
+    "SELECT sum(pg_stat_get_xact_tuples_returned(oid))::bigint FROM pg_class"
+    " WHERE starts_with(relname, 'ciphermq_outbox')"
+)
+
+
+def counting_rows(operation, read):
+    """Note the most rows that each statement of an operation has read."""
+    rows = None
+    while True:
+        try:
+            statement = operation.send(rows)
+        except StopIteration as end:
+            return end.value
+        ((before,),) = yield ROWS_READ
+        rows = yield statement
+        ((after,),) = yield ROWS_READ
+        read[statement.text] = max(after - before, read.get(statement.text, 0))
+
+
+@pytest.mark.parametrize("make_outbox", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("statistics", ["none", "idle"])
+def test_no_statement_for_a_rejected_message_reads_through_a_backlog(steps, statistics):
+    first, second, _ = (steps.add(b"x", **HOLD) for _ in range(3))
+    steps.released()
+    for table in ("waiting", "failed", "rejected", "outcome", "kept"):
+        steps.stored.sql(f"ALTER TABLE @{table} SET (autovacuum_enabled = off)")
+        if statistics == "idle":
+            steps.stored.sql(f"ANALYZE @{table}")
+    steps.stored.sql(BACKLOG)
+    read = {}
+    uncounted = steps.database.write
+    write = steps.database.write = lambda operation: uncounted(counting_rows(operation, read))
+    steps.receipt(first, done=False)
+    write(key_holds.find_ended(0))
+    write(outcomes.prune(now_ms() + 1))
+    assert write(outcomes.retry_rejected(outcomes.by_row([first]).items(), now_ms())) == 1
+    steps.receipt(first, done=False)
+    steps.receipt(first, done=True, keep=True)
+    steps.receipt(second, done=False)
+    assert write(outcomes.cancel(outcomes.by_row([second]), now_ms())).messages == 1
+    pages = {text: 3 * key_order.PAGE for text in read if f"LIMIT {key_order.PAGE}" in text}
+    assert [(rows, text) for text, rows in read.items() if rows > pages.get(text, 50)] == []
+
+
+RELEASED = """
+import asyncio, sys, ciphermq
+url, alice, bob, where, file, redriven, cancelled, *new = sys.argv[1:]
+kind = ciphermq.PostgresOutbox if "://" in where else ciphermq.Outbox
+
+def handle(message):
+    if message.payload == b"bad" and message.id != redriven:
+        message.reject()
+
+async def main():
+    outbox = kind(where, identity=alice, receipts=True)
+    print(outbox.state(redriven).status, outbox.status().failed, outbox.cancel(cancelled))
+    async with ciphermq.connect(url, identity=alice) as a, ciphermq.connect(url, identity=bob) as b:
+        async with a.relay(outbox):
+            await b.redrive("dead.bob")
+            await b.receiver(inbox=ciphermq.Inbox(file), limit=4).run(handle)
+            for each in new:
+                await outbox.wait_async(each, 100)
+            while outbox.state(redriven).status != "done":
+                await asyncio.sleep(0.02)
+
+asyncio.run(asyncio.wait_for(main(), 100))
+"""
+
+
+async def test_the_last_release_shares_the_tables_and_releases_no_successor(
+    deployment, broker, alice, bob, make_outbox, tmp_path, release_b4
+):
+    stored = make_outbox(receipts=ONCE)
+    outbox = stored.outbox
+
+    def with_successor(payload, key):
+        first = stored.add(payload, key=key, on_reject="hold")
+        stored.add(key, key=key)
+        return first
+
+    with Inbox(tmp_path / "inbox.db") as inbox:
+        redriven, kept = (with_successor(b"bad", key) for key in (b"redriven", b"kept"))
+        async with Worker(bob, inbox), alice.relay(outbox):
+            await until_async(lambda: outbox.status().rejected == 2)
+        cancelled, done, bad = (with_successor(it, it) for it in (b"cancelled", b"done", b"bad"))
+        stored.sql("UPDATE @key SET made_ms = 0")  # only their rows keep these data keys
+        old = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-c", RELEASED, broker.url),
+            *(deployment.identity("alice"), deployment.identity("bob")),
+            *(stored.where, tmp_path / "old.db", redriven, cancelled, done, bad),
+            env=environment(release_b4),
+            stdout=asyncio.subprocess.PIPE,
+        )
+        assert ((await old.communicate())[0], old.returncode) == (b"rejected 0 1\n", 0)
+        assert (outbox.status().held, outbox.status().rejected) == (5, 1)
+        async with alice.relay(outbox) as relay:
+            async with Worker(bob, inbox) as worker:
+                await until_async(lambda: outbox.promised == 2)
+            assert sorted(worker.payloads) == [b"cancelled", b"done", b"redriven"]
+            await bob.purge("dead.bob")
+            assert await asyncio.to_thread(run, ["outbox", "retry", str(stored.where), kept]) == 0
+            assert outbox.cancel(bad) == 1
+            await bob.receiver(inbox=inbox, limit=3).run(lambda _: None)
+            await relay.drained(TIMEOUT)
+    assert outbox.state(kept).status == "done"
+
+
+@pytest.mark.parametrize(("on_reject", "expected"), [("hold", ["b"]), ("continue", ["a", "b"])])
+def test_an_inline_broker_holds_a_key_and_checks_the_argument(tmp_path, on_reject, expected):
+    shop, billing = (Service(it, database=tmp_path / it) for it in ("shop", "billing"))
+    handled = []
+
+    @billing.handler(senders="shop")
+    def book(accounts: list[str], db):
+        handled.extend(accounts)
+
+    with InlineBroker() as broker:
+        with shop.transaction() as db:
+            for payload, key in ((7, "a"), (["a"], "a"), (["b"], "b")):
+                shop.send(db, payload, to="billing", key=key, on_reject=on_reject)
+            for wrong in ({"key": None}, {"on_reject": "Hold"}, {"on_reject": True}):
+                with pytest.raises(UsageError, match="on_reject"):
+                    shop.send(db, 1, to="billing", **HOLD | wrong)
+        broker.run_until_idle(billing, allow_errors=True)
+        broker.run_until_idle(billing)
+        assert (sorted(handled), broker.sent(shop)[0].on_reject) == (expected, on_reject)
