@@ -26,6 +26,7 @@ from ciphermq.client.outbox.monitoring import RelayMonitor
 from ciphermq.client.outbox.relay_operations import OutboxTables
 from ciphermq.client.outbox.resending import Evidence
 from ciphermq.client.receiving import receipts
+from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.receipts import VerifiedReceipt
 from ciphermq.errors import NoReceipt, OutboxFull, StoreError, UsageError
 from ciphermq.protocol import ids
@@ -477,6 +478,8 @@ def test_finding_the_next_message_does_not_read_through_a_backlog(steps, keys):
         overdue.routes_to_review({route: Evidence(0, True)}, now_ms()),
         overdue.further_probes([route, other], ONCE, now_ms()),
         key_order.count(other),
+        key_order.last_pending(Route("bob"), b"other"),
+        key_order.put_back([(ids.batch_of(first), route)]),
         key_order.admit(keeps=False),
         key_order.advance([ids.batch_of(first)], keeps=False),
         outcomes.routes_where("again_ms = 0", or_none=key_order.HAS_NEW),

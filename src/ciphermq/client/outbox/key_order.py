@@ -319,7 +319,8 @@ def put_back(rows: Sequence[Entry]) -> Operation[None]:
         yield from together(for_any(f"{_HOLD} WHERE seq = ANY ($1::bigint[])", seqs))
     for some in pages(entries):
         yield from together(
-            for_rows(f"{_HOLD} WHERE {_THESE}", some),
+            # SQLite's index by id is partial, and `_THESE` alone would read all rows.
+            for_rows(f"{_HOLD} WHERE id IS NOT NULL AND {_THESE}", some),
             for_rows(f"UPDATE {TABLE} SET state = 1 WHERE {_THESE}", some),
         )
     keeps = yield from kept_payloads.has_table()
