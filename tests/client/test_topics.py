@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import itertools
-from contextlib import asynccontextmanager
+import sqlite3
+from contextlib import asynccontextmanager, closing
 
 import pytest
 
-from ciphermq import Receipts, Service
+from ciphermq import Outbox, Receipts, Service
 from ciphermq._common.patterns import matches_topic, topics_overlap
 from ciphermq.client.outbox import relay
 from ciphermq.errors import AccessRefused, Unroutable
@@ -77,6 +78,25 @@ async def test_a_late_subscriber_gets_all_with_an_inboxes_rules(former, broker, 
         async with serving("bob", {"topic": "orders"}, {"topic": "other"}, {}) as (_, late):
             await broker.until(lambda _: alice.state(last).status == "done")
     assert early == late == ["placed", "paid", "shipped"]
+
+
+@client_only
+async def test_a_cancelled_event_stops_waiting_for_its_queue(
+    broker, bob, serving, tmp_path, caplog
+):
+    await bob.register_key()
+    async with serving("alice") as (alice, _):
+        (unwanted,) = publish(alice, "cancelled", to="bob")
+        await broker.until(lambda _: "unroutable" in caplog.text)
+        with Outbox(tmp_path / "alice.db") as outbox:
+            outbox.cancel(unwanted)
+        with closing(sqlite3.connect(tmp_path / "alice.db")) as db:
+            sealed = "SELECT 1 FROM ciphermq_outbox_sealed"
+            await broker.until(lambda _: not db.execute(sealed).fetchall())
+        (wanted,) = publish(alice, "placed", to="bob")
+        async with serving("bob", {"topic": "orders"}) as (_, got):
+            await broker.until(lambda _: alice.state(wanted).status == "done")
+    assert got == ["placed"]
 
 
 async def test_a_restricted_subscriber_redrives_its_dead_letters(broker, alice, bob):

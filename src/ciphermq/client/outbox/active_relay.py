@@ -52,6 +52,7 @@ from ciphermq.errors import (
     ResourceLimit,
     RowForged,
     StoreError,
+    Unroutable,
     WaitTimeout,
 )
 from ciphermq.protocol.numbering import Numbering, Run
@@ -358,10 +359,17 @@ class ActiveRelay:
             while rows and self._capacity(route) > 0 and not self.closing:
                 first = rows[0]
                 data = await self._in_thread(self._rows.load, first.seq)
+                # The missing queue may never come, and a cancelled batch would wait for it.
+                refusal = self.paused.errors.get(route)
+                is_obsolete = isinstance(refusal, Unroutable) and await self._in_thread(
+                    self._rows.is_obsolete, first
+                )
                 # An earlier batch may have been refused meanwhile, and goes first.
                 if rows[0] is not first or route in self.paused:
                     continue
-                if is_v1(data):  # the broker would take it in this client's name, unsigned
+                if refusal is not None and is_obsolete:
+                    self._failed.append(FailedBatch(rows.pop(0), refusal))
+                elif is_v1(data):  # the broker would take it in this client's name, unsigned
                     error = RowForged("a sealed batch was replaced in the database")
                     self._failed.append(FailedBatch(rows.pop(0), error))
                     self._fail(route, error, pause=False)

@@ -318,6 +318,11 @@ class OutboxTables:
             raise StoreError(f"a sealed batch has vanished from the outbox {self.database.place}")
         return bytes(rows[0][0])
 
+    def is_obsolete(self, row: SealedRow) -> bool:
+        """Whether all messages of a sealed batch have ended, as by `cancel`."""
+        left = f"SELECT 1 FROM ciphermq_outbox_waiting WHERE seq IN ({numbers(row.kept)}) LIMIT 1"
+        return bool(row.kept) and not self.database.read(query(left))
+
     def waiting(self, capacity: dict[int, int], window: int, most: int) -> list[WaitingMessages]:
         """The messages to seal next, `most` batches in all: for each route as many as it has
         `capacity` for, by default `window`. The route with the oldest message comes first."""
