@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import sqlite3
 import time
 from contextlib import AsyncExitStack, closing
@@ -169,3 +170,16 @@ async def test_pruning_waits_for_an_old_snapshot_and_outlasts_a_failure(rig, cap
 def test_a_wrong_remember_is_refused_at_once(remember):
     with pytest.raises(UsageError, match="remember"):
         Service("billing", database="unused.db", remember=remember)
+
+
+@pytest.mark.parametrize("statistics", ["", "ANALYZE"])
+def test_a_step_reads_no_more_rows_than_it_deletes(database, statistics):
+    database.execute(postgres_tables.TABLES.sql())
+    database.execute(
+        "INSERT INTO ciphermq_inbox_done SELECT int8send(n), 'shop', 'billing', 0, ''"
+        f" FROM generate_series(20000, 1, -1) AS n; {statistics}"
+    )
+    with psycopg.connect(database.url, cursor_factory=psycopg.RawCursor) as db:
+        explain = f"EXPLAIN (ANALYZE, COSTS off) {postgres_tables._FORGET}"
+        plan = str(db.execute(explain, [(10_000).to_bytes(8, "big"), 0, 100]).fetchall())
+    assert max(map(int, re.findall(r"(?:rows=|Filter: )(\d+)", plan))) == 100, plan

@@ -153,7 +153,7 @@ _SEEN_BY_ALL: Final = """
 deleted entry again, and take its message for a new one. Autovacuum has no user."""
 _FORGET: Final = """
     WITH signed AS (
-        SELECT ctid FROM ciphermq_inbox_done WHERE batch_id < $1::bytea AND seen_ms IS NULL
+        SELECT ctid FROM ciphermq_inbox_done WHERE batch_id < $1::bytea AND sender <> ''
         ORDER BY batch_id LIMIT $3::int FOR UPDATE SKIP LOCKED
     ), unsigned AS (
         SELECT ctid FROM ciphermq_inbox_done WHERE seen_ms < $2::bigint
@@ -164,7 +164,8 @@ _FORGET: Final = """
         RETURNING 1
     ) SELECT count(*) FROM gone
 """
-"""Each order is that of an index. Otherwise each step of a large prune could scan the table."""
+"""Each order is that of an index. Otherwise each step of a large prune could scan the table, as
+it would for ``seen_ms IS NULL``, which a planner without statistics takes to be rare."""
 
 
 def find(work: Work, marked: Mapping[_Key, Bitmap] | None = None) -> Operation[list[Known]]:
@@ -354,7 +355,7 @@ def review(
 def forget_before(now_ms: int, remember_ms: int) -> Operation[None]:
     """Store the time before which batches may be deleted."""
     newest = yield Sql(
-        "SELECT batch_id FROM ciphermq_inbox_done WHERE seen_ms IS NULL"
+        "SELECT batch_id FROM ciphermq_inbox_done WHERE sender <> ''"
         " ORDER BY batch_id DESC LIMIT 1"
     )
     # By the clock, but not beyond the newest batch: a clock that runs ahead for a moment must not
@@ -363,7 +364,7 @@ def forget_before(now_ms: int, remember_ms: int) -> Operation[None]:
     # Only as far as batches are deleted. If all clocks are ahead, a later time would have every
     # new batch refused after their correction.
     old = yield Sql(
-        "SELECT batch_id FROM ciphermq_inbox_done WHERE seen_ms IS NULL AND batch_id < $1::bytea"
+        "SELECT batch_id FROM ciphermq_inbox_done WHERE sender <> '' AND batch_id < $1::bytea"
         " ORDER BY batch_id DESC LIMIT 1",
         old_ms.to_bytes(6, "big"),
     )

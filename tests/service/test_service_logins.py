@@ -1,17 +1,19 @@
-"""A service in a database whose encoding is not UTF8."""
+"""A service in a database whose encoding is not UTF8, or behind a pooler that drops `options`."""
 
 from __future__ import annotations
 
 import asyncio
 import secrets
 from contextlib import AsyncExitStack
+from types import SimpleNamespace
 
 import pytest
 
 from ciphermq import Service
-from support.databases import Database
+from ciphermq.errors import StoreError
+from support.databases import Database, url_of
 from support.handler_stacks import Stack
-from support.postgres import shared_postgres
+from support.postgres import pgbouncer, shared_postgres
 
 STACKS = "url", "url async", "url pgbouncer", "pool psycopg", "pool psycopg async", "django"
 
@@ -46,3 +48,30 @@ async def test_each_message_has_its_effect(name, encoding, broker, shop, caplog)
         await asyncio.to_thread(send_and_wait)
     assert database.rows("SELECT convert_to(word, 'UTF8') FROM effects") == [(word.encode(),)] * 4
     assert ("encoding is not UTF8" in caplog.text) == (encoding == "LATIN1")
+
+
+@pytest.mark.parametrize("name", ["url", "session psycopg2"])
+@pytest.mark.parametrize("home", ["public", "stock"])
+async def test_a_pooler_that_comes_and_goes_leads_to_no_second_tables(name, home, broker, caplog):
+    database = Database.create(shared_postgres())
+    database.execute("CREATE SCHEMA stock")
+
+    async def start(port, schema):
+        where = SimpleNamespace(
+            url=f"{url_of(database.name, port)}?options=-csearch_path%3D{schema}"
+        )
+        service = Service("billing", database="unused.db", identity=broker.identity("billing"))
+        async with AsyncExitStack() as exits:
+            given = await Stack(name).database(where, exits)
+            await exits.enter_async_context(service.lifespan(database=given))
+
+    direct = database.server.port
+    await start(direct, home)
+    with pgbouncer(database.server, "transaction", "ignore_startup_parameters = options") as pooled:
+        if home == "public":
+            await start(pooled, "stock")
+            assert "lacks the requested search_path" in caplog.text
+        with pytest.raises(StoreError, match="search_path"):
+            await start(direct if home == "public" else pooled, "stock")
+    found = database.rows("SELECT DISTINCT schemaname FROM pg_tables WHERE tablename ~ '^ciphermq'")
+    assert found == [(home,)]
