@@ -82,13 +82,15 @@ def volume(directory: Path, size: int = 8 << 20, *, owner: Path | None = None) -
     """Mount an in-memory file system over the new `directory`. It needs no privileges; the test is
     skipped if the kernel forbids it. It belongs to the user who owns the path `owner`."""
     directory.mkdir()
-    status = (owner or directory).stat()
-    user = {} if owner is None else {"user": status.st_uid, "group": status.st_gid}
     command = ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", _MOUNT, "sh"]
     if shutil.which("unshare") is None:
         pytest.skip("needs mount namespaces for users")
     with subprocess.Popen(
-        [*command, str(directory), str(size)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, **user
+        [*command, str(directory), str(size)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        user=owner.stat().st_uid if owner else None,
+        group=owner.stat().st_gid if owner else None,
     ) as keeper:
         assert keeper.stdout is not None
         if not keeper.stdout.readline():
