@@ -319,7 +319,7 @@ def retry_rejected(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operat
     return (yield from rejected_messages.send_again(dict(asked), now_ms))
 
 
-class Cancelled(NamedTuple):
+class CancelledMessages(NamedTuple):
     """How many messages `cancel` has given up."""
 
     messages: int
@@ -329,7 +329,7 @@ class Cancelled(NamedTuple):
 
 def cancel(
     asked: Mapping[bytes, Bitmap], now_ms: int, routes: Container[int] | None = None
-) -> Operation[Cancelled]:
+) -> Operation[CancelledMessages]:
     """See `Outbox.cancel`. `asked` is from `by_row`. With `routes`, other routes' copies stay."""
     by_route: Counter[int] = Counter()
     yield Sql(LOCK)
@@ -357,7 +357,7 @@ def cancel(
         cancelled += found.bit_count()
         sent += found_sent.bit_count()
     yield from key_order.given_up(asked)
-    return Cancelled(cancelled, sent, by_route)
+    return CancelledMessages(cancelled, sent, by_route)
 
 
 _WAITING, _FAILED, _HOLD, _REJECTED = range(4)
