@@ -14,7 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Final
 
-from ciphermq._common import clock
+from ciphermq._common import clock, threads
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.messages import Message
 
@@ -68,7 +68,7 @@ class CallSlots:
             if not self._waiting and self._has_slot():
                 self._running += 1
                 return None
-            admission: Future[None] = Future()
+            admission: Future[None] = threads.Future()
             self._waiting.append(admission)
             return admission
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Iterator
-from concurrent import futures
-from contextlib import contextmanager
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
 from typing import Final, NoReturn
 
 from ciphermq._common.threads import in_thread
@@ -61,7 +61,8 @@ class CallAdmission:
         while True:
             with self._slot(message) as admission:
                 while admission is not None and self._waits(message, admission):
-                    futures.wait((admission,), _POLL)
+                    with suppress(TimeoutError):
+                        admission.result(_POLL)
                 return self._caller.call(source, message)
 
     async def _call_in_slot_async(self, source: CallSource, message: Message) -> Settlement:
@@ -74,7 +75,7 @@ class CallAdmission:
                 return await self._caller.call_async(source, message)
 
     @contextmanager
-    def _slot(self, message: Message) -> Iterator[futures.Future[None] | None]:
+    def _slot(self, message: Message) -> Iterator[Future[None] | None]:
         """Suppresses the `NoConnection` of a call that is to be repeated."""
         admission = self._slots.enter()
         is_refused = False
@@ -89,7 +90,7 @@ class CallAdmission:
             if not is_refused:
                 self._slots.leave(admission)
 
-    def _waits(self, message: Message, admission: futures.Future[None]) -> bool:
+    def _waits(self, message: Message, admission: Future[None]) -> bool:
         if self.is_stopping:
             raise Requeue("the service stops before the call has a connection")
         self._slots.admit_waiting()
