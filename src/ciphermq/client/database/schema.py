@@ -135,7 +135,7 @@ class TableSet:
         yield from self.create()
         schema, _ = yield from self._schema()
         rows = yield Sql(
-            "SELECT format('COMMENT ON TABLE %s IS %L', oid::regclass, $2::text)"
+            "SELECT 'COMMENT ON TABLE ' || oid::regclass::text || ' IS ' || quote_literal($2::text)"
             " FROM pg_catalog.pg_class WHERE oid = to_regclass($1::text)"
             " AND pg_has_role(relowner, 'USAGE') AND obj_description(oid, 'pg_class') IS NULL",
             f"{schema}.{self._versions}",
