@@ -44,7 +44,8 @@ _OTHER_CONSUMER: Final = (
 )
 _NO_HANDLER: Final = (
     "messages wait in the service's inbox, which has no handler: decorate a function with "
-    "`@service.handler(senders=[...])`, or have their sender give the `topic` or `queue`"
+    "`@service.handler(senders=[...])`, or have their sender name the handler's `queue` or "
+    "`topic`"
 )
 _NO_TOPIC_HANDLER: Final = (
     "messages wait for a topic that has no handler any more: restore the handler until their "
