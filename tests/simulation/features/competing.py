@@ -18,7 +18,7 @@ from simulation.receivers import InboxReceiver
 SEVERAL_CONSUMERS: Final = excuse(
     order_holds_for_one_sender_queue_and_consumer,
     "README.md",
-    "Without a key, order holds only for one sender, one queue and one consumer",
+    "Without a key, order holds only for one sender, one routing key, one queue and one consumer",
 )
 
 
