@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final
+from typing import Any, ClassVar, Final
 
 import ciphermq
 from ciphermq.client.receiving import call_groups
@@ -58,7 +58,7 @@ class Books:
 class Services(Feature):
     share = 0.04
     broker = "honest"
-    only_with = ("kept-payloads", "topics", "unflushed-commits")
+    only_with: ClassVar[tuple[str, ...] | None] = ("kept-payloads", "topics", "unflushed-commits")
 
     synchronous = "FULL"
     """Of the connection on which the shop adds its orders."""
@@ -160,7 +160,7 @@ class ServiceProgram(Application):
     async def beside(self, service: ciphermq.Service) -> None:
         """Work while it runs."""
 
-    def rows(self, query: str) -> list[tuple[int, str]]:
+    def rows(self, query: str) -> list[tuple[Any, ...]]:
         with closing(sqlite3.connect(self.file)) as db:
             return db.execute(query).fetchall()
 

@@ -84,8 +84,8 @@ class ShortMemory(Services):
             await asyncio.sleep(self.choices.uniform(0, world.plan.seconds / 3))
             days = self.choices.choice((0.5, 1.5, 3))
             world.happened("time passes", f"{days} days")
-            for each in (world.operator, *world.programs.values()):
-                each.machine.slept += days * DAY
+            for machine in (world.operator.machine, *(p.machine for p in world.programs.values())):
+                machine.slept += days * DAY
             await asyncio.sleep(self.choices.uniform(0, world.plan.seconds / 3))
             self._resend()
 

@@ -355,8 +355,7 @@ def review(
 def forget_before(now_ms: int, remember_ms: int) -> Operation[None]:
     """Store the time before which batches may be deleted."""
     newest = yield Sql(
-        "SELECT batch_id FROM ciphermq_inbox_done WHERE sender <> ''"
-        " ORDER BY batch_id DESC LIMIT 1"
+        "SELECT batch_id FROM ciphermq_inbox_done WHERE sender <> '' ORDER BY batch_id DESC LIMIT 1"
     )
     # By the clock, but not beyond the newest batch: a clock that runs ahead for a moment must not
     # make the Inbox forget everything.
