@@ -174,16 +174,14 @@ class _Shop(_Program):
         while self.world.busy:
             if len(record.by_id) < self.world.plan.messages:
                 self._book(service, record)
-            await self.pause()
-            if not (self.world.busy and record.by_id):
-                continue
             if (luck := self.choices.random()) < 0.1:
                 self.retry_rejected()
-            elif luck < 0.2:
+            elif luck < 0.2 and record.by_id:
                 message_id = self.choices.choice(list(record.by_id))
                 with ciphermq.Outbox(self.file) as outbox:
                     if outbox.cancel(message_id):
                         record.cancelled.add(record.by_id[message_id].number)
+            await self.pause()
 
     def _book(self, service: ciphermq.Service, record: Bookings) -> None:
         account = self.choices.choice(("a", "a", "b", None))
