@@ -33,10 +33,12 @@ class PollSchedule:
 
     def __init__(self) -> None:
         self._sealed_at = self._linger_until = self._receipt_due = -math.inf
+        self._was_busy = False
 
     def sealed(self, rows: int, now: float, *, caught_up: bool, receipts: bool = False) -> None:
         """These many rows were sealed. `caught_up`: no more were waiting. `receipts`: all of them
         ask for one."""
+        self._was_busy = self.is_busy(now)
         self._sealed_at = now
         self._receipt_due = now + OUTBOX_CONFIRM_WAIT * receipts
         if caught_up:
@@ -50,6 +52,10 @@ class PollSchedule:
     def is_busy(self, now: float) -> bool:
         """Whether another commit is likely soon, which confirms and receipts can share."""
         return now - self._sealed_at < OUTBOX_POLL
+
+    def is_dense(self, now: float) -> bool:
+        """Whether rows come so often that polls cost less than a sleep for each."""
+        return self._was_busy and self.is_busy(now)
 
     def expects_receipt(self, now: float) -> bool:
         """Whether a receipt's commit is likely soon, which confirms can share."""

@@ -399,7 +399,7 @@ class Relay:
         elif self._looks_again:
             self._looks_again = False
             await _wait_for(self._changed, polling.OUTBOX_BUSY_POLL)
-        elif longest := await self._prepare_sleep():
+        elif longest := await self._prepare_sleep(active):
             if not active.is_idle or self._waiters:
                 longest = min(longest, active.polls.pause_asleep(self._loop.time()))
             await _wait_for(self._changed, min(longest, active.tracker.interval))
@@ -409,8 +409,9 @@ class Relay:
         else:
             await _wait_for(self._changed, active.polls.pause(self._loop.time()))
 
-    async def _prepare_sleep(self) -> float:
-        if self._closing or self._changed.is_set() or self._has_lingered:
+    async def _prepare_sleep(self, active: ActiveRelay) -> float:
+        is_dense = self._has_lingered or active.polls.is_dense(self._loop.time())
+        if self._closing or self._changed.is_set() or is_dense:
             return 0
         return await self._database.prepare_sleep(self._rows.keys.has_rows)
 
