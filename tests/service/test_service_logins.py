@@ -66,7 +66,8 @@ async def test_a_pooler_that_comes_and_goes_leads_to_no_second_tables(name, home
             await exits.enter_async_context(service.lifespan(database=given))
 
     direct = database.server.port
-    await start(direct, home)
+    if home == "stock":
+        await start(direct, home)
     with pgbouncer(database.server, "transaction", "ignore_startup_parameters = options") as pooled:
         if home == "public":
             await start(pooled, "stock")

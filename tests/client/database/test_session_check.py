@@ -12,6 +12,7 @@ import pytest
 from ciphermq import PostgresInbox
 from ciphermq.client.database import startup_options
 from ciphermq.client.database.address import DatabaseAddress
+from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.login import DatabaseLogin
 from ciphermq.client.inbox.postgres_tables import TABLES
 from ciphermq.errors import CipherMQError, InboxError
@@ -78,7 +79,7 @@ def refusal(log_in, url, **adopted):
 
 @pytest.mark.parametrize(
     "tables",
-    ["", "stock.inbox", "stock.outbox", "stock.inbox public.inbox", "stock.outbox public.outbox"],
+    ["stock.inbox", "stock.outbox", "stock.inbox public.inbox", "stock.outbox public.outbox"],
 )
 def test_a_dropped_search_path_is_refused(database, log_in, tables):
     create(database, *tables.split())
@@ -86,9 +87,9 @@ def test_a_dropped_search_path_is_refused(database, log_in, tables):
     assert not log_in(database.url + STOCK).dropped_schema
 
 
-@pytest.mark.parametrize("table", ["public.inbox", "public.outbox"])
+@pytest.mark.parametrize("table", ["", "public.inbox", "public.outbox"])
 def test_the_only_tables_are_used_with_a_warning(database, log_in, table, caplog):
-    create(database, table)
+    create(database, *table.split())
     assert log_in(database.pooled + STOCK).dropped_schema == "stock"
     assert caplog.text.count("lacks the requested search_path") == 1
 
@@ -100,16 +101,26 @@ def test_a_path_that_leads_to_the_same_schemas_gets_no_warning(database, log_in,
 
 
 def test_a_dropped_path_from_the_environment_is_refused(database, log_in, monkeypatch):
+    create(database, "stock.inbox")
     monkeypatch.setenv("PGOPTIONS", "--search-path=stock")
     assert "stock" in refusal(log_in, database.pooled, search_path='"$user", public')
 
 
-def test_removing_the_pooler_makes_no_second_inbox(database):
+def test_a_login_that_only_checks_creates_no_tables(database):
+    create(database, "public.outbox")
+    with closing(OwnConnection(DatabaseLogin(database.pooled + STOCK), TABLES)) as own:
+        assert own.first_schema() == "public"
+    assert not database.rows("SELECT FROM pg_tables WHERE tablename ~ '^ciphermq_inbox'")
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_removing_the_pooler_makes_no_second_inbox(database, is_new):
     def create_tables(url):
         with closing(PostgresInbox(url)) as inbox:
             inbox.create_tables()
 
-    create_tables(database.url)
+    if not is_new:
+        create_tables(database.url)
     create_tables(database.pooled + STOCK)
     assert "add public" in refusal(create_tables, database.url + STOCK)
     create_tables(database.url + STOCK + ",public")

@@ -136,7 +136,11 @@ class OwnConnection:
 
     def create_tables(self) -> None:
         """Create or upgrade the tables, unless that was done."""
-        self._submit(self._tables.create(), creating=True, timeout=DATABASE_MIGRATION).result()
+        with self._starting:
+            session = self._started()
+            creation = session.transact(session.create_tables(), DATABASE_MIGRATION, creating=True)
+            answer = session.submit(creation)
+        answer.result()
 
     def first_schema(self) -> str | None:
         """The schema in which `create_tables` would create the tables."""
@@ -184,17 +188,11 @@ class OwnConnection:
         return self._session
 
     def _submit(
-        self,
-        operation: Operation[T],
-        *,
-        creating: bool = False,
-        reading: bool = False,
-        timeout: float | None = None,
+        self, operation: Operation[T], *, creating: bool = False, reading: bool = False
     ) -> Future[T]:
         with self._starting:
             session = self._started()
-            timeout = timeout or self._timeout
-            return session.submit(session.transact(operation, timeout, creating, reading))
+            return session.submit(session.transact(operation, self._timeout, creating, reading))
 
 
 class _DatabaseSession:
@@ -366,13 +364,16 @@ class _DatabaseSession:
             del known[next(iter(known))]
         return [tuple(row) for row in rows]
 
+    def create_tables(self) -> Operation[None]:
+        yield from self._tables.create()
+        if self._dropped_schema:
+            yield from self._tables.note_used_for(self._dropped_schema)
+
     def _set_up(self, creating: bool) -> Operation[None]:
         for setting in self._local.items():
             yield Sql("SELECT set_config($1::text, $2::text, true)", *setting)
         if creating and (self._inherits_options or "search_path" in self._local):
             yield from self._tables.check_not_left_behind()
-        if creating and self._dropped_schema:
-            yield from self._tables.note_used_for(self._dropped_schema)
         if not self._checked and not creating:
             yield from self._tables.check()
             self._checked = True

@@ -132,7 +132,6 @@ class TableSet:
 
         A later session that gets this schema, as without the pooler, then makes no second tables.
         """
-        yield from self.create()
         schema, _ = yield from self._schema()
         rows = yield Sql(
             "SELECT 'COMMENT ON TABLE ' || oid::regclass::text || ' IS ' || quote_literal($2::text)"

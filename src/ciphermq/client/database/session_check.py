@@ -148,9 +148,9 @@ class SessionCheck:
         found = _first(present, with_these)
         if expected or found:
             is_safe = expected in ("", found)
-        else:  # new tables belong in the requested schema, or beside our only other tables
+        else:  # new tables must not be separated from our other tables
             home = _first(wanted, with_any) or _first(present, with_any)
-            is_safe = _first(present, existing) in (_first(wanted, existing), home)
+            is_safe = not home or _first(present, existing) in (_first(wanted, existing), home)
         path = ", ".join(map(_quoted, wanted))
         if not is_safe:
             both = f". Both {expected} and {found} have an {name}: keep the one that is in use"
