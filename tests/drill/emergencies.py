@@ -6,13 +6,18 @@ first", is written out here.
 
 from __future__ import annotations
 
+import asyncio
+import json
 import shutil
 import tempfile
 from collections.abc import Iterable
+from functools import partial
 from random import Random
 
-from drill.machines import RETIRED, REVOKED
+from drill import outages
+from drill.machines import RETIRED, REVOKED, SERVICES
 from drill.shop import Shop
+from drill.waiting import DrillFailed, until
 from support import runbooks
 
 
@@ -39,7 +44,8 @@ async def stolen_client_key(shop: Shop, _: Random, *, has_files: bool) -> None:
 
 async def lost_broker(page: str, without: str | None, shop: Shop, _: Random) -> None:
     """Back the broker up, take its disk away a little later, and set up another."""
-    shop.expected.add("rejected")  # a dead letter is lost with the disk
+    # Another event could wait for the operator while it keeps billing from rejecting the order.
+    loses_a_dead_letter = len(shop.events) == 1
     machine, (unit,) = shop.site.root / "broker", shop.units["broker"]
     commands = runbooks.commands(page, without)
     start = 1 + next(index for index, each in enumerate(commands) if "service install" in each)
@@ -48,6 +54,8 @@ async def lost_broker(page: str, without: str | None, shop: Shop, _: Random) -> 
         await shop.operate(
             "ssh queue.example.org ciphermq backup /etc/ciphermq/server /var/backups/broker"
         )
+        if loses_a_dead_letter:
+            await outages.reject_an_order(shop)
         # Confirmed orders must be on the disk that is lost.
         await shop.operate("ciphermq queues pause billing")
         await shop.clocks.sleep(10)
@@ -57,6 +65,31 @@ async def lost_broker(page: str, without: str | None, shop: Shop, _: Random) -> 
             shutil.rmtree(machine / "units", ignore_errors=True)
             await _follow(shop, commands[:start])
         await _follow(shop, commands[start:])
+    await shop.wait_until_ready()
+    await shop.wait_for_business()
+    recovered = [await _recover_rejected(shop, sender) for sender in SERVICES]
+    if loses_a_dead_letter and not any(recovered):
+        raise DrillFailed("no Outbox lists the rejected order")
+
+
+async def _recover_rejected(shop: Shop, sender: str) -> int:
+    """Send a service's rejected messages again, redrive them, and return their number."""
+    steps = runbooks.steps("lost-broker-disk", "Rejected messages")
+    url = shop.database.url(sender)
+    listing, retry, redrive = (each.replace("DATABASE", url) for each in steps)
+    rejected = json.loads(await shop.operate(f"{listing} --json"))
+    await shop.operate(retry)
+
+    def have_receipts() -> bool:
+        with shop.outbox(sender) as outbox:
+            states = {outbox.state(each["message_id"]).status for each in rejected}
+        return not states & {"waiting", "sent"}
+
+    if rejected:
+        await until(partial(asyncio.to_thread, have_receipts), f"the new receipts of {sender}")
+    for queue in {each["queue"] for each in rejected}:
+        await shop.operate(redrive.replace("QUEUE", queue))
+    return len(rejected)
 
 
 async def restore_the_ca(shop: Shop, _: Random) -> None:

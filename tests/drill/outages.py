@@ -153,7 +153,13 @@ async def fail_handler(shop: Shop, random: Random) -> None:
 
 
 async def redrive(shop: Shop, _: Random) -> None:
-    """Make one order fail until it is a dead letter. Then remove the cause, and redrive."""
+    """Have billing reject an order, and redrive it."""
+    await reject_an_order(shop)
+    await shop.operate("ciphermq dead redrive billing")
+
+
+async def reject_an_order(shop: Shop) -> None:
+    """Make one order fail until it is a dead letter. Then remove the cause."""
 
     async def is_given_up() -> bool:
         shop.clocks.skip(20)  # its twenty attempts take a quarter of an hour
@@ -169,7 +175,6 @@ async def redrive(shop: Shop, _: Random) -> None:
     await shop.clocks.sleep(1.5 * MINUTE)
     await until(is_given_up, "the poison order's last attempt")
     await _drop_constraint(shop, "billing", "poison")
-    await shop.operate("ciphermq dead redrive billing")
 
 
 async def pause(shop: Shop, random: Random) -> None:

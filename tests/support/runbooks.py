@@ -17,6 +17,12 @@ def commands(page: str, without: str | None = None) -> list[str]:
     return found
 
 
+def steps(page: str, heading: str) -> list[str]:
+    """Return the first command of each numbered step under a runbook's heading."""
+    _, rest = (DOCS / f"runbooks/{page}.md").read_text().split(f"\n## {heading}\n")
+    return re.findall(r"(?m)^\d\. .*?`(ciphermq .*?)`", rest.partition("\n## ")[0])
+
+
 def fingerprint_in(output: str) -> str | None:
     """Return what the runbooks call FINGERPRINT, if a command has printed it."""
     found = re.search(r"(?s)certificate.key.*?\s((?:[0-9a-fA-F] *){64})", output)
