@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import socket
 import ssl
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -19,10 +20,11 @@ from pamqp.body import ContentBody
 from pamqp.commands import Basic, Connection
 from pamqp.header import ContentHeader
 
-from ciphermq.cluster.engine.connections import ClusterConnection, ClusterOptions
+from ciphermq.cluster.engine.connections import FAILURES, ClusterConnection, ClusterOptions
 from ciphermq.cluster.engine.messages import foreign_properties
-from ciphermq.cluster.engine.node_connection import NodeConnection, NodeSocket
-from ciphermq.errors import ClusterError, ResourceLimit
+from ciphermq.cluster.engine.node_connection import READ_TIMEOUT, NodeConnection, NodeSocket
+from ciphermq.errors import ClusterError, ResourceLimit, Unavailable
+from support.lossy_proxy import LossyProxy
 from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
 from support.waiting import until_async
@@ -66,6 +68,43 @@ async def test_a_peer_that_closes_before_the_login_counts_as_an_unreachable_node
         node = peer.sockets[0].getsockname()
         with pytest.raises(ClusterError, match=str(node[1])):
             await ClusterConnection(ClusterOptions(nodes=(node,)), "test").open()
+
+
+@pytest.mark.parametrize("loss", ["silence", "reset", "leave"])
+async def test_a_lost_connection_fails_its_waiters_and_cancels_none(
+    vhost: Vhost, loss: str
+) -> None:
+    """A cancelled task, such as the one that listens for notices, is never restarted."""
+    async with LossyProxy(vhost.node.port) as link:
+        connection = ClusterConnection(options(vhost, nodes=(("127.0.0.1", link.port),)), "test")
+        channel = await connection.channel(confirms=True)
+        node = await connection.open()
+        link.answers = False
+        waiters = asyncio.gather(
+            channel.basic_qos(prefetch_count=1),
+            channel.basic_qos(prefetch_count=2),  # waits for the channel's lock
+            node.channel(),
+            node.publish(channel, b"body", Basic.Properties(message_id="1"), "", "nowhere"),
+            channel.closing,
+            return_exceptions=True,
+        )
+        await until_async(lambda: len(node.channels) == 2)
+
+        if loss == "silence":
+            node.heard -= READ_TIMEOUT
+        elif loss == "reset":
+            link.cut()
+        else:
+            connection.leave()
+
+        assert [each for each in await waiters if not isinstance(each, FAILURES)] == []
+
+
+async def test_a_timeout_before_the_first_failure_has_a_reason() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        where = ClusterOptions(nodes=(silent.getsockname(),), timeout=0)
+        with pytest.raises(Unavailable, match="RabbitMQ does not answer"):
+            await ClusterConnection(where, "test").channel()
 
 
 async def send_and_receive(connection: ClusterConnection) -> None:

@@ -225,7 +225,7 @@ class ClusterConnection:
             pass
         if self._closed:
             raise Unavailable("the broker is stopping")
-        raise Unavailable(str(problem) or "RabbitMQ does not answer")
+        raise Unavailable(str(problem or "") or "RabbitMQ does not answer")
 
     @property
     def alarm(self) -> str | None:

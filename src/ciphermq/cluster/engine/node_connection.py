@@ -215,10 +215,14 @@ class NodeConnection(Connection):
         """Close it; whoever waits gets `exc`.
 
         aiormq gives None when the other end has closed the connection between two frames. The
-        waiters would then get a bare `Exception`.
+        waiters would then get a bare `Exception`. When the node has been silent for too long, it
+        gives its reader's `CancelledError`, which would end the waiters' tasks without a trace.
         """
-        reason = AMQPConnectionError("the connection was closed") if exc is None else exc
-        await super().close(reason, timeout)
+        if exc is None:
+            exc = AMQPConnectionError("the connection was closed")
+        elif isinstance(exc, asyncio.CancelledError):
+            exc = AMQPConnectionError("the node has stopped answering")
+        await super().close(exc, timeout)
 
     def abort(self) -> None:
         """Close it without an answer from the other end.
