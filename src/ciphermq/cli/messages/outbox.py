@@ -232,6 +232,7 @@ def rejected(database: DatabaseArgument, as_json: JsonOption = False) -> None:
     from ciphermq.crypto.pki import dates
 
     with _open(database) as outbox:
+        _require_rejected_tables(outbox, database, writes=False)
         entries = _rejected(outbox)
     if as_json:
         print_json(msgspec.to_builtins(entries))
@@ -249,6 +250,16 @@ def rejected(database: DatabaseArgument, as_json: JsonOption = False) -> None:
             for each in entries
         ),
     )
+
+
+def _require_rejected_tables(outbox: OutboxBase, database: str, *, writes: bool) -> None:
+    """An empty list must not hide that nothing was kept. In SQLite, the relay makes the tables."""
+    from ciphermq.client.outbox.base import store_of
+    from ciphermq.client.outbox.rejected_messages import NOT_MIGRATED, can_read, has_tables
+    from ciphermq.errors import StoreError
+
+    if _is_postgres(database) and not store_of(outbox).read(has_tables() if writes else can_read()):
+        raise StoreError(NOT_MIGRATED)
 
 
 def _rejected(outbox: OutboxBase) -> list[RejectedMessage]:
@@ -294,6 +305,8 @@ def retry(
     if (everything or all_rejected) == bool(message_ids):
         raise UsageError("give the ids of messages, or --all or --rejected")
     with _open(database) as outbox:
+        if all_rejected:
+            _require_rejected_tables(outbox, database, writes=True)
         entries = outbox.failed() if everything else []
         chosen = message_ids or [
             each for entry in entries if entry.retryable for each in entry.message_ids

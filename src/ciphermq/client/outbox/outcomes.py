@@ -663,7 +663,7 @@ def prune(before_ms: int) -> Operation[bool]:
     tables = []
     if (yield from kept_payloads.has_table()):  # also if they are no longer to be kept
         tables.append(kept_payloads.TABLE)
-        if (yield Sql(rejected_messages.FIND_USABLE_TABLE)):
+        if (yield from rejected_messages.has_tables()):
             tables.append(rejected_messages.TABLE)
     yield from rejected_messages.prolong_holding(tables, until_ms, clock.now_ms())
     if tables:

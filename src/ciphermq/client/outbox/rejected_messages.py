@@ -27,12 +27,20 @@ from ciphermq.protocol.bitmap import Bitmap
 
 TABLE: Final = "ciphermq_outbox_rejected"
 
-FIND_USABLE_TABLE: Final = failed_payloads.find_table(TABLE, usable=True)
-"""`sqlite_tables` replaces this statement with SQLite's."""
+_MAY_WRITE: Final = "".join(
+    f" AND has_table_privilege(oid, '{right}')" for right in ("INSERT", "UPDATE", "DELETE")
+)
+
+FIND_READABLE_TABLE: Final = failed_payloads.find_table(TABLE, usable=True)
+FIND_WRITABLE_TABLES: Final = " INTERSECT ".join(
+    failed_payloads.find_table(name, usable=True) + _MAY_WRITE
+    for name in (TABLE, kept_payloads.TABLE, kept_payloads.KEY_TABLE)
+)
+"""`sqlite_tables` replaces these statements with SQLite's."""
 
 NOT_MIGRATED: Final = (
     f"one of the tables {TABLE}, {kept_payloads.TABLE} and {kept_payloads.KEY_TABLE} is missing, "
-    "or this role has no rights on it: put `schema_sql(since=1)` into a migration, and grant "
+    "or this role lacks a right on it: put `schema_sql(since=1)` into a migration, and grant "
     "SELECT, INSERT, UPDATE and DELETE on them"
 )
 
@@ -81,8 +89,13 @@ class Rejection(NamedTuple):
 
 
 def has_tables() -> Operation[bool]:
-    """Whether the tables can be used. Nothing caches that, so a migration needs no restart."""
-    return bool((yield Sql(FIND_USABLE_TABLE))) and (yield from kept_payloads.has_table())
+    """Whether the tables can be written. Nothing caches that, so a migration needs no restart."""
+    return bool((yield Sql(FIND_WRITABLE_TABLES)))
+
+
+def can_read() -> Operation[bool]:
+    """Whether the tables can be read. Default privileges may give a role only that right."""
+    return bool((yield Sql(FIND_READABLE_TABLE))) and (yield from kept_payloads.has_table())
 
 
 # --- the relay ----------------------------------------------------------------------------------
@@ -99,6 +112,11 @@ def mark_as_services() -> Operation[None]:
 def is_of_service() -> Operation[bool]:
     """Whether this is a service's Outbox. Its relay may be any program."""
     return (yield from marks.read(marks.SERVICE)) is not None
+
+
+def needs_migration() -> Operation[bool]:
+    """Whether this Outbox should keep its rejected messages, and can't."""
+    return (yield from is_of_service()) and not (yield from has_tables())
 
 
 def enter(rows: Sequence[Entry], receipt: bytes, now_ms: int) -> Operation[None]:
@@ -202,7 +220,7 @@ def of_routes(routes: list[int]) -> Operation[list[Rejection]]:
 
 def _read(condition: str, *values: object, now_ms: int = 0) -> Operation[list[Rejection]]:
     """The rejections of such entries, in the order in which their messages were added."""
-    if not (yield from has_tables()):
+    if not (yield from can_read()):
         return []
     rows = yield Sql(
         f"SELECT id, route, receipt, rejected_ms, (SELECT seq {_ITS_ROW}"

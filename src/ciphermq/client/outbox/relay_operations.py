@@ -34,6 +34,7 @@ import msgspec
 
 from ciphermq._common import chance, limits
 from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.index_hints import and_among
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, query, together
 from ciphermq.client.identity.identity import Identity
@@ -43,6 +44,7 @@ from ciphermq.client.outbox import (
     key_order,
     marks,
     reader_certificates,
+    rejected_messages,
     revoked_readers,
 )
 from ciphermq.client.outbox.outcomes import fail_where, numbers
@@ -98,6 +100,8 @@ _INSERT_SEALED: Final = (
     " $2::bigint[], $3::bigint[], $4::bigint[], $5::text[], $6::bigint[], $7::bigint[],"
     f" $8::bytea[]) AS t ({_SEALED}) RETURNING seq"
 )
+
+_log = get_logger("client")
 
 
 class SealedRow(msgspec.Struct, frozen=True, order=True):
@@ -235,6 +239,8 @@ class OutboxTables:
     def _begin(self) -> Operation[RelayState]:
         if self._policy.keep_payloads and not (yield from kept_payloads.has_table()):
             raise StoreError(f"{self.database.place}: {kept_payloads.NOT_MIGRATED}")
+        if (yield from rejected_messages.needs_migration()):
+            _log.warning("rejected messages are not kept", reason=rejected_messages.NOT_MIGRATED)
         self._restored_ms = yield from self._last_restore()
         yield from self.keys.find_tables()
         names = [row[0] for row in (yield Sql("SELECT name FROM ciphermq_outbox_sender"))]

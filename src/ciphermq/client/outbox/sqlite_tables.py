@@ -196,7 +196,8 @@ _FOUND_TABLES: Final = {
     key_order.FIND_USABLE_TABLE: key_order.TABLE,
     failed_payloads.FIND_USABLE_TABLE: failed_payloads.TABLE,
     kept_payloads.FIND_USABLE_TABLE: kept_payloads.TABLE,
-    rejected_messages.FIND_USABLE_TABLE: rejected_messages.TABLE,
+    rejected_messages.FIND_READABLE_TABLE: rejected_messages.TABLE,
+    rejected_messages.FIND_WRITABLE_TABLES: rejected_messages.TABLE,
 }
 
 _CAST: Final = re.compile(r"::\w+")
