@@ -44,7 +44,8 @@ _WHERE_TO_LOOK = {
     "waiting": ": see the relay's log",
     "sent": ": see the logs of the receiver and the relay",
     "failed": ": see `ciphermq outbox failed`",
-    "rejected": ": repair the receiver and redrive it, or cancel it",
+    "rejected": ": repair the receiver and redrive it, or cancel it. If it has no dead letter, "
+    "give its id to `ciphermq outbox retry`",
 }
 
 _SQLITE_URL = "sqlite:///"  # `Service` takes such a DATABASE_URL too

@@ -154,6 +154,14 @@ def release(bases: Sequence[bytes], *, keep: bool = False) -> Operation[None]:
         )
 
 
+def holding(now_ms: int) -> Operation[dict[bytes, Bitmap]]:
+    """The rejected messages that hold their keys and can be sent again, by their rows' ids."""
+    if not ((yield from has_tables()) and (yield from key_order.has_table())):
+        return {}
+    found = yield from _read(key_holds.has_hold("e"), now_ms=now_ms)
+    return {each.base: each.bits for each in found}
+
+
 def prolong_holding(tables: Sequence[str], before_ms: int, now_ms: int) -> Operation[None]:
     """Give a new time to the rejections from before that time which hold their keys, to their
     receipts, and to their rows in `tables`. Then no relay deletes them for another `keep`."""

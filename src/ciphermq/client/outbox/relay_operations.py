@@ -41,6 +41,7 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import (
     foreign_rows,
     kept_payloads,
+    key_holds,
     key_order,
     marks,
     reader_certificates,
@@ -287,7 +288,11 @@ class OutboxTables:
             yield from _drop_sealed(row)
             those = f"seq IN ({numbers(row.kept)}) AND receipts <> {key_order.HELD}"
             yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE {those}")
-        awaiting = yield Sql("SELECT 1 FROM ciphermq_outbox_waiting WHERE again_ms > 0 LIMIT 1")
+        awaiting = yield Sql(
+            "SELECT 1 FROM ciphermq_outbox_waiting WHERE again_ms > 0"
+            # A rejected message that holds its key awaits the "done" of a redrive.
+            f" UNION ALL SELECT 1 FROM ciphermq_outbox_failed WHERE {key_holds.IS_HOLD} LIMIT 1"
+        )
         self._last_sealed = max((row.seq for row in sealed), default=0)
         left_out = yield from revoked_readers.read_left_out()
         certificates = yield from reader_certificates.read()

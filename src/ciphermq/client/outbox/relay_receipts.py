@@ -20,7 +20,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.context import ClientContext
 from ciphermq.client.database.operations import Operation
-from ciphermq.client.outbox import outcomes, overdue
+from ciphermq.client.outbox import key_order, outcomes, overdue, rejected_messages
 from ciphermq.client.outbox.relay_operations import OutboxTables, RelayState
 from ciphermq.client.outbox.resending import Evidence, Receipts, ResendSchedule
 from ciphermq.crypto import receipts
@@ -141,6 +141,8 @@ class ReceiptTracker:
         lost = bool(self._store)
         if lost and not self._schedule.accepts_loss(self._loop.time()):
             return False
+        if lost:  # first, so that the next relay repeats it after a crash
+            await self._retry_holding()
         await self._write(overdue.use_store(store, lost=lost))
         self._store, self._review_at = store, 0.0
         if lost:
@@ -148,6 +150,14 @@ class ReceiptTracker:
             self._overdue.clear()  # the next review must find all routes
             _log.warning("the broker has another store: messages without a receipt are sent again")
         return lost
+
+    async def _retry_holding(self) -> None:
+        """Send the rejected messages that hold their keys again. The lost store had their dead
+        letters, or the "done" of their redrives, and without either those keys would not go on."""
+        read = self._tables.database.read
+        holding = await self._in_thread(read, rejected_messages.holding(now_ms()))
+        for some in key_order.pages(list(holding.items())):
+            await self._write(rejected_messages.send_again(dict(some), now_ms()))
 
     @property
     def may_have_missed_loss(self) -> bool:
