@@ -11,7 +11,13 @@ from typing import Any
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.outbox import failed_payloads, key_order, outcomes
+from ciphermq.client.outbox import (
+    failed_payloads,
+    kept_payloads,
+    key_order,
+    outcomes,
+    rejected_messages,
+)
 from ciphermq.client.outbox.store import OutboxStore
 from ciphermq.errors import CipherMQError, UntrustedSender
 from ciphermq.protocol import bitmap, envelope
@@ -67,11 +73,14 @@ def mark_unsent(key_id: bytes) -> Operation[None]:
 
 
 def find(identity: Identity) -> Operation[dict[str, dict[bytes, int]]]:
-    """The ids of the foreign rows that wait or have failed, each with its number of messages,
-    by the name that their data key claims."""
+    """The ids of the foreign rows that wait, have failed or were rejected, each with its number of
+    messages, by the name that their data key claims."""
     tables = ["ciphermq_outbox_waiting"]
     if (yield from failed_payloads.has_table()):
         tables.append("ciphermq_outbox_retained")
+    if (yield from rejected_messages.can_read()):
+        is_rejected = f"(id, route) IN (SELECT id, route FROM {rejected_messages.TABLE})"
+        tables.append(f"(SELECT * FROM {kept_payloads.TABLE} WHERE {is_rejected}) AS rejected")
     found: dict[str, dict[bytes, int]] = {}
     for table in tables:
         keys = yield from keys_in(identity, table)
