@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+import secrets
 import sys
-from contextlib import closing
+from contextlib import ExitStack, closing
 from datetime import UTC, datetime
 
 import pytest
 
-from ciphermq import Inbox, Receipts, Service
+from ciphermq import Inbox, PostgresOutbox, Receipts, Service
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
 from ciphermq.client.database.operations import Sql, query
@@ -23,7 +24,9 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.receipt import parse, ranges_of
 from ciphermq.testing import InlineBroker
 from support.broker import TIMEOUT
-from support.outboxes import Worker, make_outbox
+from support.databases import url_of
+from support.outboxes import AnyOutbox, Worker, make_outbox
+from support.postgres import PASSWORD
 from support.released import environment
 from support.waiting import until_async
 
@@ -238,6 +241,90 @@ def test_a_key_is_held_also_without_the_new_table(steps):
     steps.receipt(first, done=True)
     steps.receipt(second, done=False)
     assert (steps.outbox.cancel(second), steps.released()) == (1, {third})
+
+
+@pytest.mark.parametrize(
+    "lack",
+    [
+        "DROP TABLE @rejected",
+        *(f"REVOKE {it} ON @rejected FROM {{}}" for it in ("ALL", "INSERT", "UPDATE", "DELETE")),
+        "REVOKE INSERT ON @kept_key FROM {}",
+    ],
+)
+async def test_a_role_without_the_migration_goes_on_and_is_told(
+    alice, bob, database, tmp_path, caplog, capsys, lack
+):
+    role = f"role_{secrets.token_hex(6)}"
+    database.execute(
+        f"{PostgresOutbox.schema_sql()} CREATE ROLE {role} LOGIN PASSWORD $${PASSWORD}$$;"
+        f" GRANT ALL ON ALL TABLES IN SCHEMA public TO {role};"
+        + lack.format(role).replace("@", "ciphermq_outbox_")
+    )
+    url = url_of(database.name, database.server.port, user=role)
+    with ExitStack() as stack, Inbox(tmp_path / "inbox.db") as inbox:
+        stored = AnyOutbox(stack, url, alice.identity, receipts=ONCE)
+        stored.outbox._store.write(rejected_messages.mark_as_services())
+        await bob.register_key()
+        async with Worker(bob, inbox), alice.relay(stored.outbox):
+            assert (await stored.outbox.wait_async(stored.add(b"x"), TIMEOUT)).status == "done"
+            assert "ciphermq_outbox_rejected" in caplog.text  # before a payload is lost
+            bad, following = (stored.add(it, **HOLD) for it in (b"bad", b"x"))
+            assert (await stored.outbox.wait_async(bad, TIMEOUT)).status == "rejected"
+            assert (stored.outbox.status().held, stored.outbox.cancel(bad)) == (1, 1)
+            assert (await stored.outbox.wait_async(following, TIMEOUT)).status == "done"
+    assert await asyncio.to_thread(run, ["outbox", "retry", url, "--rejected"]) != 0
+    assert "schema_sql" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_any_relay_learns_that_a_holding_message_was_redriven(
+    broker, alice, bob, make_outbox, tmp_path, is_lost
+):
+    stored = make_outbox(receipts=ONCE)
+    _, following = (stored.add(it, **HOLD) for it in (b"bad", b"next"))
+    with Inbox(tmp_path / "inbox.db") as inbox:
+        async with Worker(bob, inbox), alice.relay(stored.outbox):
+            await until_async(lambda: stored.outbox.status().rejected == 1)
+        await broker.reaches("dead.bob", 1, 0)
+        ((token,),) = stored.sql("SELECT token FROM @relay")
+        await alice.purge(queue := ids.receipt_queue("alice", token))
+        await bob.redrive("dead.bob")
+        await bob.receiver(inbox=inbox, limit=1).run(lambda _: None)
+        await broker.reaches(queue, 1, 0)
+        if is_lost:
+            await alice.purge(queue)
+            stored.sql("UPDATE @relay SET store = 'former'")
+        async with Worker(bob, inbox) as worker, alice.relay(make_outbox().outbox):
+            assert (await stored.outbox.wait_async(following, TIMEOUT)).status == "done"
+    assert (worker.payloads, stored.sql("SELECT 1 FROM @kept")) == ([b"next"], [])
+
+
+def test_cancel_foreign_ends_another_identitys_hold(steps, deployment):
+    steps.receipt(steps.add(b"x"), done=True, keep=True)
+    steps.receipt(steps.add(b"x", **HOLD), done=False)
+    for name, count in (("alice", 0), ("bob", 1)):
+        said = steps.command(
+            "cancel-foreign", "--yes", "--identity", str(deployment.identity(name))
+        )
+        assert said.startswith(f"{count} message")
+    assert {steps.add(b"x", **HOLD)} == steps.released()
+
+
+@pytest.mark.parametrize("make_outbox", ["postgresql"], indirect=True)
+async def test_the_asynchronous_calls_hold_a_key(steps, deployment):
+    import asyncpg
+
+    service = Service("alice", database=steps.stored.where, identity=deployment.identity("alice"))
+    db = await asyncpg.connect(steps.stored.where)
+    try:
+        for key, add in enumerate((service.send_async, steps.outbox.add_async)):
+            async with db.transaction():
+                first = await add(db, b"x", to="bob", key=key, on_reject="hold")
+                await add(db, b"x", to="bob", key=key)
+            await asyncio.to_thread(steps.receipt, first, done=False)
+            assert await asyncio.to_thread(steps.released) == set()
+    finally:
+        await db.close()
 
 
 BACKLOG = """
