@@ -163,6 +163,12 @@ def test_further_ctrl_cs_kill_a_handler_that_hangs(terminals: Terminals) -> None
     wait_until_no_process_is_left(terminals)
 
 
+def test_the_broker_is_that_of_the_named_deployment(terminals: Terminals) -> None:
+    port = free_port()
+    dev = terminals.start(f"ciphermq dev --port {port}", CIPHERMQ_HOME="elsewhere")
+    dev.shows(f"ready on 127.0.0.1:{port}").stop()
+
+
 def test_a_broker_that_cannot_start_ends_the_command(terminals: Terminals) -> None:
     with socket.create_server(("127.0.0.1", port := free_port())):
         dev = terminals.start(f"ciphermq dev billing --port {port}")

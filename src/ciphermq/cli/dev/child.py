@@ -117,7 +117,7 @@ def main(descriptor: str, target: str | None = None) -> int:
         if target is None:
             from ciphermq.cli.broker.server import server
 
-            server(as_json=True)
+            server(home=Path(os.environ[HOME_VARIABLE]), as_json=True)
         else:
             _run_service(link, target)
     return end.status
