@@ -203,3 +203,22 @@ def test_a_wrong_database_is_refused_without_its_password(where):
     with pytest.raises(UsageError) as caught:
         Service("billing", database=where)
     assert "secret" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "form", ["{}", "//{}", "psql 'postgresql://{}'", "jdbc:postgresql://{}", "'postgres://{}'"]
+)
+def test_a_wrongly_pasted_url_is_refused_with_its_remedy(form):
+    with pytest.raises(UsageError, match="begins with postgresql://, without `psql`") as caught:
+        Service("billing", database=form.format("u:secret@h:5432/d"))
+    assert "secret" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "where", ["psql -h h -d d", "$DB", "${{Postgres.URL}}", "{{ db }}", "DATABASE_URL", "h:5432"]
+)
+def test_a_database_that_is_unlike_a_files_name_gets_a_warning(where, caplog):
+    Service("billing", database="psql.db")
+    assert "SQLite file" not in caplog.text
+    Service("billing", database=where)
+    assert "SQLite file" in caplog.text

@@ -76,3 +76,10 @@ async def test_a_pooler_that_comes_and_goes_leads_to_no_second_tables(name, home
             await start(direct if home == "public" else pooled, "stock")
     found = database.rows("SELECT DISTINCT schemaname FROM pg_tables WHERE tablename ~ '^ciphermq'")
     assert found == [(home,)]
+
+
+async def test_a_missing_schema_ends_the_service_with_its_remedy(broker, database):
+    url = f"{database.url}?options=-csearch_path%3Dmissing"
+    service = Service("billing", database=url, identity=broker.identity("billing"))
+    with pytest.raises(StoreError, match="create the schema that `search_path` names"):
+        await service.run()

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from ciphermq._common import arguments, textfile
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.errors import UsageError
@@ -23,6 +24,14 @@ _KEPT: Final = 4
 """Databases that are kept for one service. A test suite may make an engine for each test."""
 
 _NAMES: Final = {"mysql": "MySQL", "mariadb": "MariaDB (MySQL)", "oracle": "Oracle"}
+
+_LOGIN: Final = re.compile(r"(//)?[^/:]+:[^/]*@[^/]+/")
+"""The beginning of a URL that has lost its scheme."""
+
+_UNLIKE_A_FILE: Final = re.compile(r"psql\s|\$|\{\{|[A-Z_]+_UR[IL]$|[\w.-]+:\d+$")
+"""A provider's command, a variable that nothing has expanded, or a host with its port."""
+
+_log = get_logger("client")
 
 
 def chooser(
@@ -77,6 +86,16 @@ def _sqlite_file(where: object) -> Path | None:
     path = arguments.path("database", where)
     if not path.name or path.name == ":memory:":
         raise UsageError("`database` must name a file: a database in memory would lose messages")
-    if re.search(r"postgres(ql)?(\+\w+)?:/", str(path)):  # errors about a file would quote it
-        raise UsageError("give PostgreSQL's URL as text that begins with postgresql://")
+    lacks_scheme = _LOGIN.match(str(path)) and not path.parent.is_dir()
+    # Errors about a file would quote the password.
+    if lacks_scheme or re.search(r"postgres(ql)?(\+\w+)?:/", str(path)):
+        raise UsageError(
+            "give PostgreSQL's URL as text that begins with postgresql://, without `psql`, `jdbc:` "
+            "or quotes"
+        )
+    if _UNLIKE_A_FILE.match(str(path)):
+        _log.warning(
+            "the service uses its `database` as the name of a SQLite file, although it looks like "
+            "a command, a variable or a host: for PostgreSQL, give postgresql://user@host/name"
+        )
     return textfile.with_home(path).absolute()

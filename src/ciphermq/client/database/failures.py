@@ -215,6 +215,8 @@ def explained(error: BaseException, tables: TableSet, place: str) -> CipherMQErr
     message = f"the {name} can't be used ({place}): {reason(error)}"
     if state in ("42P01", "42703"):
         message += f": {tables.remedy}"
+    elif state == "3F000":
+        message += ": create the schema that `search_path` names, and grant the role USAGE on it"
     elif state == "42501":
         message += (
             f": grant the role SELECT, INSERT, UPDATE and DELETE on the tables ciphermq_{name}*; "
