@@ -17,6 +17,7 @@ from ciphermq._common.limits import DAY
 from ciphermq.client.inbox import postgres_tables, sqlite_tables
 from ciphermq.errors import UsageError
 from ciphermq.service import pruning
+from ciphermq.testing import InlineBroker
 from support.handler_stacks import Stack
 from support.service_processes import started
 from support.services import dead_letters
@@ -183,3 +184,20 @@ def test_a_step_reads_no_more_rows_than_it_deletes(database, statistics):
         explain = f"EXPLAIN (ANALYZE, COSTS off) {postgres_tables._FORGET}"
         plan = str(db.execute(explain, [(10_000).to_bytes(8, "big"), 0, 100]).fetchall())
     assert max(map(int, re.findall(r"(?:rows=|Filter: )(\d+)", plan))) == 100, plan
+
+
+@pytest.mark.parametrize("argument", ["delay", "at"])
+def test_a_job_that_would_be_too_old_when_due_is_refused_by_send(argument, tmp_path):
+    def after(days):
+        wait = timedelta(days=days)
+        return {argument: wait if argument == "delay" else datetime.now(UTC) + wait}
+
+    service = Service("billing", database=tmp_path / "billing.db", remember=7 * DAY)
+    with InlineBroker() as inline:
+        with service.transaction() as db:
+            for to in ("billing", ["shop", "billing"]):
+                with pytest.raises(UsageError, match="Make `remember` longer"):
+                    service.send(db, "too late", to=to, **after(8))
+            service.send(db, "in time", to="billing", **after(6))
+            service.send(db, "for another", to=iter(["shop"]), **after(8))
+        assert [each.text for each in inline.sent(service)] == ["in time", "for another"]

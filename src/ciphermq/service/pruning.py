@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from ciphermq._common import clock
+from ciphermq._common import arguments, clock
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.receiving.inbox_base import STORE_PRUNE
-from ciphermq.errors import CipherMQError
+from ciphermq.client.sending.outgoing import due_ms
+from ciphermq.errors import CipherMQError, UsageError
 from ciphermq.service.database import ServiceDatabase
 
 _PAUSE: Final = 0.25
@@ -20,6 +22,24 @@ _PAUSE: Final = 0.25
 _RETRY: Final = 60.0
 
 _log = get_logger("client")
+
+
+def within_remember(options: SendOptions, name: str, remember: float | None) -> SendOptions:
+    """Return the options, or raise `UsageError` for a message to the service `name` itself that
+    would be too old when it is due. Other receivers' settings are unknown to a sender."""
+    if remember is None:
+        return options
+    now_ms = clock.now_ms()
+    wait = (due_ms(now_ms, options.delay, options.at) - now_ms) / 1000
+    if wait < remember:
+        return options
+    receivers = arguments.names("to", options.to)
+    if name in receivers:
+        raise UsageError(
+            f"the message would become a dead letter: it is delayed by {wait:.0f} s, and {name} "
+            f"remembers messages for {remember:.0f} s. Make `remember` longer than any delay"
+        )
+    return options._replace(to=receivers)  # an iterator is used up
 
 
 async def keep_pruning(database: ServiceDatabase, remember: float) -> None:

@@ -43,6 +43,7 @@ from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handlers import SERVICE_MAX_SIZE, SERVICE_TIMEOUT, HandlerDefinition
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.mistakes import NeverRunHint, needing_senders
+from ciphermq.service.pruning import within_remember
 from ciphermq.service.runner import ServiceRunner
 from ciphermq.service.sqlite.file_database import SqliteFileDatabase
 from ciphermq.service.stand_in import StandIn
@@ -328,6 +329,7 @@ class Service:
         options = SendOptions(
             to, queue, exchange, routing_key, ttl, delay, at, key, asks, topic, on_reject
         )
+        options = within_remember(options, self.name, self._remember)
         return (self._stand_in() or self._database).add(db, message, options)
 
     @db_first
@@ -394,6 +396,7 @@ class Service:
         options = SendOptions(
             to, queue, exchange, routing_key, ttl, delay, at, key, asks, topic, on_reject
         )
+        options = within_remember(options, self.name, self._remember)
         return await (self._stand_in() or self._database).add_async(db, message, options)
 
     def state(self, message_id: str) -> MessageState:
