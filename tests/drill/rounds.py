@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from random import Random
 from typing import Final, NamedTuple
@@ -64,6 +64,8 @@ ON_ONE_BROKER: Final[dict[str, Event]] = {
 }
 NOT_WITH_KEYS: Final = ("restore-a-service-database", "stolen-client-key")
 """Prefixes of the events that may lose a booking or its entry, which `order_by_key` forbids."""
+_WAITED_OUT: Final = {*ON_THE_CLUSTER, "unflushed-crash", "failing-handler", "pause", "redrive"}
+"""Events that give no service a reason to exit, as a hung handler or a revoked certificate does."""
 
 
 class Outcome(NamedTuple):
@@ -96,12 +98,23 @@ async def play(shop: Shop, names: Sequence[str], seed: int, speed: int) -> Outco
         await _wait_until_idle(shop)
         ticking.cancel()
     found, failures = await checks.effects(shop)
-    found += await checks.order_by_key(shop)
+    found += await checks.order_by_key(shop) + unexpected_exits(shop.exits, names)
     await _give_up_expected_failures(shop)
     found += await checks.dead_letters(shop) + await checks.plaintext(shop)
     if found := found or await _lasting_alerts(shop):
         raise DrillFailed("\n".join(found))
     return Outcome(failures, recovery, await _coverage(shop))
+
+
+def unexpected_exits(exits: Mapping[str, int], events: Sequence[str]) -> list[str]:
+    """A broker's exits don't count: it refuses to start without its database or RabbitMQ."""
+    if not _WAITED_OUT.issuperset(events):
+        return []
+    return [
+        f"{name} exited {count}× in place of waiting"
+        for name, count in exits.items()
+        if name.startswith(SERVICES)
+    ]
 
 
 async def _coverage(shop: Shop) -> list[str]:

@@ -11,7 +11,7 @@ import pytest
 
 from drill import checks
 from drill.machines import Site
-from drill.rounds import ON_ONE_BROKER, play
+from drill.rounds import ON_ONE_BROKER, play, unexpected_exits
 from drill.shop import SECRET, running
 from drill.variants import Variant
 from drill.waiting import until
@@ -23,6 +23,12 @@ def site() -> Iterator[Site]:
     # PostgreSQL's user can't enter pytest's directories.
     with tempfile.TemporaryDirectory(prefix="drill-") as directory:
         yield Site(Path(directory))
+
+
+def test_a_services_exit_fails_a_round_unless_an_event_explains_it() -> None:
+    exits = {"broker-1": 1, "billing-3": 2}
+    assert unexpected_exits(exits, ["cut-server"]) == ["billing-3 exited 2× in place of waiting"]
+    assert not unexpected_exits(exits, ["kill-broker", "hung-handler"])
 
 
 @pytest.mark.slow
