@@ -14,7 +14,7 @@ import pytest
 from ciphermq.client import Client, connect
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine, connections
-from ciphermq.errors import Unavailable
+from ciphermq.errors import WaitTimeout
 from ciphermq.server import client_failover
 from ciphermq.server.catalog import AtRestKey, PostgresCatalog
 from ciphermq.server.cluster_parts import ClusterParts
@@ -172,22 +172,48 @@ async def test_clients_back_off_and_use_no_attempt_while_all_servers_are_cut_off
         await until_async(site.second.engine.outage)
         cut(site.first.rabbitmq)
         confirmed = await sender.post("unconfirmed")
-        await until_async(lambda: not site.first.server.context.sessions)
+        await until_async(site.first.engine.outage)
 
         began = asyncio.get_running_loop().time()
         attempts = site.second.clients.connections + 10
         await until_async(lambda: site.second.clients.connections >= attempts)
         assert asyncio.get_running_loop().time() - began > 0.3  # the least that back-off takes
-        with pytest.raises(Unavailable, match="RabbitMQ") as refused:
-            await site.join("alice")
-        assert "127.0.0.1" not in str(refused.value)
 
         site.second.rabbitmq.open = True
         await confirmed
         assert [(await anext(messages)).text for _ in range(2)] == ["unacked", "unconfirmed"]
 
 
-async def test_a_server_that_only_cannot_publish_refuses_clients_until_it_can(site: Site) -> None:
+async def test_a_cut_off_server_is_the_last_resort_and_names_its_outage(
+    site: Site, release_b4: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client_failover, "_MAX_CLOSE_DELAY", 0.5)
+    await site.join("bob")
+    cut(site.first.rabbitmq)
+    await until_async(lambda: site.first.clients.connections > 1)
+    identity = site.deployment.load("admin")
+
+    for has_other in (True, False):
+        site.second.clients.open = has_other
+        for _ in range(6):  # the order of addresses is random
+            async with connect(site.url, identity=identity) as admin:
+                assert ("cut off from RabbitMQ" in str(await admin.status())) != has_other
+                assert "bob" in [row["name"] async for row in admin.rows("queues")]
+
+    async with connect(site.url, identity=identity, send_timeout=3) as admin:
+        with pytest.raises(WaitTimeout, match="cut off from RabbitMQ"):
+            await admin.sender("bob").send("x")
+
+    words = ["status", "--url", site.url, "--identity", site.deployment.identity("admin")]
+    command = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "ciphermq", *words, env=environment(release_b4)
+    )
+    assert await command.wait() == 0
+
+
+async def test_a_server_that_only_cannot_publish_sends_clients_away_until_it_can(
+    site: Site,
+) -> None:
     alice = await site.join("alice")
     site.second.clients.open = True
     site.first.rabbitmq.open = False

@@ -1,8 +1,10 @@
 """Makes clients fail over to another server of the cluster when this one can't serve them.
 
-A client tries the addresses of its URL in a random order, and goes on to the next one after
-`Unavailable`. So a server without its queues closes its connections and refuses new ones. If all
-servers do so, clients back off as they do while all servers are stopped.
+A client tries the addresses of its URL in a random order. A server without its queues closes its
+connections, and refuses a new one whose HELLO says that the client has other servers to try. It
+accepts the rest, since operators need STATUS, and closes each that needs a queue after a delay.
+That delay is the back-off of clients while all servers are cut off. It also limits how often older
+clients, which say nothing of other servers, repeat their random choice.
 
 A server without the catalog still serves most requests, and may be a client's only address. So it
 refuses no connection. It asks those clients to reconnect whose requests have failed, and repeats
@@ -12,65 +14,71 @@ that until they have chosen another server.
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 from typing import Final
 
+from ciphermq._common import chance
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import Refused, Unavailable
 from ciphermq.protocol.cmq2.frames import Reconnect
 from ciphermq.server.cluster_parts import ClusterHealth
 from ciphermq.server.context import ServerContext
+from ciphermq.server.cut_off_session import CutOffSession, end_session
 from ciphermq.server.session import Session
-from ciphermq.transport.acceptor import StartSession
 from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.transport.tls_connection import TlsConnection
 
 _OUTAGE_INTERVAL: Final = 0.25
 _CATALOG_INTERVAL: Final = 3.0
 """The fewest seconds between two requests that a client reconnect because of the catalog."""
-_NO_QUEUES: Final = "the server is cut off from RabbitMQ; its log and /health/ready have the reason"
-"""One text for all causes: a waiting client logs each new text, and needs no node's address."""
+_MIN_CLOSE_DELAY: Final = 0.25
+_MAX_CLOSE_DELAY: Final = 4.0
 _NO_CATALOG: Final = "this server can't use the database, and another server can"
 
 _log = get_logger("server")
 
 
 class ClientFailover:
-    """Ends and refuses a server's sessions according to its health."""
+    """Starts and ends a server's sessions according to its health."""
 
     def __init__(self, context: ServerContext, health: ClusterHealth) -> None:
         self._context = context
         self._health = health
+        self._outage_since: float | None = None
         self._unserved: set[str] = set()
         """The clients that have got `Unavailable` since the last check of the catalog."""
         context.refusal_observers.append(self._note_refusal)
 
-    def before(self, start: StartSession) -> StartSession:
-        """Return a function that refuses a client during an outage, and otherwise calls `start`."""
-        return partial(self._start, start)
-
-    def _start(self, start: StartSession, connection: TlsConnection, client: str) -> None:
-        if self._health.outage() is None:
-            start(connection, client)
-            return
-        # Only counted: each waiting client would add a log line every few seconds.
-        self._context.refusals.count(Unavailable.code)
-        if connection.protocol is None:
-            connection.abort(Unavailable(_NO_QUEUES))  # 1.x has no frame for a refusal
+    def start_session(self, connection: TlsConnection, client: str) -> None:
+        """Start the session of a ``cmq/2`` client."""
+        if self._close_delay() is None:
+            Session(self._context, FrameConnection(connection), client)
         else:
-            FrameConnection(connection).fail(Unavailable(_NO_QUEUES))
+            CutOffSession(self._context, FrameConnection(connection), client, self._close_delay)
+
+    def _close_delay(self) -> float | None:
+        """Short at first, so that an older client makes about ten choices in five seconds."""
+        if self._outage_since is None or self._health.outage() is None:
+            return None
+        lasted = asyncio.get_running_loop().time() - self._outage_since
+        ceiling = min(max(lasted / 2, _MIN_CLOSE_DELAY), _MAX_CLOSE_DELAY)
+        return ceiling * chance.jitter.uniform(0.5, 1.0)
+
+    def warnings(self) -> list[str]:
+        """Return the outage, if there is one, for STATUS."""
+        outage = self._health.outage()
+        return [] if outage is None else [f"this server is cut off from RabbitMQ: {outage}"]
 
     async def watch_queues(self) -> None:
         """End all sessions at the start of each outage, until cancelled."""
-        was_out = False
         while True:
             await asyncio.sleep(_OUTAGE_INTERVAL)
             outage = self._health.outage()
-            if outage is not None and not was_out:
+            if outage is not None and self._outage_since is None:
+                self._outage_since = asyncio.get_running_loop().time()
                 self._end_sessions(outage)
-            elif outage is None and was_out:
+            elif outage is None and self._outage_since is not None:
+                self._outage_since = None
                 _log.warning("this server accepts clients again")
-            was_out = outage is not None
 
     def _end_sessions(self, reason: str) -> None:
         sessions = list(self._context.sessions)
@@ -78,9 +86,7 @@ class ClientFailover:
             "this server sends its clients to other servers", reason=reason, clients=len(sessions)
         )
         for session in sessions:
-            session.drain(_NO_QUEUES)
-            # At once: a client publishes nothing elsewhere while it awaits a confirm here.
-            session.connection.close(_NO_QUEUES, Unavailable.code)
+            end_session(session)
 
     def _note_refusal(self, client: str, error: Refused) -> None:
         if isinstance(error, Unavailable):

@@ -511,7 +511,7 @@ class Server:
         if (v1 := self.context.v1) is not None:
             found[None] = partial(v1.start_session, self.context)
         if self._failover is not None:
-            return {name: self._failover.before(start) for name, start in found.items()}
+            found[tls.ALPN] = self._failover.start_session
         return found
 
     def _refused(self, peer: str, error: CipherMQError) -> None:
@@ -558,6 +558,8 @@ class Server:
             faults.append(f"the server's certificate is not renewed: {fault}")
         if self._cluster is not None:
             faults += self._cluster.warnings()
+        if self._failover is not None:
+            faults += self._failover.warnings()
         faults += [
             f"the broker could not start now: {each}"
             for each in context.key_services.faults.values()

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from ciphermq._common import chance
 from ciphermq.errors import (
     CipherMQError,
@@ -47,7 +49,8 @@ async def dial(
     options: LinkOptions | None = None,
 ) -> FrameConnection:
     """Connect to a server at `url` and exchange HELLOs; the server's is `FrameConnection.hello`.
-    If `url` has several servers, they are tried in a random order, so that clients spread.
+    If `url` has several servers, they are tried in a random order, so that clients spread. One
+    that is cut off from its queues is the last resort.
 
     `server_name` is the name in the server's certificate, by default the URL's host. `options`
     limit every wait. Frames right after the server's HELLO may reach `on_frame` before this
@@ -59,8 +62,10 @@ async def dial(
     servers = [(each, parse_address(each)) for each in split_url(url)]
     options = options or LinkOptions()
     chance.jitter.shuffle(servers)
+    last_resorts: list[tuple[str, tuple[str, HostPort]]] = []
     while True:
-        server, (scheme, where) = servers.pop()
+        server, (scheme, where) = (servers or last_resorts).pop()
+        hello = replace(hello, has_other_servers=bool(servers))
         transport = None
         if scheme != SCHEME:
             transport = TRANSPORTS.get(scheme, needed_by=f"{scheme}://", extension="zmq")
@@ -74,8 +79,10 @@ async def dial(
                 connection = await _over_extension(
                     transport, sock, context, greeting, name, options
                 )
-        except (TransportError, Unavailable):
-            if not servers:
+        except (TransportError, Unavailable) as error:
+            if hello.has_other_servers and isinstance(error, Unavailable):
+                last_resorts.append((server, (scheme, where)))
+            if not (servers or last_resorts):
                 raise
         else:
             connection.url = server

@@ -115,6 +115,14 @@ class ReconnectingConnection:
         return None
 
     @property
+    def recent_outage(self) -> Unavailable | None:
+        """Why a server has just closed a connection. One that is cut off from its queues accepts
+        the next, and names the cause only when it closes that too."""
+        error = self._last_error
+        is_recent = self._loop.time() - self._down_since < 2 * limits.RECONNECT_BACKOFF_MAX
+        return error if is_recent and isinstance(error, Unavailable) else None
+
+    @property
     def closed(self) -> bool:
         """Whether no further connection will be made."""
         return self._closed

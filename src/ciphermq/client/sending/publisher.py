@@ -188,8 +188,10 @@ class OrderedPublisher:
         if connection is None:
             return WaitTimeout(f"{reason}: {self._connection.describe()}")
         if refusal is None:
+            outage = self._connection.recent_outage
+            cause = "" if outage is None else f"; the connection before ended with: {outage}"
             return WaitTimeout(
-                f"{reason}: the broker ({connection.peer}) is connected but has not answered"
+                f"{reason}: the broker ({connection.peer}) is connected but has not answered{cause}"
             )
         kind = WaitTimeout if uncertain else type(refusal)
         return kind(f"{reason}: the broker refuses it for now: {refusal}")

@@ -185,6 +185,8 @@ class Hello(Packed, frozen=True):
     """Client only: it wants only CRLs and renewals, which a server allows after an expiry too."""
     takes_repeats: bool = False
     """Client only: whether a DELIVER may omit a sealed batch that the client has just received."""
+    has_other_servers: bool = False
+    """Client only: it has further addresses to try, so a server that is cut off refuses it."""
 
 
 class Ok(Packed, frozen=True):

@@ -1,0 +1,94 @@
+"""The session of a client that connects while its server is cut off from RabbitMQ."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from ciphermq.errors import CipherMQError, Unavailable
+from ciphermq.protocol.cmq2.frames import Frame, FrameType, Hello
+from ciphermq.server.client_session import ClientSession
+from ciphermq.server.context import ServerContext
+from ciphermq.server.session import Session
+from ciphermq.transport.frame_connection import FrameConnection
+
+_NO_QUEUES: Final = "the server is cut off from RabbitMQ; its log and /health/ready have the reason"
+"""One text for all causes: a client needs no node's address."""
+
+_LOCAL: Final = frozenset(
+    {
+        FrameType.HELLO,
+        FrameType.CLOSE,
+        FrameType.ALERTS,
+        FrameType.AUDIT_HEAD,
+        FrameType.CHECK_ACCESS,
+        FrameType.CRL_GET,
+        FrameType.CRL_PUT,
+        FrameType.PAGE,
+        FrameType.STATUS,
+    }
+)
+"""The frames that are no reason to leave this server."""
+_FOR_THE_CATALOG: Final = frozenset(
+    {
+        FrameType.KEY_GET,
+        FrameType.KEY_PUT,
+        FrameType.LIST,
+        FrameType.RENEWAL_ASK,
+        FrameType.RENEWAL_LIST,
+        FrameType.RENEWAL_PUT,
+        FrameType.TRACE,
+        FrameType.UPDATE,
+    }
+)
+"""These are handled, but the client must still leave: the same cut may make them fail or hang."""
+
+
+def end_session(session: ClientSession) -> None:
+    """Make a client reconnect, without using up an attempt of its deliveries."""
+    session.drain(_NO_QUEUES)
+    # At once: a client publishes nothing elsewhere while it awaits a confirm here.
+    session.connection.close(_NO_QUEUES, Unavailable.code)
+
+
+class CutOffSession(Session):
+    """Answers what needs no queue, and ends soon after its client asks for more.
+
+    Frames for queues are dropped. Clients of all releases repeat them at once on their next
+    connection, and would back off after a refusal. The engine would carry them out too late.
+    """
+
+    def __init__(
+        self,
+        context: ServerContext,
+        connection: FrameConnection,
+        client: str,
+        close_delay: Callable[[], float | None],
+    ) -> None:
+        """`close_delay` returns how long a client must wait; None once the outage is over."""
+        self._close_delay = close_delay
+        self._close_timer: asyncio.TimerHandle | None = None
+        super().__init__(context, connection, client)
+
+    def _on_frame(self, frame: Frame) -> None:
+        is_local = frame.TYPE in _LOCAL
+        if not (is_local or self._close_timer) and (delay := self._close_delay()) is not None:
+            self._close_timer = asyncio.get_running_loop().call_later(delay, end_session, self)
+        if is_local or self._close_timer is None or frame.TYPE in _FOR_THE_CATALOG:
+            super()._on_frame(frame)
+
+    def _on_hello(self, frame: Hello) -> None:
+        if not frame.has_other_servers:
+            super()._on_hello(frame)
+            return
+        # Only counted: each waiting client would add a log line every few seconds.
+        self._context.refusals.count(Unavailable.code)
+        self._context.sessions.pop(self, None)
+        self.connection.attach(lambda _: None, lambda _: None)
+        self.connection.fail(Unavailable(_NO_QUEUES))
+
+    def _on_lost(self, reason: CipherMQError | None) -> None:
+        if self._close_timer is not None:
+            self._close_timer.cancel()
+        super()._on_lost(reason)
