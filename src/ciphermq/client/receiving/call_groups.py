@@ -38,6 +38,9 @@ _PAUSE_IN_TIMEOUTS: Final = 10
 _UNMEASURED_CALL: Final = 0.1
 """Seconds that a call is assumed to take at the start of a backlog."""
 
+_PLANNED_SHARE: Final = 0.8
+"""The part of `GROUP_COMMIT_TIME` that a group grows to. Returning a surplus costs a statement."""
+
 _SIZE_LIFETIME: Final = 1.0
 """Seconds for which a measured size holds. The next backlog may have slower jobs."""
 
@@ -90,6 +93,12 @@ class CallGroup(HandlerCall):
                 return
             self.began, self.message = now, message
             yield message
+
+    def fitting_calls(self, most: int) -> int:
+        """How many calls as fast as these fit into a transaction, once all have been made."""
+        each = self.calls_took / (len(self.messages) - 1)
+        planned = _PLANNED_SHARE * GROUP_COMMIT_TIME
+        return most if each * most <= planned else 1 + int(planned / each)
 
 
 def may_join(message: Message) -> bool:
@@ -187,8 +196,7 @@ class GroupingScheduler(HandlerScheduler):
             if group.needs_pause:
                 self._single_until = max(self._single_until, group.ended + GROUP_COMMIT_PAUSE)
             if not left:
-                if 2 * group.calls_took < GROUP_COMMIT_TIME:
-                    self._size = min(2 * self._size, self._settler.group_size)
+                self._size = max(self._size, group.fitting_calls(self._settler.group_size))
                 return
             self._undo(left)
             if not group.failed:
