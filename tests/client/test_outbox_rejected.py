@@ -196,6 +196,20 @@ def test_the_commands_count_list_retry_and_cancel_one_receivers_copy(steps):
     assert (steps.kept(), steps.stored.sql("SELECT 1 FROM @order")) == (set(), [])
 
 
+def test_status_shows_what_each_receivers_key_waits_for(steps):
+    first, _ = (steps.add(b"x", ["bob", "carol"], **HOLD) for _ in range(2))
+    steps.receipt(first, done=False)
+
+    def check(carols):
+        status = steps.command("status")
+        assert f"1 behind {first} (rejected) for bob: repair" in status
+        assert f"1 behind {first} ({carols}) for carol: see" in status
+
+    check("waiting")
+    steps.fail(first)
+    check("failed")
+
+
 def test_only_the_rejected_messages_of_a_row_go_again(steps):
     sent = steps.stored.add_many([b"x"] * 4)
     for index, each in enumerate(sent):

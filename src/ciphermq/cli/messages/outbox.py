@@ -151,7 +151,6 @@ def status(
     """
     import msgspec
 
-    from ciphermq.client.outbox import outcomes
     from ciphermq.client.outbox.base import store_of
     from ciphermq.client.outbox.status import read_backlogs, read_key_backlogs
 
@@ -161,7 +160,6 @@ def status(
         if len(keys) > most_keys:
             keys.pop()
             print_note(f"more than {most_keys} keys have held messages: --keys lists more")
-        firsts = [store_of(outbox).read(outcomes.state(each.first_id)) for each in keys]
     said = f"{found.waiting:,} waiting, {found.owed:,} without a receipt, {found.failed:,} failed"
     if found.waiting or found.owed:
         said += f"; the oldest has waited for {found.oldest_age:,.0f} s"
@@ -180,9 +178,10 @@ def status(
         )
     if found.held:
         print(f"{found.held:,} held for their keys, the oldest for {found.oldest_held_age:,.0f} s")
-    for key, first in zip(keys, firsts, strict=True):
-        hint = _WHERE_TO_LOOK.get(first.status, "")
-        print(f"  {key.held:,} behind {key.first_id} ({first.status}){hint}")
+    for key in keys:
+        hint = _WHERE_TO_LOOK.get(key.first_status, "")
+        receivers = printable(",".join(key.receivers))
+        print(f"  {key.held:,} behind {key.first_id} ({key.first_status}) for {receivers}{hint}")
     for reader, count in found.left_out.items():
         missed = counted(count, "message")
         print(f"{printable(reader)} was left out of {missed}, because it was revoked")

@@ -104,6 +104,9 @@ class KeyBacklog(msgspec.Struct, frozen=True):
 
     first_id: str
     held: int
+    receivers: tuple[str, ...]
+    first_status: str
+    """The status of these receivers' copy. That of the message covers all its copies."""
 
 
 def read_key_backlogs(most: int) -> Operation[list[KeyBacklog]]:
@@ -111,11 +114,38 @@ def read_key_backlogs(most: int) -> Operation[list[KeyBacklog]]:
     if not (yield from key_order.has_table()):
         return []
     rows = yield Sql(
-        f"SELECT {key_order.of_head('h.id')}, held FROM (SELECT digest, count(*) - 1 AS held,"
+        f"SELECT {key_order.of_head('h.id')}, {key_order.of_head('h.route')}, held"
+        " FROM (SELECT digest, count(*) - 1 AS held,"
         f" min(place) AS oldest FROM {key_order.TABLE} WHERE state = 1 GROUP BY digest"
         f" HAVING count(*) > 1 ORDER BY oldest LIMIT {most:d}) o ORDER BY oldest"
     )
-    return [KeyBacklog(ids.message_id(base, 0), held) for base, held in rows if base]
+    found = []
+    for base, route, held in rows:
+        if base:
+            receivers, status = yield from _read_copy(base, route)
+            found.append(KeyBacklog(ids.message_id(base, 0), held, receivers, status))
+    return found
+
+
+def _read_copy(base: bytes, route: int) -> Operation[tuple[tuple[str, ...], str]]:
+    """The receivers and the status of a key's first message on one route."""
+    copy = "c.id = $1::bytea AND c.route = $2::bigint"
+    ((names, attempts, failures, done),) = yield Sql(
+        "SELECT (SELECT receivers FROM ciphermq_outbox_route WHERE id = $2::bigint),"
+        f" (SELECT max(attempts) FROM ciphermq_outbox_waiting c WHERE {copy}),"
+        f" (SELECT count(*) FROM ciphermq_outbox_failed c WHERE {copy} AND {key_holds.IS_FAILURE}),"
+        " (SELECT min(done) FROM ciphermq_outbox_outcome"
+        "  WHERE id = $1::bytea AND length(bits) > 0)",
+        *(base, route),
+    )
+    if attempts is not None:
+        status = "sent" if attempts else "waiting"
+    elif failures:
+        status = "failed"
+    else:
+        # A relay of 2.0.0b4 leaves the hold of a message that is done.
+        status = "done" if done else "rejected"
+    return tuple((names or "").split(",")), status
 
 
 class RouteBacklog(msgspec.Struct, frozen=True):
