@@ -13,6 +13,7 @@ from ciphermq.cli.broker.peek import (
     CountOption,
     SkipOption,
     has_no_dead_letters,
+    note_on_topics,
     peek_batches,
 )
 from ciphermq.cli.broker.queues import QueueArgument
@@ -105,6 +106,7 @@ def show(
     dead = dead_queue(queue)
 
     async def read(client: Client) -> tuple[list[dict[str, Any]], int]:
+        print_note(await note_on_topics(client, dead))
         try:
             letters = await client.open_dead_letters(dead, broker_id, messages=count)
         except NotFound:
@@ -193,6 +195,7 @@ def redrive(
         raise UsageError("give the ID of one dead letter or --count, not both")
 
     async def move(client: Client) -> tuple[int, int]:
+        print_note(await note_on_topics(client, dead))
         try:
             if broker_id is None:
                 moved = await client.redrive(dead, count)

@@ -53,6 +53,21 @@ async def has_no_dead_letters(client: Client, dead: str) -> bool:
     return await exists(dead.removeprefix(DEAD_PREFIX)) and not await exists(dead)
 
 
+async def note_on_topics(client: Client, dead: str) -> str:
+    """If `dead` has an inbox's dead letters, name those of its owner's topics that have some."""
+    from ciphermq.protocol.ids import DEAD_PREFIX, is_client_id, topic_queue
+
+    owner = dead.removeprefix(DEAD_PREFIX)
+    if owner == dead or not is_client_id(owner):
+        return ""
+    queues = [
+        row["name"].removeprefix(DEAD_PREFIX)
+        async for row in client.rows("queues", DEAD_PREFIX + topic_queue(owner, ""))
+        if row["messages_ready"]
+    ]
+    return f"a topic has its own dead letters: name {' or '.join(queues)}" if queues else ""
+
+
 async def _read_pages(
     client: Client, queue: str, count: int | None, skip: int
 ) -> tuple[list[dict[str, Any]], str]:
@@ -88,17 +103,19 @@ def peek_batches(
     access: ConnectionOptions, queue: str, count: int | None, skip: int
 ) -> tuple[list[dict[str, Any]], str]:
     """Return `count` batches of a queue or all, with ids and times formatted for people, and a note
-    if there are more."""
+    if there are more, here or in its topics."""
     from ciphermq.client.dead_letters import broker_ids
     from ciphermq.protocol.ids import message_id
 
     async def look(client: Client) -> tuple[list[dict[str, Any]], str]:
         try:
-            return await _read_pages(client, queue, count, skip)
+            rows, note = await _read_pages(client, queue, count, skip)
         except NotFound:
-            if await has_no_dead_letters(client, queue):
-                return [], ""
-            raise
+            if not await has_no_dead_letters(client, queue):
+                raise
+            rows = []
+            note = ""
+        return rows, note or await note_on_topics(client, queue)
 
     rows, note = administer(access, look)
     for row in rows:
