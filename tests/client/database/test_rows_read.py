@@ -32,6 +32,7 @@ from support.services import Order, billing_service, place
 from support.waiting import until
 
 WAITING = 100_000
+JIT_ABOVE_COST = 100_000
 MOST_ROWS = 1000
 MOST_PAGES = 30
 """For each row that an index scan finds. A plan doesn't count the index entries that it skips."""
@@ -83,11 +84,12 @@ STATISTICS = {
 def explaining():
     server = Postgres(required_binaries())
     settings = {"min_duration": "0", "analyze": "on", "buffers": "on", "timing": "off"}
+    settings |= {"settings": "on", "format": "json"}
     server.configure(
         shared_preload_libraries="auto_explain",
-        jit="off",
+        jit_above_cost="-1",
         default_statistics_target="10",
-        **{f"auto_explain.log_{name}": it for name, it in (settings | {"format": "json"}).items()},
+        **{f"auto_explain.log_{name}": it for name, it in settings.items()},
     )
     with server:
         yield Database.create(server)
@@ -104,6 +106,13 @@ def excesses(node):
             yield f"{node['Node Type']} of {name}: {rows} rows, {pages} pages"
     for child in node.get("Plans", ()):
         yield from excesses(child)
+
+
+def faults(plan):
+    yield from excesses(plan["Plan"])
+    cost = plan["Plan"]["Total Cost"]
+    if cost > JIT_ABOVE_COST and plan["Settings"].get("jit") != "off":
+        yield f"compiled by default, at a cost of {cost}"
 
 
 def plans_in(log):
@@ -185,7 +194,7 @@ def test_no_statement_for_a_message_or_a_poll_reads_a_backlog(explaining, monkey
                 plans = list(plans_in(until_reviewed(log)))
                 assert any("INTO ciphermq_inbox_done" in each["Query Text"] for each in plans)
                 for plan in plans:
-                    for excess in excesses(plan["Plan"]):
+                    for excess in faults(plan):
                         text = re.sub(r"\d{4,}", "N", plan["Query Text"])
                         found.setdefault(text, {})[f"statistics {statistics}, {mode}"] = excess
     assert not found, json.dumps(found, indent=2)

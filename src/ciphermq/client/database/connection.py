@@ -378,19 +378,23 @@ class _DatabaseSession:
             yield from self._tables.check()
             self._checked = True
 
-    async def _begin(self, seconds: float) -> None:
+    def _begin_sql(self, seconds: float) -> str:
         # The server's timeouts release our locks if this process or its machine freezes.
         most = min(max(1, int(seconds * 1000)), 2**31 - 1)
-        begin = (
+        return (
             "BEGIN ISOLATION LEVEL READ COMMITTED;"
             f" SELECT set_config('statement_timeout', '{most}', true),"
-            " set_config('jit', 'off', true),"  # compiling takes longer than any of our statements
+            # Compiling takes longer than any of our statements. The setting stays for the reads
+            # outside a transaction, unless a pooler shares the session.
+            f" set_config('jit', 'off', {self.has_pooler}),"
             f" set_config('idle_in_transaction_session_timeout', '{most}', true), {DURABLE}"
         )
+
+    async def _begin(self, seconds: float) -> None:
         if self._connection is not None:
             try:
                 async with asyncio.timeout(seconds):
-                    await self._connection.execute(begin)
+                    await self._connection.execute(self._begin_sql(seconds))
                 if not is_read_only(self._connection):
                     return
             except ASYNCPG_FAILURES:
@@ -399,7 +403,7 @@ class _DatabaseSession:
             self._disconnect()
         await self._connect()
         async with asyncio.timeout(seconds):
-            await self._connection.execute(begin)
+            await self._connection.execute(self._begin_sql(seconds))
 
     async def _connect(self) -> None:
         self._described, self._lacks_standby = {}, False
