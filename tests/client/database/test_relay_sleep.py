@@ -8,18 +8,19 @@ import subprocess
 import sys
 import threading
 from contextlib import ExitStack, closing, contextmanager
+from datetime import UTC, datetime
 from itertools import combinations_with_replacement
 
 import psycopg
 import pytest
 
-from ciphermq import PostgresOutbox
+from ciphermq import Inbox, PostgresOutbox, Receipts
 from ciphermq.client.database.operations import query
 from ciphermq.client.outbox import polling, postgres_tables, postgres_waking
 from ciphermq.client.outbox.base import store_of
 from ciphermq.client.outbox.relay_receipts import ReceiptTracker
 from support.databases import DRIVERS, Database, application, url_of
-from support.outboxes import AnyOutbox
+from support.outboxes import AnyOutbox, Worker
 from support.postgres import PASSWORD, Postgres, required_binaries
 from support.released import environment
 from support.sleeping_relay import sleepers
@@ -181,6 +182,49 @@ async def test_nothing_notifies_while_the_notification_queue_fills(database, sta
     assert not await sleeper.sleeps("false")
 
 
+async def test_a_short_lock_timeout_fails_no_commit_behind_one_that_hangs(stack, deployment):
+    server = Postgres(required_binaries())
+    database = Database.create(stack.enter_context(server))
+    box = AnyOutbox(stack, database.url, deployment.load("alice"))
+    box.sql("SET lock_timeout = '20ms'; SET synchronous_commit = local")
+    assert await Sleeper(stack, box.outbox).sleeps()
+    with psycopg.connect(database.url, autocommit=True) as admin:
+        admin.execute("ALTER SYSTEM SET synchronous_standby_names = absent")
+        admin.execute("SELECT pg_reload_conf()")
+        other = stack.enter_context(closing(psycopg.connect(database.url))).pgconn
+
+        def hangs():
+            other.consume_input()
+            if not other.is_busy() and other.get_result() is None:  # the reload takes a moment
+                other.send_query(
+                    b"SET synchronous_commit = on; CREATE TABLE t (); DROP TABLE t; NOTIFY other"
+                )
+            return admin.execute(
+                "SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+            ).rowcount
+
+        try:
+            until(hangs)
+            box.add(b"x")
+        finally:
+            admin.execute("ALTER SYSTEM RESET synchronous_standby_names")
+            admin.execute("SELECT pg_reload_conf()")
+    assert box.outbox.promised == 1
+
+
+async def test_a_sender_with_a_long_lock_timeout_notifies(box, sleeper):
+    for timeout in ("1s", "1500ms", "2min", "1h", "1d"):
+        box.sql(f"SET lock_timeout = '{timeout}'")
+        assert await sleeper.sleeps("false")
+        box.add(b"x")
+        assert sleeper.was_woken()
+
+
+async def test_with_a_lock_timeout_the_relay_polls(database, stack, deployment):
+    url = f"{database.url}?options=-clock_timeout%3D5s"
+    assert not await Sleeper(stack, AnyOutbox(stack, url, deployment.load("alice")).outbox).sleeps()
+
+
 async def test_with_prepared_transactions_the_relay_polls(stack, deployment):
     server = Postgres(required_binaries())
     server.configure(max_prepared_transactions="2")
@@ -232,6 +276,49 @@ async def test_delays_keys_and_an_operators_change_need_no_poll(
             await until_async(lambda: sleepers(database))
             change()
             assert (await receiver.next()).payload == payload
+
+
+async def test_a_retry_wakes_the_relay(alice, bob, database, stack):
+    receipts = Receipts(resend_after=0.05, max_attempts=1)
+    box = AnyOutbox(stack, database.url, alice.identity, receipts=receipts)
+    added = box.add(b"x")
+    async with alice.relay(box.outbox):
+        await until_async(box.codes)
+    sleeper = Sleeper(stack, box.outbox)
+    assert await sleeper.sleeps()
+    assert box.outbox.retry(added) == 1
+    assert sleeper.was_woken()
+
+
+async def test_a_resend_wakes_the_relay(alice, bob, database, stack, tmp_path):
+    inbox = stack.enter_context(Inbox(tmp_path / "inbox"))
+    box = AnyOutbox(stack, database.url, alice.identity, receipts=Receipts(keep_payloads=True))
+    since = datetime.now(UTC)
+    box.add(b"x")
+    async with alice.relay(box.outbox) as relay, Worker(bob, inbox):
+        await relay.drained(60)
+    sleeper = Sleeper(stack, box.outbox)
+    assert await sleeper.sleeps()
+    assert box.outbox.resend(to="bob", since=since).messages == 1
+    assert sleeper.was_woken()
+
+
+async def test_the_relay_sleeps_after_a_lone_message_but_not_in_dense_traffic(
+    alice, bob, database, box, monkeypatch
+):
+    polls = []
+    monkeypatch.setattr(polling, "OUTBOX_POLL", FOREVER)  # any two messages are close
+    monkeypatch.setattr(polling.PollSchedule, "pause", lambda *_: polls.append(1) or 0.005)
+    box.add(b"lone")
+    async with alice.relay(box.outbox) as relay:
+        await until_async(lambda: relay.confirmed == 1 and sleepers(database))
+        box.add(b"dense")
+        await until_async(lambda: relay.confirmed == 2)
+        polls.clear()
+        await until_async(lambda: len(polls) > 10 or sleepers(database))
+        assert not sleepers(database)
+        monkeypatch.undo()
+        await until_async(lambda: sleepers(database))
 
 
 _OLDER_SENDER = """

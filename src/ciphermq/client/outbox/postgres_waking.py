@@ -37,9 +37,13 @@ _QUEUE_HAS_SPACE: Final = "pg_notification_queue_usage() < 0.25"
 """A listener that doesn't read lets PostgreSQL's queue grow, and a full queue fails each commit
 that notifies."""
 
+_CAN_WAIT: Final = "current_setting('lock_timeout')::interval NOT BETWEEN '1ms' AND '999ms'"
+"""A commit that notifies waits for the others that do, and fails at its `lock_timeout`. A longer
+timeout expires only if commits hang, which is too rare to delay each message by up to a second."""
+
 _WAKE: Final = (
     f"CASE WHEN pg_try_advisory_xact_lock_shared({_LOCK}) THEN NULL"
-    f" WHEN {_QUEUE_HAS_SPACE} THEN pg_notify({CHANNEL}, '')::text END"
+    f" WHEN {_CAN_WAIT} AND {_QUEUE_HAS_SPACE} THEN pg_notify({CHANNEL}, '')::text END"
 )
 
 _HAS_RIGHTS: Final = " AND ".join(
@@ -64,6 +68,8 @@ _SET_UP: Final = (
     f" WHERE current_setting(name, true) IS NOT NULL AND {_IS_LISTENING} AND {_HAS_RIGHTS}"
     # A transaction that has notified can't be prepared.
     " AND current_setting('max_prepared_transactions') = '0'"
+    # Senders are likely to have the same timeout: see `_CAN_WAIT`.
+    " AND current_setting('lock_timeout') = '0'"
 )
 """Returns no row if the relay must not sleep on this connection."""
 
