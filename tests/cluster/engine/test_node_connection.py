@@ -100,11 +100,16 @@ async def test_a_lost_connection_fails_its_waiters_and_cancels_none(
         assert [each for each in await waiters if not isinstance(each, FAILURES)] == []
 
 
-async def test_a_timeout_before_the_first_failure_has_a_reason() -> None:
+async def test_a_silent_node_is_named_as_the_reason_of_a_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("ciphermq.cluster.engine.connections._CONNECT_TIMEOUT", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         where = ClusterOptions(nodes=(silent.getsockname(),), timeout=0)
         with pytest.raises(Unavailable, match="RabbitMQ does not answer"):
             await ClusterConnection(where, "test").channel()
+        with pytest.raises(ClusterError, match="did not answer within"):
+            await ClusterConnection(where, "test").open()
 
 
 async def send_and_receive(connection: ClusterConnection) -> None:

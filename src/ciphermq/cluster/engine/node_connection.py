@@ -217,10 +217,11 @@ class NodeConnection(Connection):
         aiormq gives None when the other end has closed the connection between two frames. The
         waiters would then get a bare `Exception`. When the node has been silent for too long, it
         gives its reader's `CancelledError`, which would end the waiters' tasks without a trace.
+        During the login, that error is the caller's own cancellation.
         """
         if exc is None:
             exc = AMQPConnectionError("the connection was closed")
-        elif isinstance(exc, asyncio.CancelledError):
+        elif isinstance(exc, asyncio.CancelledError) and self.connected.is_set():
             exc = AMQPConnectionError("the node has stopped answering")
         await super().close(exc, timeout)
 
