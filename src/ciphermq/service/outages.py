@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
-from ciphermq.client.connection.reconnect import is_unreachable
+from ciphermq.client.connection.reconnect import REASONS_REMEMBERED, is_unreachable
 from ciphermq.client.database import failures
 from ciphermq.errors import (
     CipherMQError,
@@ -80,7 +81,7 @@ async def retrying(
     be the fault of its connection alone, which has been closed.
     """
     backoff = Backoff()
-    logged = ""
+    logged: deque[str] = deque(maxlen=REASONS_REMEMBERED)
     confirms_until = -math.inf
     while True:
         try:
@@ -94,8 +95,9 @@ async def retrying(
                 if not (confirms and _is_of_statement(error)) or now < confirms_until:
                     raise
                 confirms_until = now + _CONFIRMATION
-            if (reason := failures.reason(error)) != logged:
-                _log.warning(f"the service waits for {what}", reason=(logged := reason))
+            if (reason := failures.reason(error)) not in logged:
+                _log.warning(f"the service waits for {what}", reason=reason)
+                logged.append(reason)
         await asyncio.sleep(backoff.next())
 
 

@@ -9,6 +9,7 @@ old one, which is closed when all have come.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Final, Protocol
 
@@ -35,6 +36,9 @@ from ciphermq.errors import (
 RETIRE_POLL: Final = 0.05  # limit
 """How often a client checks whether a replaced connection has all its answers."""
 
+REASONS_REMEMBERED: Final = 16
+"""How many logged reasons a waiting client remembers. The servers of a URL fail in a random order,
+each with its own reason."""
 
 _log = get_logger("client")
 _user_log = get_logger("client.connection")
@@ -257,7 +261,7 @@ class ReconnectingConnection:
                 await asyncio.wait((self._reconnect_task,))
 
     async def _open_with_retries(self) -> BrokerConnection:
-        logged = ""
+        logged: deque[str] = deque(maxlen=REASONS_REMEMBERED)
         while True:
             await asyncio.sleep(self._backoff.next() if self._backoff.attempts else 0.0)
             try:
@@ -267,14 +271,14 @@ class ReconnectingConnection:
                 if not self._backoff.attempts:
                     self._backoff.next()
                 reason = str(error)
-                if reason != logged:  # each reason once: it can take hours
+                if reason not in logged:  # each reason once: it can take hours
                     event = (
                         "waiting for the broker"
                         if is_unreachable(error)
                         else "no connection, retrying"
                     )
                     _user_log.warning(event, url=self.url, reason=reason)
-                    logged = reason
+                    logged.append(reason)
             else:
                 if logged:
                     _user_log.warning("connected to the broker again", url=self.url)
@@ -334,7 +338,12 @@ class ReconnectingConnection:
             self._delay_next(connection)
             self._changed.set()
             if not self._closed:
-                _log.info("the connection to the broker ended", url=self.url, error=str(error))
+                _log.info(
+                    "the connection to the broker ended",
+                    url=self.url,
+                    server=connection.peer,
+                    error=str(error),
+                )
         for listener in list(self._listeners):
             listener.detach(connection)
 
