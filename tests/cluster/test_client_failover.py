@@ -197,7 +197,7 @@ async def test_a_cut_off_server_is_the_last_resort_and_names_its_outage(
         site.second.clients.open = has_other
         for _ in range(6):  # the order of addresses is random
             async with connect(site.url, identity=identity) as admin:
-                assert ("cut off from RabbitMQ" in str(await admin.status())) != has_other
+                assert ("not ready: no RabbitMQ" in str(await admin.status())) != has_other
                 assert "bob" in [row["name"] async for row in admin.rows("queues")]
 
     async with connect(site.url, identity=identity, send_timeout=3) as admin:

@@ -63,11 +63,6 @@ class ClientFailover:
         ceiling = min(max(lasted / 2, _MIN_CLOSE_DELAY), _MAX_CLOSE_DELAY)
         return ceiling * chance.jitter.uniform(0.5, 1.0)
 
-    def warnings(self) -> list[str]:
-        """Return the outage, if there is one, for STATUS."""
-        outage = self._health.outage()
-        return [] if outage is None else [f"this server is cut off from RabbitMQ: {outage}"]
-
     async def watch_queues(self) -> None:
         """End all sessions at the start of each outage, until cancelled."""
         while True:

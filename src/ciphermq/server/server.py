@@ -558,8 +558,8 @@ class Server:
             faults.append(f"the server's certificate is not renewed: {fault}")
         if self._cluster is not None:
             faults += self._cluster.warnings()
-        if self._failover is not None:
-            faults += self._failover.warnings()
+        if reason := self._engine.unavailable():
+            faults.append(f"this server is not ready: {reason}")
         faults += [
             f"the broker could not start now: {each}"
             for each in context.key_services.faults.values()

@@ -64,6 +64,7 @@ async def test_it_is_not_ready_during_an_alarm_or_without_a_node(
             await asyncio.to_thread(alarm.__enter__)
             publishing = asyncio.ensure_future(publish_at_last(engine, batch()))
             await until(503, "alarm")
+            assert "has an alarm" in str(server.status()["warnings"])
             await until_async(alarm_lines)
             await asyncio.to_thread(alarm.__exit__, None, None, None)
             await publishing
