@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,9 +12,12 @@ from ciphermq import Service
 from ciphermq.client.database import shortage
 from ciphermq.service import call_slots
 from ciphermq.service.postgres import own_pool
+from support.databases import url_of
+from support.handler_stacks import Stack
+from support.postgres import pgbouncer
 from support.services import count_of, place
 from support.tenancy import tenant_on
-from support.waiting import until
+from support.waiting import until, until_async
 
 # The reference has these figures.
 KEPT = 2
@@ -129,3 +134,28 @@ def test_a_process_that_only_sends_keeps_no_connection(database, broker, monkeyp
     service.state(*place(service, 1))
     sessions = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()"
     until(lambda: database.rows(sessions) == [(1,)])
+
+
+@pytest.mark.parametrize("name", ["url", "django"])
+async def test_a_login_that_a_pooler_queues_gets_an_idle_connections_slot(
+    name, database, broker, shop, monkeypatch, caplog
+):
+    monkeypatch.setattr(shortage, "_QUEUED_LOGIN", 1.0)
+    stack = Stack(name)
+    service = Service("billing", database="unused.db", identity=broker.identity("billing"))
+    handled = set()
+
+    @service.handler(senders="shop", concurrency=8)
+    @stack.handler
+    async def handle(payload, db, message):
+        await stack.execute(db, "SELECT pg_sleep(0.1)")
+        handled.add(message.id)
+
+    async with AsyncExitStack() as exits:
+        port = exits.enter_context(pgbouncer(database.server, "session", "default_pool_size = 4"))
+        where = await stack.database(SimpleNamespace(url=url_of(database.name, port)), exits)
+        await exits.enter_async_context(service.lifespan(database=where))
+        await asyncio.to_thread(place, shop, *range(8))
+        await until_async(lambda: len(handled) == 8)
+        assert count_of(service, FAILED) == 0
+    assert "runs fewer calls" in caplog.text

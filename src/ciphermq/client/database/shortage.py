@@ -6,7 +6,8 @@ Otherwise the idle connections of one part could lock the other parts out foreve
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import Final, TypeVar
 from weakref import WeakMethod
 
@@ -19,6 +20,10 @@ SERVICE_IDLE_CONNECTION: Final = 30.0  # limit
 """How long a service keeps an unused connection to PostgreSQL, except its relay's and its
 Inbox's."""
 
+_QUEUED_LOGIN: Final = 5.0
+"""Seconds after which a login is taken to wait for a slot. A full pooler in session mode refuses
+nobody: it answers a client's first statement once another client has left."""
+
 _SLOT_RELEASE: Final = 0.1
 """Seconds for the server's process of a closed connection to end, which frees its slot."""
 
@@ -28,6 +33,19 @@ class ConnectionShortage:
 
     def __init__(self) -> None:
         self._holders: set[WeakMethod[Callable[[], bool]]] = set()
+        self._logins: dict[object, float] = {}
+        """When each unfinished login began."""
+
+    @property
+    def has_queued_login(self) -> bool:
+        """Whether a login seems to wait for the slot of another connection."""
+        beginnings = self._logins.copy().values()
+        return any(clock.source.monotonic() - each >= _QUEUED_LOGIN for each in beginnings)
+
+    def release_for_queued_login(self) -> None:
+        """Treat a queued login as a refusal. Whoever keeps idle connections calls it regularly."""
+        if self.has_queued_login:
+            self._release()
 
     def on_refusal(self, release: Callable[[], bool]) -> None:
         """Call a method after each refusal, while its object lives. The method must not block, and
@@ -37,26 +55,42 @@ class ConnectionShortage:
     def connect(self, login: Callable[[], T]) -> T:
         """Call `login`, and once more if its refusal has freed a slot."""
         try:
-            return login()
+            with self._logging_in():
+                return login()
         except Exception as error:
             if not self._frees_slot(error):
                 raise
         clock.source.sleep(_SLOT_RELEASE)
-        return login()
+        with self._logging_in():
+            return login()
 
     async def connect_async(self, login: Callable[[], Awaitable[T]]) -> T:
         """Do what `connect` does, without blocking the event loop."""
         try:
-            return await login()
+            with self._logging_in():
+                return await login()
         except Exception as error:
             if not self._frees_slot(error):
                 raise
         await asyncio.sleep(_SLOT_RELEASE)
-        return await login()
+        with self._logging_in():
+            return await login()
 
     def _frees_slot(self, error: Exception) -> bool:
         if not failures.may_lack_slot(error):
             return False
-        freed = [release() for each in self._holders.copy() if (release := each())]
         # A second wait would double the timeout that the caller has chosen.
-        return any(freed) and not failures.is_timeout(error)
+        return self._release() and not failures.is_timeout(error)
+
+    def _release(self) -> bool:
+        freed = [release() for each in self._holders.copy() if (release := each())]
+        return any(freed)
+
+    @contextmanager
+    def _logging_in(self) -> Iterator[None]:
+        login = object()
+        self._logins[login] = clock.source.monotonic()
+        try:
+            yield
+        finally:
+            del self._logins[login]

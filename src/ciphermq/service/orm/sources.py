@@ -40,7 +40,11 @@ class DjangoSource:
     def connect(self) -> AbstractContextManager[Any]:
         """This thread's connection, which stays open after the block."""
         connection = self.connection()
+        is_new = connection.connection is None
         connection.ensure_connection()
+        if is_new and connection.settings_dict["CONN_MAX_AGE"] != 0:
+            # A full pooler delays the first statement, and that wait must count as the login's.
+            connection.is_usable()
         return nullcontext(connection)
 
     def wrap(self, connection: object) -> BorrowedConnection:

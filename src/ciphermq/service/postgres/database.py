@@ -84,7 +84,7 @@ class PostgresDatabase(ServiceDatabase):
         self._pool.login.shortage.on_refusal(self.call_slots.lower)
         self._django: IdleDjangoConnections | None = None
         if isinstance(where, DjangoSource):
-            self._django = IdleDjangoConnections(where, self.call_slots)
+            self._django = IdleDjangoConnections(where, self.call_slots, self._pool.login.shortage)
             self._pool.login.shortage.on_refusal(self._django.release)
         self._alchemy = where if isinstance(where, AlchemySource) else None
         self._inbox = ServiceInbox(self._pool.login, prepare=not self._pool.is_applications)

@@ -24,7 +24,10 @@ from ciphermq.service.orm.sources import DjangoSource
 class IdleDjangoConnections:
     """Threads may share it: a connection belongs to whoever has popped it."""
 
-    def __init__(self, source: DjangoSource, slots: CallSlots) -> None:
+    def __init__(
+        self, source: DjangoSource, slots: CallSlots, logins: shortage.ConnectionShortage
+    ) -> None:
+        self._logins = logins
         self._source = source
         self._slots = slots
         self._idle: dict[object, tuple[Any, float]] = {}
@@ -87,3 +90,4 @@ class IdleDjangoConnections:
         while True:
             await asyncio.sleep(shortage.SERVICE_IDLE_CONNECTION / 6)
             self.release(shortage.SERVICE_IDLE_CONNECTION)
+            self._logins.release_for_queued_login()

@@ -232,6 +232,8 @@ class OwnPool:
     # --- idle connections -----------------------------------------------------------------------
 
     def _may_keep(self, session: _Session) -> bool:
+        if self.login.shortage.has_queued_login:
+            return False
         return session.is_reset and len(self._sessions) <= self._slots.limit
 
     async def _keep_async(self, connection: Any) -> None:
@@ -266,6 +268,7 @@ class OwnPool:
         while True:
             await asyncio.sleep(SERVICE_SILENT_CONNECTION / 2)
             self._close_idle(shortage.SERVICE_IDLE_CONNECTION)
+            self.login.shortage.release_for_queued_login()
             now = clock.source.monotonic()
             ages = {each: now - (each.borrowed_at or now) for each in self._sessions.copy()}
             if max(ages.values(), default=0) < SERVICE_SILENT_CONNECTION:
