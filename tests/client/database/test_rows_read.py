@@ -15,6 +15,7 @@ import pytest
 
 from ciphermq import Receipts
 from ciphermq.client.database.connection import OwnConnection
+from ciphermq.client.database.operations import query
 from ciphermq.client.outbox import (
     capacity,
     old_snapshots,
@@ -198,6 +199,14 @@ def test_no_statement_for_a_message_or_a_poll_reads_a_backlog(explaining, monkey
                         text = re.sub(r"\d{4,}", "N", plan["Query Text"])
                         found.setdefault(text, {})[f"statistics {statistics}, {mode}"] = excess
     assert not found, json.dumps(found, indent=2)
+
+
+def test_a_read_outside_a_transaction_is_not_compiled(database):
+    with closing(OwnConnection(database.url, TABLES)) as connection:
+        connection.create_tables()
+        connection.probe(anew=True)
+        for _ in range(2):  # only the first is in a transaction
+            assert connection.read(query("SHOW jit")) == [("off",)]
 
 
 @pytest.mark.parametrize("statement", ["SELECT 1", "SELECT txid_current()"])
