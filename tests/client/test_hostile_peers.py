@@ -17,7 +17,7 @@ from ciphermq.client.peer_keys import key_cache
 from ciphermq.client.receiving.deliveries import BrokerDelivery, ConsumerDeliveries
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.sealing.seal import ReceiverKey, seal
-from ciphermq.errors import NotFound, RemoteProtocolError, WaitTimeout
+from ciphermq.errors import InternalError, NotFound, RemoteProtocolError, WaitTimeout
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.message import OutgoingMessage
@@ -74,8 +74,13 @@ async def test_a_removed_member_speaks_for_no_group_once_the_new_record_was_seen
     assert not await alice._key_cache.speaks_for("admin", GROUP)
 
 
+@pytest.mark.parametrize("kind", [WaitTimeout, InternalError])
 async def test_an_invented_key_stops_no_receiver_that_cant_ask_its_broker(
-    broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
+    broker: Broker,
+    alice: Client,
+    bob: Client,
+    monkeypatch: pytest.MonkeyPatch,
+    kind: type[Exception],
 ) -> None:
     public = keys.public_bytes(Suite.X25519, keys.generate(Suite.X25519))
     invented = ReceiverKey("bob", keys.key_id(Suite.X25519, public), Suite.X25519, public)
@@ -83,7 +88,7 @@ async def test_an_invented_key_stops_no_receiver_that_cant_ask_its_broker(
 
     async def unanswered(*_arguments: Any) -> None:
         monkeypatch.undo()
-        raise WaitTimeout("no answer")
+        raise kind("no answer")
 
     monkeypatch.setattr(key_cache.KeyCache, "record", unanswered)
     async with asyncio.timeout(60):

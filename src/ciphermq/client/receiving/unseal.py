@@ -37,6 +37,7 @@ from ciphermq.errors import (
     BatchTooLarge,
     CipherMQError,
     ClockWrong,
+    InternalError,
     KeyMissing,
     OnexNotEnabled,
     PreconditionFailed,
@@ -213,7 +214,7 @@ class Unsealer:
             identity = self._context.identity
             try:
                 newest = await KeyCache(self._context).record(identity.name)
-            except (TransportError, Unavailable):
+            except (TransportError, Unavailable, InternalError):
                 return Postponed(counted=False)
             except CipherMQError:
                 raise missing from None
