@@ -69,6 +69,24 @@ async def test_the_wait_for_a_connection_is_no_part_of_the_timeout(name, databas
         assert count_of(tenant.service, FAILED) == 0
 
 
+@pytest.mark.parametrize("name", ["url", "url async"])
+async def test_a_stop_ends_waiting_calls_and_frees_their_slots(name, database, broker, shop):
+    async with tenant_on(name, database, broker, shop) as tenant:
+        block_calls(tenant)
+        await tenant.start(concurrency=3)
+        await tenant.ready()
+        slots = tenant.service._runner.database.call_slots
+        slots.pool_size = lambda: 1
+        await tenant.order(1, 2, 3)
+        await tenant.until(lambda: tenant.calls and len(slots._waiting) == 2)
+        tenant.service.stop()
+        await tenant.until(lambda: not slots._waiting)
+        unblock_calls(tenant)
+        await tenant.running
+        assert len(tenant.invoices()) == 1
+        assert not (slots._running or slots._beginnings)
+
+
 @pytest.mark.parametrize("name", ["url", "url async", "django"])
 async def test_connections_grow_to_the_most_and_go_back(name, database, broker, shop, monkeypatch):
     monkeypatch.setattr(call_slots, "SERVICE_FEWER_CALLS", 0.0)

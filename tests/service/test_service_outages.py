@@ -9,8 +9,9 @@ from contextlib import closing
 
 import pytest
 
-from ciphermq import errors
+from ciphermq import Service, errors
 from ciphermq._common import limits, system
+from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.database import login
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import query
@@ -19,13 +20,17 @@ from ciphermq.client.outbox import relay
 from ciphermq.client.outbox.postgres_tables import TABLES
 from ciphermq.client.receiving import handling
 from ciphermq.errors import InboxError, StoreError
+from ciphermq.protocol.cmq2.frames import FrameType
+from ciphermq.server.engine.embedded.engine import EmbeddedEngine
+from ciphermq.server.session import Session
 from ciphermq.service.outages import is_temporary
 from ciphermq.transport.acceptor import ConnectionAcceptor
 from support.databases import Database, url_of
 from support.mounts import volume
 from support.postgres import Postgres, required_binaries
-from support.services import count_of
+from support.services import count_of, place
 from support.tenancy import SILENCE, ProviderProxy, refusal, tenant_on
+from support.waiting import until
 
 TEMPORARY = {
     "closed": b"",
@@ -48,28 +53,29 @@ PERMANENT = {
 ANSWERS = TEMPORARY | PERMANENT
 
 POOLS = ("url", "url async", "django", "engine psycopg2", "pool psycopg", "pool asyncpg async")
-MOMENTS = ("before a failed call", "after a failed call")
-PLACES = [
-    *((name, "all", "at the start") for name in POOLS),
-    *itertools.product(POOLS, ["calls"], MOMENTS),
-    *itertools.product(["url"], ["relay", "inbox", "all"], MOMENTS),
+PARTS = [
+    *itertools.product(POOLS, ["calls"]),
+    *itertools.product(["url"], ["relay", "inbox", "all"]),
 ]
+BEFORE = "before a failed call"
+AFTER = "after a failed call"
 FAILED = 'failed_attempts_total{queue="billing"}'
 
 
-def matrix(kinds):
+def matrix(kinds, places):
     """Each kind of error in each place. `make test` has one kind for each place, in turn."""
     return [
-        pytest.param(kind, *place, marks=[pytest.mark.soak] * (kind != chosen))
-        for place, chosen in zip(PLACES, itertools.cycle(kinds))
+        pytest.param(kind, *where, marks=[pytest.mark.soak] * (kind != chosen))
+        for where, chosen in zip(places, itertools.cycle(kinds))
         for kind in kinds
     ]
 
 
 @pytest.fixture(autouse=True)
-def quick_relay(monkeypatch):
-    monkeypatch.setattr(relay, "OUTBOX_STANDBY", 0.05)
-    monkeypatch.setattr(relay, "OUTBOX_HOLD", 0.05)
+def quick_retries(monkeypatch):
+    monkeypatch.setattr(Backoff.__init__, "__defaults__", (0.1, 0.3, None))
+    monkeypatch.setattr(relay, "OUTBOX_STANDBY", 0.1)
+    monkeypatch.setattr(relay, "OUTBOX_HOLD", 0.1)
     monkeypatch.setattr(relay, "OUTBOX_GIVE_UP", 0.2)
     monkeypatch.setattr(login, "DATABASE_CONNECT", 2.0)
     monkeypatch.setenv("PGCONNECT_TIMEOUT", "2")
@@ -88,21 +94,17 @@ def sessions_of(tenant, part):
 
 
 async def interrupt(tenant, answer, part, moment):
-    """Make a part of the service log in, and get `answer`. Orders 0 and 1 are placed."""
-    if moment == "at the start":
-        tenant.proxy.answer = answer
-        await tenant.start()
-        await tenant.order(0, 1)
-        return
-    first, second = (0, 1) if moment == "after a failed call" else (1, 0)
-    await tenant.start()
+    """Make a part of a running service log in, and get `answer`."""
     await tenant.ready()
-    await tenant.order(first)
-    await tenant.billed(first)
+    if not tenant.orders:
+        await tenant.order(1 if moment == BEFORE else 0)
+    await tenant.all_billed()
+    assert (0 in tenant.calls) == (moment == AFTER)
     sessions = sessions_of(tenant, part)
+    tenant.proxy.refused = 0
     tenant.proxy.answer = answer
     tenant.database.rows("SELECT pg_terminate_backend(pid) FROM unnest(%s::int[]) pid", sessions)
-    await tenant.order(second)
+    await tenant.order(0 if moment == BEFORE else 2)
 
 
 @pytest.mark.parametrize("kind", ANSWERS)
@@ -117,26 +119,52 @@ def test_both_drivers_agree_whether_a_refusal_is_temporary(kind):
     assert of_psycopg.value.temporary == of_asyncpg.value.temporary == (kind in TEMPORARY)
 
 
-@pytest.mark.parametrize(("kind", "name", "part", "moment"), matrix(TEMPORARY))
-async def test_a_temporary_refusal_is_waited_out(kind, name, part, moment, database, broker, shop):
-    async with tenant_on(name, database, broker, shop) as tenant:
-        await interrupt(tenant, ANSWERS[kind], part, moment)
+@pytest.mark.parametrize(("kind", "name", "part"), matrix(TEMPORARY, PARTS))
+async def test_a_temporary_refusal_is_waited_out(kind, name, part, database, broker, shop):
+    """One service passes through all moments, since its start costs more than an outage."""
+
+    async def end_outage():
         await tenant.until(lambda: tenant.proxy.refused >= (1 if kind == "silent" else 4))
         tenant.proxy.answer = None
-        await tenant.billed(0, 1)
+        await tenant.all_billed()
         await tenant.ready()
-        assert count_of(tenant.service, FAILED) <= 1
+
+    async with tenant_on(name, database, broker, shop) as tenant:
+        tenant.proxy.answer = ANSWERS[kind]
+        await tenant.start()
+        await tenant.order(1)
+        await end_outage()
+        for moment in (BEFORE, AFTER):
+            await interrupt(tenant, ANSWERS[kind], part, moment)
+            if part == "inbox" and moment == AFTER:  # only a failed call needs that connection
+                tenant.failing.add(3)
+                await tenant.order(3)
+            await end_outage()
+        assert count_of(tenant.service, FAILED) <= len(tenant.failing)
 
 
-@pytest.mark.parametrize(("kind", "name", "part", "moment"), matrix(PERMANENT))
+@pytest.mark.parametrize(("kind", "name"), matrix(PERMANENT, zip(POOLS)))
+async def test_a_permanent_refusal_ends_the_start(kind, name, database, broker):
+    async with tenant_on(name, database, broker, None) as tenant:
+        tenant.proxy.answer = ANSWERS[kind]
+        await tenant.start()
+        with pytest.raises((InboxError, StoreError), match=r"\Wa\W"):
+            await tenant.until(lambda: False)
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "part", "moment"),
+    matrix(PERMANENT, [(*each, moment) for each in PARTS for moment in (BEFORE, AFTER)]),
+)
 async def test_a_permanent_refusal_ends_the_service(
     kind, name, part, moment, database, broker, shop
 ):
     async with tenant_on(name, database, broker, shop) as tenant:
+        await tenant.start()
         await interrupt(tenant, ANSWERS[kind], part, moment)
-        if part == "inbox":  # only a failed call needs that connection
-            tenant.statement = "SELECT 1 / 0"
-            await tenant.order(2)
+        if part == "inbox":
+            tenant.failing.add(3)
+            await tenant.order(3)
         with pytest.raises((InboxError, StoreError), match=r"\Wa\W"):
             await tenant.until(lambda: False)
 
@@ -176,10 +204,11 @@ async def test_a_pause_for_the_database_stays_short(database, broker, shop, monk
     monkeypatch.setattr(handling, "REQUEUE_PAUSE_MAX", 3600.0)
     monkeypatch.setattr(limits, "RECONNECT_BACKOFF_MAX", 0.1)
     async with tenant_on("url", database, broker, shop) as tenant:
-        await interrupt(tenant, ANSWERS["starting"], "calls", "after a failed call")
+        await tenant.start()
+        await interrupt(tenant, ANSWERS["starting"], "calls", AFTER)
         await tenant.until(tenant.service.why_not_ready)
         tenant.proxy.answer = None
-        await tenant.billed(0, 1)
+        await tenant.all_billed()
 
 
 @pytest.fixture
@@ -234,42 +263,93 @@ def test_a_sync_of_sqlites_log_that_finds_no_space_is_waited_out(file, monkeypat
     assert is_temporary(raised.value)
 
 
-@pytest.mark.parametrize("moment", ["at the start", "later"])
-@pytest.mark.parametrize(
-    "kind",
-    [
+@pytest.fixture
+def broker_refusals(monkeypatch):
+    """The kinds of error with which the broker answers billing's next logins."""
+    kinds = []
+    admit = ConnectionAcceptor._start_of
+
+    def refuse(self, connection, client):
+        if client == "billing" and kinds:
+            raise kinds.pop()("not now")
+        return admit(self, connection, client)
+
+    monkeypatch.setattr(ConnectionAcceptor, "_start_of", refuse)
+    return kinds
+
+
+async def test_the_brokers_temporary_refusals_are_waited_out(
+    database, broker, shop, broker_refusals
+):
+    kinds = (
         errors.ResourceLimit,
         errors.Unavailable,
         errors.NoSpace,
         errors.InternalError,
         errors.Refused,
-        errors.AccessRefused,
-    ],
-)
-async def test_the_brokers_refusal_has_the_same_rule(
-    kind, moment, database, broker, shop, monkeypatch
-):
-    refused = []
-    admit = ConnectionAcceptor._start_of
-
-    def refuse(self, connection, client):
-        if client != "billing":
-            return admit(self, connection, client)
-        refused.append(kind)
-        raise kind("not now")
-
+    )
+    refusals = [kind for kind in kinds for _ in range(3)]
     async with tenant_on("url", database, broker, shop) as tenant:
+        broker_refusals.extend(refusals)
         await tenant.start()
-        if moment == "later":
-            await tenant.ready()
-        monkeypatch.setattr(ConnectionAcceptor, "_start_of", refuse)
+        await tenant.ready()
+        broker_refusals.extend(refusals)
         await asyncio.to_thread(broker.drop_connections)
-        if kind is errors.AccessRefused:
-            with pytest.raises(kind):
-                await tenant.until(lambda: False)
-            return
-        await tenant.until(lambda: len(refused) >= 3)
-        monkeypatch.setattr(ConnectionAcceptor, "_start_of", admit)
+        await tenant.until(lambda: not broker_refusals)
         await tenant.order(1)
         await tenant.billed(1)
         await tenant.ready()
+
+
+@pytest.mark.parametrize("moment", ["at the start", "later"])
+async def test_the_brokers_permanent_refusal_ends_the_service(
+    moment, database, broker, broker_refusals
+):
+    async with tenant_on("url", database, broker, None) as tenant:
+        await tenant.start()
+        if moment == "later":
+            await tenant.ready()
+        broker_refusals.extend([errors.AccessRefused] * 1000)
+        await asyncio.to_thread(broker.drop_connections)
+        with pytest.raises(errors.AccessRefused):
+            await tenant.until(lambda: False)
+
+
+def test_an_internal_error_of_each_request_is_waited_out(file, broker, monkeypatch):
+    broker.identity("shop")  # this registers a key, and must not fail
+    failed = set()
+    start_session = Session.__init__
+
+    def failing_once(function, name):
+        def call(*arguments, **options):
+            if name not in failed:
+                failed.add(name)
+                raise RuntimeError("a bug of the broker")
+            return function(*arguments, **options)
+
+        return call
+
+    def start_faulty_session(self, context, connection, client):
+        start_session(self, context, connection, client)
+        for kind, handler in self._request_handlers.items():
+            self._request_handlers[kind] = failing_once(handler, (client, kind))
+
+    monkeypatch.setattr(Session, "__init__", start_faulty_session)
+    for name in ("publish", "ack", "nack"):
+        monkeypatch.setattr(EmbeddedEngine, name, failing_once(getattr(EmbeddedEngine, name), name))
+    shop = Service("shop", database="unused.db")
+    billing = Service("billing", database="unused.db")
+    calls = []
+
+    @billing.handler(senders="shop")
+    def bill(payload: bytes, db):
+        calls.append(payload)
+        assert len(calls) > 1
+
+    broker.run(shop, database=file.with_name("shop.db"))
+    broker.run(billing, database=file)
+    (sent,) = place(shop, 1)
+    until(lambda: shop.state(sent).status == "done" and "ack" in failed, seconds=90)
+    until(lambda: not (shop.why_not_ready() or billing.why_not_ready()), seconds=90)
+    assert len(calls) == 2
+    assert failed >= {"publish", "nack", ("billing", FrameType.CONSUME)}

@@ -76,7 +76,7 @@ class ProviderProxy:
 
 
 class Tenant:
-    """The service `billing`, which stores each order's id. The first call for order 0 fails."""
+    """The service `billing`, which stores each order's id."""
 
     def __init__(self, name, database, broker, shop, exits) -> None:
         self.stack = Stack(name)
@@ -85,6 +85,9 @@ class Tenant:
         self.proxy = ProviderProxy(database.server.port)
         self.service = Service("billing", database="unused.db", identity=broker.identity("billing"))
         self.calls: list[int] = []
+        self.orders: list[int] = []
+        self.failing = {0}
+        """The orders whose first call fails."""
         self.statement = "SELECT 1"
         """What each call runs besides."""
         self._shop = shop
@@ -104,7 +107,7 @@ class Tenant:
             self.calls.append(number := json.loads(payload)["id"])
             await self.stack.execute(db, f"INSERT INTO invoices VALUES ({number})")
             await self.stack.execute(db, self.statement)
-            assert number or self.calls.count(0) > 1
+            assert number not in self.failing or self.calls.count(number) > 1
 
         if handles:
             self.service.handler(senders="shop", **options)(self.stack.handler(bill))
@@ -130,11 +133,16 @@ class Tenant:
         await self.until(lambda: self.service.why_not_ready() is None)
 
     async def order(self, *numbers: int) -> list[str]:
+        self.orders += numbers
         return await asyncio.to_thread(place, self._shop, *numbers)
 
     async def billed(self, *numbers: int) -> None:
+        await self.until(lambda: set(numbers) <= set(self.calls))  # this needs no query
         await self.until(lambda: len(self.invoices()) >= len(numbers))
         assert self.invoices() == list(numbers)
+
+    async def all_billed(self) -> None:
+        await self.billed(*sorted(self.orders))
 
     def invoices(self) -> list[int]:
         return [number for (number,) in self.database.rows("SELECT id FROM invoices ORDER BY id")]
