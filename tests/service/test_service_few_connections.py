@@ -84,7 +84,8 @@ async def test_a_stop_ends_waiting_calls_and_frees_their_slots(name, database, b
         unblock_calls(tenant)
         await tenant.running
         assert len(tenant.invoices()) == 1
-        assert not (slots._running or slots._beginnings)
+        assert not slots._running
+        assert not slots._beginnings
 
 
 @pytest.mark.parametrize("name", ["url", "url async", "django"])
