@@ -220,7 +220,25 @@ def test_only_the_rejected_messages_of_a_row_go_again(steps):
     assert (states, steps.rejected()) == (["done", "sent", "failed", "rejected"], sent[3:])
     steps.command("retry", sent[3])
     steps.receipt(sent[1], done=False, messages=3)
-    assert {sent[1], sent[3]} <= set(steps.rejected())
+    assert set(steps.rejected()) == {sent[1], sent[3]}
+
+
+@pytest.mark.parametrize("keep", [False, True])
+def test_a_late_rejection_leaves_a_message_cancelled(steps, keep):
+    *cancelled, other = steps.stored.add_many([b"x"] * 3)
+    cancelled += [steps.add(b"x"), steps.add(b"x", **HOLD)]
+    for each in (cancelled[0], cancelled[-1], other):
+        steps.receipt(each, done=False, keep=keep)
+    steps.fail(cancelled[2])
+    assert steps.outbox.cancel(*cancelled) == 4
+    for each in cancelled:
+        steps.receipt(each, done=False, keep=keep)
+    assert steps.rejected() == [other]
+    assert steps.command("retry", "--rejected").startswith("1 message")
+    for each in cancelled:
+        assert steps.outbox.state(each).code == "cancelled"
+        steps.receipt(each, done=True, keep=keep)
+        assert steps.outbox.state(each).status == "done"
 
 
 def test_a_message_holds_its_key_again_after_its_receivers_restore(steps):

@@ -423,8 +423,8 @@ def settle(
     rows = yield Sql(
         "SELECT 'owed', seq, route, id, count, unsettled, NULL::bytea FROM ciphermq_outbox_waiting"
         f" WHERE {among} UNION ALL SELECT"
-        f" CASE WHEN {key_holds.IS_HOLD} THEN 'hold' ELSE 'failed' END,"
-        " seq, route, id, count, bits,"
+        f" CASE WHEN {key_holds.IS_HOLD} THEN 'hold' WHEN code = 'cancelled' THEN 'cancelled'"
+        " ELSE 'failed' END, seq, route, id, count, bits,"
         f" NULL::bytea FROM ciphermq_outbox_failed WHERE {among}"
         " UNION ALL SELECT 'rejected', 0, 0, id, 0, bits, receipt FROM ciphermq_outbox_outcome"
         f" WHERE {among} AND done = 0"
@@ -433,7 +433,7 @@ def settle(
         *(list(named), marks.RESENT + said.receiver, marks.RESENT_AT.format(said.receiver)),
     )
     trusted = _is_after_restore(receipt, rows)
-    kinds = ("owed", "failed", "rejected") if trusted else ("rejected",)
+    kinds = ("owed", "failed", "cancelled", "rejected") if trusted else ("rejected",)
     holds = {
         base: seq
         for kind, seq, number, base, *_ in rows
@@ -460,7 +460,9 @@ def settle(
                 else:
                     yield from _owe_again(base, bits, where, now_ms)
             continue
-        bits, route = _bits(unsettled) & (rejected | done), routes.get(number)
+        # A rejection must not replace a cancellation, since rejected messages can be sent again.
+        bits = _bits(unsettled) & (done if kind == "cancelled" else rejected | done)
+        route = routes.get(number)
         # A receipt for another queue shows only that the broker has misrouted the message.
         if not bits or route is None or where not in destinations(route):
             continue
@@ -469,10 +471,10 @@ def settle(
         for is_done, those in enumerate((bits & ~done, bits & done)):
             if those:
                 outcomes.append((base, _explicit(those), is_done, receipt_id, now_ms))
-        if kind == "failed":
-            left.of_failed(seq, base, _bits(unsettled) & ~bits)
-        else:
+        if kind == "owed":
             left.of_waiting(seq, count, _bits(unsettled) & ~bits, len(unsettled))
+        else:
+            left.of_failed(seq, base, _bits(unsettled) & ~bits)
     redriven = [base for _, base, _, _ in replaced]
     if keep:
         yield from _keep(answered, redriven, now_ms)
@@ -506,7 +508,7 @@ class _AnsweredRow(NamedTuple):
 
 def _keep(rows: list[_AnsweredRow], redriven: list[bytes], now_ms: int) -> Operation[None]:
     waiting = [row.seq for row in rows if row.kind == "owed"]
-    failures = [row.seq for row in rows if row.kind == "failed"]
+    failures = [row.seq for row in rows if row.kind != "owed"]
     return kept_payloads.keep(waiting, failures, redriven, now_ms)
 
 
