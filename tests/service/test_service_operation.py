@@ -10,6 +10,8 @@ import pytest
 
 from ciphermq import Receipts, Service
 from ciphermq.cli.main import run
+from ciphermq.client.database.operations import query
+from ciphermq.client.outbox.active_relay import ActiveRelay
 from ciphermq.errors import AccessRefused, NotFound
 from ciphermq.protocol import grouprecord
 from ciphermq.server.key_directory import KeyDirectory
@@ -33,6 +35,26 @@ def test_a_silent_receiver_is_a_metric_until_it_answers(file, broker):
     billing.handler(senders="shop")(bill)
     broker.run(billing, database=file)
     until(lambda: series not in shop._runner.metrics.page(ready=True))
+
+
+def test_a_receiver_is_not_silent_until_the_broker_has_confirmed(where, broker, caplog):
+    shop = Service("shop", database="unused.db", receipts=Receipts(resend_after=0.05))
+    broker.run(shop, database=where)
+    runner = shop._runner
+    withheld = []
+    resent = "SELECT 1 FROM ciphermq_outbox_waiting WHERE attempts > 1"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ActiveRelay, "_done", lambda *confirm: withheld.append(confirm))
+        place(shop, 1)
+        until(lambda: runner.database.read(query(resent)))
+        for _ in range(2):  # the first check may have begun earlier
+            last = runner.metrics.silent_receivers
+            until(lambda last=last: runner.metrics.silent_receivers is not last)
+        blamed = runner.metrics.silent_receivers, "returns no receipts" in caplog.text
+    for relay, *confirm in withheld:
+        relay._loop.call_soon_threadsafe(relay._done, *confirm)
+    assert blamed == ([], False)
+    until(lambda: "returns no receipts" in caplog.text)
 
 
 def test_retiring_waits_for_receipts_and_leaves_no_queue(file, broker, shop, monkeypatch, capsys):

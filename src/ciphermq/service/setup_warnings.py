@@ -27,12 +27,18 @@ _GROWTH: Final = 1.25
 _LONGEST_INTERVAL: Final = 60.0
 _REPEAT_AFTER: Final = 3600.0
 
-_SILENT_PEERS: Final = (
-    "SELECT DISTINCT receivers FROM ciphermq_outbox_route r WHERE (SELECT attempts"  # noqa: S608
-    f" FROM ciphermq_outbox_waiting WHERE route = r.id AND {in_index('receipts = 1')}"
-    " ORDER BY seq LIMIT 1) > 1"
+_OLDEST_ROW: Final = (
+    f"FROM ciphermq_outbox_waiting WHERE route = r.id AND {in_index('receipts = 1')}"
+    " ORDER BY seq LIMIT 1"
 )
 """When no receipts come, only a route's oldest row is sent again."""
+
+_SILENT_PEERS: Final = (
+    "SELECT DISTINCT receivers, (SELECT min(sealed_ms) FROM ciphermq_outbox_sealed"  # noqa: S608
+    f" WHERE route = r.id) <= (SELECT sent_ms {_OLDEST_ROW})"
+    f" FROM ciphermq_outbox_route r WHERE (SELECT attempts {_OLDEST_ROW}) > 1"
+)
+"""The peers whose messages were sent again, and whether the last attempt awaits its confirm."""
 
 _NO_RECEIPTS: Final = (
     "a peer returns no receipts, so its messages are sent again: it is down or refuses them, it "
@@ -79,8 +85,11 @@ async def keep_advising(
     while True:
         with suppress(CipherMQError):  # the relay and the receivers log their errors
             rows = await in_thread(database.read, query(_SILENT_PEERS))
-            metrics.silent_receivers = [peer for (peer,) in rows]
-            for peer in metrics.silent_receivers:
+            # An unconfirmed attempt shows nothing about its peer, so that peer's metric stays.
+            silent = {peer for peer, is_unconfirmed in rows if not is_unconfirmed}
+            earlier = {peer for peer, _ in rows}.intersection(metrics.silent_receivers)
+            metrics.silent_receivers = sorted(silent | earlier)
+            for peer in sorted(silent):
                 warn(_NO_RECEIPTS, peer=peer)
         for queue in queues if database.is_local else ():
             with suppress(CipherMQError):
