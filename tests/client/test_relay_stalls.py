@@ -13,6 +13,7 @@ from ciphermq.cli.main import run
 from ciphermq.client.outbox import stalls
 from ciphermq.client.outbox.monitoring import RelayMonitor
 from ciphermq.client.outbox.status import read_status
+from ciphermq.protocol import ids
 from support.outboxes import make_outbox
 from support.waiting import until_async
 
@@ -56,6 +57,20 @@ async def test_a_stall_is_reported_until_it_ends(
         await broker.restart()
         await until_async(lambda: relay.confirmed == 2 and "no longer stalled" in caplog.text)
     assert await stalled_seconds(stored.outbox) == 0
+
+
+@pytest.mark.parametrize("to", [{"to": "carol"}, {"queue": ids.topic_queue("bob", "orders")}])
+async def test_status_names_a_receiver_that_never_started_as_a_cause(
+    alice, bob, make_outbox, monkeypatch, capsys, to
+):
+    monkeypatch.setattr(stalls, "_CHECK_INTERVAL", 0.02)
+    monkeypatch.setattr(stalls, "OUTBOX_STALL", 0.1)
+    stored = make_outbox(receipts=Receipts(resend_after=3600))
+    stored.add(b"x", **to)
+    async with alice.relay(stored.outbox):
+        await until_async(lambda: stored.outbox.status().stalled_for)
+        assert await asyncio.to_thread(run, ["outbox", "status", str(stored.where)]) == 0
+    assert "subscriber may never have started" in capsys.readouterr().out
 
 
 def test_only_its_own_confirms_keep_a_route_from_stalling(caplog):

@@ -173,8 +173,9 @@ def status(
         print(f"{found.rejected:,} rejected and kept: see `ciphermq outbox rejected`")
     if found.stalled_for:
         print(
-            f"stalled: no confirm from the broker for {found.stalled_for:,.0f} s; "
-            "if a relay is running, its log has the reason"
+            f"stalled: no confirm from the broker for {found.stalled_for:,.0f} s. A receiver "
+            "or subscriber may never have started, a queue may be full, or the broker may be "
+            "unavailable; if a relay is running, its log has the reason"
         )
     if found.held:
         print(f"{found.held:,} held for their keys, the oldest for {found.oldest_held_age:,.0f} s")
