@@ -20,7 +20,12 @@ from pamqp.body import ContentBody
 from pamqp.commands import Basic, Connection
 from pamqp.header import ContentHeader
 
-from ciphermq.cluster.engine.connections import FAILURES, ClusterConnection, ClusterOptions
+from ciphermq.cluster.engine.connections import (
+    FAILURES,
+    ClusterConnection,
+    ClusterOptions,
+    close_channel,
+)
 from ciphermq.cluster.engine.messages import foreign_properties
 from ciphermq.cluster.engine.node_connection import READ_TIMEOUT, NodeConnection, NodeSocket
 from ciphermq.errors import ClusterError, ResourceLimit, Unavailable
@@ -98,6 +103,36 @@ async def test_a_lost_connection_fails_its_waiters_and_cancels_none(
             connection.leave()
 
         assert [each for each in await waiters if not isinstance(each, FAILURES)] == []
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_closing_an_unanswered_channel_fails_its_waiters_and_cancels_none(
+    vhost: Vhost, is_interrupted: bool
+) -> None:
+    async with LossyProxy(vhost.node.port) as link:
+        connection = ClusterConnection(options(vhost, nodes=(("127.0.0.1", link.port),)), "test")
+        channel = await connection.channel(confirms=True)
+        node = await connection.open()
+        node.connection_tune.heartbeat = 1  # aiormq's timeout for closing a channel
+        link.answers = False
+        call = asyncio.ensure_future(channel.basic_qos(prefetch_count=1))
+        waiters = [
+            node.publish(channel, b"body", Basic.Properties(message_id="1"), "", "nowhere"),
+            channel.closing,
+        ]
+        await until_async(channel._Channel__lock.locked)
+        if is_interrupted:
+            call.cancel()
+            await asyncio.wait([call])
+        else:
+            waiters.append(call)
+
+        await close_channel(channel)
+
+        results = await asyncio.gather(*waiters, return_exceptions=True)
+        link.cut()
+        await connection.close()
+        assert [each for each in results if not isinstance(each, FAILURES)] == []
 
 
 async def test_a_silent_node_is_named_as_the_reason_of_a_timeout(

@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 from urllib.parse import quote
 
 import msgspec
-from aiormq import AMQPError, Channel
+from aiormq import AMQPError, Channel, ChannelInvalidStateError
 from pamqp.exceptions import PAMQPException
 
 from ciphermq.cluster.engine.node_connection import HEARTBEAT, READ_TIMEOUT, NodeConnection
@@ -73,7 +73,8 @@ async def close_channel(channel: Channel) -> None:
         return
     with suppress(*FAILURES):
         async with asyncio.timeout(_CLOSE_TIMEOUT):
-            await channel.close()
+            # By default the channel's waiters would get `CancelledError`, which ends their tasks.
+            await channel.close(ChannelInvalidStateError("the channel was closed"))
 
 
 class ClusterConnection:
