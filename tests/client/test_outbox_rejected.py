@@ -7,6 +7,7 @@ import json
 import random
 import secrets
 import sys
+import time
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime
 
@@ -329,6 +330,34 @@ async def test_any_relay_learns_that_a_holding_message_was_redriven(
         async with Worker(bob, inbox) as worker, alice.relay(make_outbox().outbox):
             assert (await stored.outbox.wait_async(following, TIMEOUT)).status == "done"
     assert (worker.payloads, stored.sql("SELECT 1 FROM @kept")) == ([b"next"], [])
+
+
+@pytest.mark.parametrize("make_outbox", ["sqlite"], indirect=True)
+async def test_a_new_store_gets_each_hold_once_and_other_writers_get_their_turn(
+    broker, alice, bob, make_outbox, tmp_path, monkeypatch
+):
+    send_again = rejected_messages.send_again
+    beginnings = []
+
+    def timed(*arguments):
+        beginnings.append(time.monotonic())
+        return send_again(*arguments)
+
+    monkeypatch.setattr(rejected_messages, "send_again", timed)
+    monkeypatch.setattr(key_order, "PAGE", 2)
+    stored = make_outbox(receipts=ONCE)
+    for key in range(3):
+        stored.add(b"bad", key=key, on_reject="hold")
+    with Inbox(tmp_path / "inbox.db") as inbox:
+        async with Worker(bob, inbox):
+            async with alice.relay(stored.outbox):
+                await until_async(lambda: stored.outbox.status().rejected == 3)
+            stored.sql("UPDATE @relay SET store = 'former'")
+            async with alice.relay(stored.outbox):
+                await broker.reaches("dead.bob", 6, 0)
+                await until_async(lambda: stored.outbox.status().rejected == 3)
+    first, second = beginnings
+    assert second - first > 0.1  # how often SQLite's waiting writers try
 
 
 def test_cancel_foreign_ends_another_identitys_hold(steps, deployment):

@@ -23,6 +23,7 @@ from ciphermq.client.database.operations import Operation
 from ciphermq.client.outbox import key_order, outcomes, overdue, rejected_messages
 from ciphermq.client.outbox.relay_operations import OutboxTables, RelayState
 from ciphermq.client.outbox.resending import Evidence, Receipts, ResendSchedule
+from ciphermq.client.outbox.sqlite_store import BULK_PAUSE
 from ciphermq.crypto import receipts
 from ciphermq.crypto.receipts import VerifiedReceipt
 from ciphermq.errors import CipherMQError, ClockWrong, NotFound, ReceiptInvalid
@@ -156,7 +157,9 @@ class ReceiptTracker:
         letters, or the "done" of their redrives, and without either those keys would not go on."""
         read = self._tables.database.read
         holding = await self._in_thread(read, rejected_messages.holding(now_ms()))
-        for some in key_order.pages(list(holding.items())):
+        for number, some in enumerate(key_order.pages(list(holding.items()))):
+            if number:
+                await asyncio.sleep(BULK_PAUSE)  # the application's writers get their turn
             await self._write(rejected_messages.send_again(dict(some), now_ms()))
 
     @property

@@ -31,7 +31,7 @@ from ciphermq.protocol.message import OutgoingMessage, Payload
 T = TypeVar("T")
 
 _BULK_SPELL: Final = 0.5
-_BULK_PAUSE: Final = 0.12
+BULK_PAUSE: Final = 0.12
 """SQLite has no queue for its write lock: a connection that waits tries again every 0.1 s."""
 
 
@@ -77,7 +77,7 @@ class SqliteOutboxStore(OutboxStore[SqliteStore]):
         def write(operation: Operation[T]) -> T:
             nonlocal pause_at
             if clock.source.monotonic() >= pause_at:
-                clock.source.sleep(_BULK_PAUSE)
+                clock.source.sleep(BULK_PAUSE)
                 pause_at = clock.source.monotonic() + _BULK_SPELL
             return self.write(operation)
 
