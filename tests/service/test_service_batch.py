@@ -322,6 +322,19 @@ async def test_a_timeout_that_the_sharing_causes_happens_once(rig, caplog):
     assert caplog.text.count("a timeout pauses") == 1
 
 
+@on("url async")
+async def test_a_group_whose_first_call_times_out_leads_to_no_larger_one(rig, monkeypatch):
+    monkeypatch.setattr(call_groups, "_UNMEASURED_CALL", call_groups.GROUP_COMMIT_TIME / 2)
+    monkeypatch.setattr(call_groups, "_SIZE_LIFETIME", 1000)
+
+    async def act(n, db, message):
+        if rig.calls == [0]:
+            await asyncio.Event().wait()
+
+    assert await rig.run(12, act, timeout=2) == []
+    assert next(each for each in rig.transactions if each > 1) == 2
+
+
 @on("django", "session psycopg", "session asyncpg async")
 async def test_a_hook_finds_the_state_of_its_own_call(rig):
     variable, local, hooks = ContextVar("tenant"), threading.local(), []

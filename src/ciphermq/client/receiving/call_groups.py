@@ -196,7 +196,8 @@ class GroupingScheduler(HandlerScheduler):
             if group.needs_pause:
                 self._single_until = max(self._single_until, group.ended + GROUP_COMMIT_PAUSE)
             if not left:
-                self._size = max(self._size, group.fitting_calls(self._settler.group_size))
+                if not group.timed_out:  # `calls_took` lacks the call that hung
+                    self._size = max(self._size, group.fitting_calls(self._settler.group_size))
                 return
             self._undo(left)
             if not group.failed:
