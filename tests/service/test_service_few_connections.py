@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from contextlib import AsyncExitStack
 from types import SimpleNamespace
 
@@ -178,3 +179,16 @@ async def test_a_login_that_a_pooler_queues_gets_an_idle_connections_slot(
         await until_async(lambda: len(handled) == 8)
         assert count_of(service, FAILED) == 0
     assert "runs fewer calls" in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_does_not_wait_for_its_parents_login(monkeypatch):
+    monkeypatch.setattr(shortage, "_QUEUED_LOGIN", 0)
+    logins = shortage.ConnectionShortage()
+
+    def login():
+        if not (child := os.fork()):
+            os._exit(logins.has_queued_login)
+        return logins.has_queued_login, os.waitpid(child, 0)[1]
+
+    assert logins.connect(login) == (True, 0)

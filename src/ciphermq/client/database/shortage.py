@@ -6,6 +6,7 @@ Otherwise the idle connections of one part could lock the other parts out foreve
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Final, TypeVar
@@ -33,13 +34,14 @@ class ConnectionShortage:
 
     def __init__(self) -> None:
         self._holders: set[WeakMethod[Callable[[], bool]]] = set()
-        self._logins: dict[object, float] = {}
-        """When each unfinished login began."""
+        self._logins: dict[object, tuple[int, float]] = {}
+        """The process and the beginning of each unfinished login. In a forked child, the parent's
+        logins never end."""
 
     @property
     def has_queued_login(self) -> bool:
         """Whether a login seems to wait for the slot of another connection."""
-        beginnings = self._logins.copy().values()
+        beginnings = (at for process, at in self._logins.copy().values() if process == os.getpid())
         return any(clock.source.monotonic() - each >= _QUEUED_LOGIN for each in beginnings)
 
     def release_for_queued_login(self) -> None:
@@ -89,7 +91,7 @@ class ConnectionShortage:
     @contextmanager
     def _logging_in(self) -> Iterator[None]:
         login = object()
-        self._logins[login] = clock.source.monotonic()
+        self._logins[login] = os.getpid(), clock.source.monotonic()
         try:
             yield
         finally:
