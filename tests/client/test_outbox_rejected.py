@@ -242,6 +242,18 @@ def test_a_late_rejection_leaves_a_message_cancelled(steps, keep):
         assert steps.outbox.state(each).status == "done"
 
 
+def test_only_another_resend_brings_back_a_done_message_that_was_cancelled(steps):
+    steps.receipt(sent := steps.add(b"x"), done=True, keep=True)
+    lost = {"to": "bob", "since": datetime(2000, 1, 1, tzinfo=UTC)}
+    steps.outbox.resend(**lost)
+    steps.outbox.cancel(sent)
+    steps.receipt(sent, done=False, keep=True)
+    assert steps.rejected() == []
+    assert steps.outbox.resend(**lost).messages == 1
+    steps.receipt(sent, done=False, keep=True)
+    assert (steps.outbox.state(sent).status, steps.rejected()) == ("rejected", [sent])
+
+
 def test_a_message_holds_its_key_again_after_its_receivers_restore(steps):
     first, second = (steps.add(b"x", **HOLD) for _ in range(2))
     steps.receipt(first, done=True, keep=True)

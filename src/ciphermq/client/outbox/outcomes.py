@@ -448,6 +448,7 @@ def settle(
     answered: list[_AnsweredRow] = []
     rejections = sorted({row[-1] for row in rows if row[0] == "rejected"})
     replaceable = yield from _replaceable(rejections, where, routes)
+    owed = _owed_messages(rows)
     for kind, seq, number, base, count, unsettled, earlier in rows:
         rejected, done = named[base]
         if kind == "rejected":
@@ -460,8 +461,10 @@ def settle(
                 else:
                     yield from _owe_again(base, bits, where, now_ms)
             continue
-        # A rejection must not replace a cancellation, since rejected messages can be sent again.
-        bits = _bits(unsettled) & (done if kind == "cancelled" else rejected | done)
+        # Rejected messages can be sent again, so a rejection replaces a cancellation only if
+        # `resend` has brought the message back since.
+        rejectable = owed[base, number] if kind == "cancelled" else rejected
+        bits = _bits(unsettled) & (rejected & rejectable | done)
         route = routes.get(number)
         # A receipt for another queue shows only that the broker has misrouted the message.
         if not bits or route is None or where not in destinations(route):
@@ -493,6 +496,14 @@ def settle(
     if redriven and (yield from rejected_messages.has_tables()):
         yield from rejected_messages.release(redriven, keep=keep)
     return settled
+
+
+def _owed_messages(rows: Rows) -> defaultdict[key_order.Entry, Bitmap]:
+    owed: defaultdict[key_order.Entry, Bitmap] = defaultdict(int)
+    for kind, _, route, base, _, unsettled, _ in rows:
+        if kind == "owed":
+            owed[base, route] |= _bits(unsettled)
+    return owed
 
 
 class _AnsweredRow(NamedTuple):
