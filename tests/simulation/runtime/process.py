@@ -183,7 +183,14 @@ class ProcessLoop(asyncio.BaseEventLoop):
         self._scheduler.after(0, handle.run, self._process)
         return handle
 
-    call_soon_threadsafe = call_soon  # type: ignore[assignment]
+    def call_soon_threadsafe(  # type: ignore[override]
+        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> _Callback:
+        # A kill can come before a thread's coroutine has its task, and Python would warn of that.
+        if getattr(callback, "__qualname__", "").startswith("run_coroutine_threadsafe."):
+            held = [cell.cell_contents for cell in callback.__closure__ or ()]
+            self._process.on_dispose += [each.close for each in held if isinstance(each, Coroutine)]
+        return self.call_soon(callback, *args, context=context)
 
     def call_later(  # type: ignore[override]
         self,
