@@ -237,7 +237,8 @@ def test_a_program_without_postgresql_imports_none_of_it() -> None:
     assert done.returncode == 0, done.stderr
     wanted = r"asyncpg|psycopg|sqlalchemy|django|ciphermq\.client\.(database\.|.*postgres)"
     found = {name for name in done.stdout.split() if re.match(wanted, name)}
-    assert found <= {"ciphermq.client.database.operations"}  # SQLite's Outbox uses it too
+    # SQLite's Outbox shares the statements that these two build.
+    assert found <= {f"ciphermq.client.database.{name}" for name in ("operations", "index_hints")}
 
 
 def test_a_session_does_not_hide_the_transaction_of_its_connection(database: Database) -> None:
