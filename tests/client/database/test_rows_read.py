@@ -134,10 +134,12 @@ class Traffic:
         self.service = billing_service(receipts=receipts)
         self._admin = admin
         self._calls = []
+        self._repaired = set()
 
         @self.service.handler(senders="billing", batch=4)
         def handle(order: Order, db, message):
-            if order.id < 0 and message.id not in self._calls:
+            # A rejection rolls a shared transaction back, and then this call is repeated.
+            if order.id < 0 and message.id not in self._repaired:
                 message.reject()
             self._calls.append(message.id)
 
@@ -145,12 +147,13 @@ class Traffic:
         place(self.service, 1, 2)
         first, last = place(self.service, -1, 3, key="a", on_reject="hold")
         self._wait(first, "rejected")
+        self._repaired.add(first)
         until(lambda: self._admin.redrive("dead.billing"))
         self._wait(last, "done")
 
     def _wait(self, message_id, status):
-        until(lambda: message_id in self._calls)
-        until(lambda: self.service.state(message_id).status == status)
+        until(lambda: message_id in self._calls, "the handler is called")
+        until(lambda: self.service.state(message_id).status == status, f"the message is {status}")
 
 
 def until_reviewed(log):
