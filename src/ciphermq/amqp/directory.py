@@ -53,7 +53,7 @@ class Directory:
     def __init__(self, identity: Identity, source: RecordSource) -> None:
         self.identity = identity
         self.generation = 0
-        """Counts the changes that `refresh` has found: see `state`."""
+        """Counts the changes of the identity and of known groups: see `state`."""
         self._source = source
         self._state_failing = False
         self._known: dict[str, _Known] = {}
@@ -80,6 +80,19 @@ class Directory:
                 self.generation += 1
         finally:  # a half-copied certificate must not delay a revocation
             self._install_crls()
+
+    def refresh_groups(self) -> None:
+        """Fetch the known groups' records, so that no data key outlasts a member's removal.
+
+        A failure is only logged: the cached record holds for its usual time."""
+        for name, known in self._known.copy().items():
+            try:
+                if ids.group_owner(name) and (record := self._source.record(name)) != known.record:
+                    self._accept(name, record, self._clock())
+            except UnknownReceiver:
+                continue  # the group is deleted, which only a further use needs to report
+            except CipherMQError as error:
+                _log.warning("a key record can't be renewed", name=name, reason=str(error))
 
     def _install_crls(self) -> None:
         try:
@@ -216,7 +229,10 @@ class Directory:
                 opened = open_keys(group, identity.name, member.secret, own)
                 keyring = Keyring(each.opener() for each in opened if fips.allows(each.suite))
             found = _Known(key, data, group.clients, keyring, group.certificates, fetched_ms, state)
+        former = self._known.get(name, found)
         self._known[name] = found
+        if ids.group_owner(name) and (former.key, former.members) != (key, found.members):
+            self.generation += 1  # a removed member can open the data keys that are in use
         return found
 
 

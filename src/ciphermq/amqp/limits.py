@@ -7,7 +7,7 @@ from typing import Final
 from ciphermq._common.limits import DAY, MIB
 
 AMQP_REFRESH: Final = 30.0
-"""How often a sealing proxy looks for renewed certificates and CRLs, in seconds."""
+"""How often a sealing proxy looks for renewed certificates, CRLs and group records, in seconds."""
 
 AMQP_MAX_AGE: Final = 30 * DAY
 """Older sealed AMQP messages are refused, unless a rule says otherwise."""

@@ -1,13 +1,21 @@
-"""A revocation counts at once in a sealing proxy's open sessions."""
+"""A revocation, or a removal from a group, counts at once in a sealing proxy's open sessions."""
 
 from __future__ import annotations
 
+import asyncio
+import shutil
 from pathlib import Path
 
 import pytest
 
+import ciphermq.sync
+from ciphermq import amqp
+from ciphermq.amqp.records import export_records
 from ciphermq.client.identity import files
-from ciphermq.errors import CipherMQError, SenderRevoked
+from ciphermq.errors import CipherMQError, KeyMissing, SenderNotAllowed, SenderRevoked
+from ciphermq.proxy.model import SealingSettings
+from ciphermq.proxy.sealing.service import SealingService
+from support.background import background_broker
 from support.sealed_amqp import Company
 from support.sealed_session import Session, body_of, deliver, publish, reason, refusal
 
@@ -47,3 +55,54 @@ def test_a_damaged_certificate_delays_no_revocation(company: Company) -> None:
     with pytest.raises(CipherMQError):
         shop.directory.refresh()
     assert not body_of(shop.client(publish()))
+
+
+@pytest.fixture
+def remove_eve(company):
+    """Makes two groups with eve, and gives a function that removes her from both."""
+    deployment = company.deployment
+    groups = ("billing/other", "billing/team")
+    with background_broker(deployment) as broker:
+        with ciphermq.sync.connect(broker.url, identity=deployment.identity("eve")) as eve:
+            eve.register_key()
+        with ciphermq.sync.connect(broker.url, identity=deployment.identity("billing")) as owner:
+            owner.register_key()
+            for group in groups:
+                owner.groups.create(group, ["eve"])
+            export_records(deployment.load("billing"), company.keys)
+            for group in groups:
+                owner.groups.remove(group, "eve")
+    return lambda: export_records(deployment.load("billing"), company.keys)
+
+
+@pytest.mark.parametrize("other_record", ["new", "missing", "damaged"])
+def test_a_removal_from_a_group_counts_after_one_refresh(
+    company, remove_eve, tmp_path, other_record
+):
+    identity = str(company.deployment.identity("shop"))
+    proxy = SealingService(SealingSettings(identity=identity, keys=str(company.keys)))
+    proxy.directory.keys(["billing/other"])
+    sealer = amqp.AmqpSealer("orders", identity, "billing/team", keys=proxy.directory)
+    opener = amqp.AmqpOpener(identity, rules="orders", senders="billing/team", keys=proxy.directory)
+    old_keys = shutil.copytree(company.keys, tmp_path / "old keys")
+    eve = amqp.AmqpOpener(
+        company.deployment.identity("eve"), rules="orders", senders="shop", keys=old_keys
+    )
+    from_eve = company.sealer("eve", "shop")
+    assert eve.open(sealer.seal(b"1").body).body == opener.open(from_eve.seal(b"1").body).body
+    data_key = sealer.key
+    asyncio.run(proxy.refresh())
+    assert sealer.key is data_key
+
+    remove_eve()
+    if other_record == "missing":
+        (company.keys / "billing/other.pem").unlink()
+    elif other_record == "damaged":
+        (company.keys / "billing/other.pem").write_text("half a copy")
+    asyncio.run(proxy.refresh())
+    later = sealer.seal(b"2").body
+    assert company.opener().open(later).body == b"2"
+    with pytest.raises(KeyMissing):
+        eve.open(later)
+    with pytest.raises(SenderNotAllowed):
+        opener.open(from_eve.seal(b"2").body)

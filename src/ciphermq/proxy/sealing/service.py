@@ -67,8 +67,8 @@ class SealingService:
                 )
 
     async def refresh(self) -> None:
-        """Reload renewed certificates and CRLs, and retry an identity that could not be loaded
-        before."""
+        """Reload renewed certificates, CRLs and group records, and retry an identity that could not
+        be loaded before."""
         if not self.settings.identity:
             return
         try:
@@ -79,6 +79,8 @@ class SealingService:
                 await in_thread(self.directory.refresh)
         except CipherMQError as error:
             _log.warning("the identity can't be renewed", reason=str(error))
+        if self.directory is not None:
+            await in_thread(self.directory.refresh_groups)
 
     def covers(self, vhost: str) -> bool:
         """Whether the virtual host's messages are sealed or opened here."""
