@@ -121,6 +121,15 @@ def plans_in(log):
         yield json.loads(text)
 
 
+def fill(database):
+    """Add the backlog, and wait for the transactions that began before its commit. Those can't see
+    its rows, and so step over all of them."""
+    database.execute(FILL)
+    ((committed,),) = database.rows("SELECT now()")
+    older = "SELECT FROM pg_stat_activity WHERE xact_start < %s"
+    until(lambda: not database.rows(older, committed), "the older transactions have ended")
+
+
 def set_plans(database, mode):
     database.execute(f"ALTER SYSTEM SET plan_cache_mode = {mode}")
     database.execute("SELECT pg_reload_conf()")
@@ -148,8 +157,13 @@ class Traffic:
         first, last = place(self.service, -1, 3, key="a", on_reject="hold")
         self._wait(first, "rejected")
         self._repaired.add(first)
-        until(lambda: self._admin.redrive("dead.billing"))
+        until(lambda: self._redrive(first), "the rejected message is done")
         self._wait(last, "done")
+
+    def _redrive(self, message_id):
+        """A resent copy of an earlier message may be the only dead letter so far."""
+        self._admin.redrive("dead.billing")
+        return self.service.state(message_id).status == "done"
 
     def _wait(self, message_id, status):
         until(lambda: message_id in self._calls, "the handler is called")
@@ -188,7 +202,7 @@ def test_no_statement_for_a_message_or_a_poll_reads_a_backlog(explaining, monkey
         traffic.run()  # prepared statements keep these plans for small tables
         for table in SMALLER:
             database.execute(f"ALTER TABLE ciphermq_{table} SET (fillfactor = 10)")
-        database.execute(FILL)
+        fill(database)
         for statistics, statement in STATISTICS.items():
             database.execute(statement)
             for mode in ("force_generic_plan", "force_custom_plan"):
