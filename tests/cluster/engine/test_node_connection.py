@@ -135,6 +135,25 @@ async def test_closing_an_unanswered_channel_fails_its_waiters_and_cancels_none(
         assert [each for each in results if not isinstance(each, FAILURES)] == []
 
 
+async def test_the_waiters_of_a_channel_whose_closing_was_given_up_fail_with_its_connection(
+    vhost: Vhost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With the usual heartbeat, the timeout of `close_channel` comes before aiormq's."""
+    monkeypatch.setattr("ciphermq.cluster.engine.connections._CLOSE_TIMEOUT", 0.05)
+    async with LossyProxy(vhost.node.port) as link:
+        connection = ClusterConnection(options(vhost, nodes=(("127.0.0.1", link.port),)), "test")
+        channel = await connection.channel(confirms=True)
+        node = await connection.open()
+        link.answers = False
+        confirm = node.publish(channel, b"body", Basic.Properties(message_id="1"), "", "nowhere")
+        waiters = asyncio.gather(confirm, channel.closing, return_exceptions=True)
+
+        await close_channel(channel)
+        link.cut()
+
+        assert [each for each in await waiters if not isinstance(each, FAILURES)] == []
+
+
 async def test_a_silent_node_is_named_as_the_reason_of_a_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
