@@ -10,7 +10,7 @@ import pytest
 from ciphermq import Receipts
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
-from ciphermq.client.outbox import stalls
+from ciphermq.client.outbox import monitoring, stalls
 from ciphermq.client.outbox.monitoring import RelayMonitor
 from ciphermq.client.outbox.status import read_status
 from ciphermq.protocol import ids
@@ -32,6 +32,7 @@ async def test_a_stall_is_reported_until_it_ends(
     broker, alice, bob, make_outbox, monkeypatch, caplog, capsys, cause
 ):
     monkeypatch.setattr(stalls, "_CHECK_INTERVAL", 0.02)
+    monkeypatch.setattr(monitoring, "_COUNT_TIMEOUT", 100)
     stored = make_outbox(receipts=Receipts(resend_after=3600))
     stored.add(b"1")
     async with alice.relay(stored.outbox) as relay:
@@ -55,7 +56,9 @@ async def test_a_stall_is_reported_until_it_ends(
         assert (relay._why_not_ready() is None) == (cause != "no connection")
 
         await broker.restart()
-        await until_async(lambda: relay.confirmed == 2 and "no longer stalled" in caplog.text)
+        await until_async(lambda: relay.confirmed == 2)
+        # A slow confirm after the reconnection is a second stall.
+        await until_async(lambda: "no longer stalled" in caplog.text.rpartition("is stalled")[2])
     assert await stalled_seconds(stored.outbox) == 0
 
 

@@ -157,7 +157,7 @@ async def test_the_move_from_an_exchange_gives_each_event_one_effect(broker, ali
     ):
         await alice.pause_queue(QUEUE)
         (new,) = publish(shop, "new", to="bob")
-        await broker.reaches(QUEUE, 1, 0)
+        await broker.until(lambda _: broker.queue(QUEUE)[0])  # resends add copies
         publish(shop, "old", to="bob", topic=None, key=None, exchange="orders", receipts=False)
         await broker.until(lambda _: got)
         await alice.resume_queue(QUEUE)

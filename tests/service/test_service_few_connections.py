@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 from contextlib import AsyncExitStack
 from types import SimpleNamespace
@@ -62,8 +63,8 @@ async def test_the_least_connections_serve_any_concurrency(name, options, databa
 async def test_the_wait_for_a_connection_is_no_part_of_the_timeout(name, database, broker, shop):
     async with tenant_on(name, database, broker, shop) as tenant:
         tenant.alter_role(f"CONNECTION LIMIT {LEAST + 1}")
-        tenant.statement = "SELECT pg_sleep(0.2)"
-        await tenant.start(concurrency=16, timeout=2)
+        tenant.statement = "SELECT pg_sleep(0.4)"
+        await tenant.start(concurrency=16, timeout=4)
         await tenant.ready()
         await tenant.order(*range(1, 17))
         await tenant.billed(*range(1, 17))
@@ -119,7 +120,8 @@ async def test_a_refused_login_closes_all_idle_connections(name, database, broke
         of_calls = set(tenant.connections(WAITS))
         unblock_calls(tenant)
         await asyncio.to_thread(broker.wait_until_idle, tenant.service, allow_errors=True)
-        tenant.alter_role(f"CONNECTION LIMIT {len(tenant.connections())}")
+        # A count of all connections could include one that is closing, whose slot would be free.
+        tenant.alter_role(f"CONNECTION LIMIT {len(of_calls)}")
         await tenant.service.metrics()  # needs a further connection
         await tenant.until(lambda: not of_calls & set(tenant.connections()), seconds=20)
 
@@ -134,9 +136,10 @@ async def test_a_busy_service_has_four_connections_beside_its_calls(name, databa
         await tenant.order(*range(1, 7))
         await tenant.until(lambda: len(tenant.connections(WAITS)) == 3)
         await tenant.service.metrics()
-        count = len(tenant.connections())
-        unblock_calls(tenant)
-        assert count == 3 + BESIDE_CALLS
+        try:  # a login or a logout may be under way, but no idle connection expires so soon
+            await tenant.until(lambda: len(tenant.connections()) == 3 + BESIDE_CALLS, seconds=15)
+        finally:
+            unblock_calls(tenant)
 
 
 async def test_a_service_without_handlers_keeps_one_connection(database, broker, shop, monkeypatch):
@@ -160,7 +163,18 @@ def test_a_process_that_only_sends_keeps_no_connection(database, broker, monkeyp
 async def test_a_login_that_a_pooler_queues_gets_an_idle_connections_slot(
     name, database, broker, shop, monkeypatch, caplog
 ):
-    monkeypatch.setattr(shortage, "_QUEUED_LOGIN", 1.0)
+    release = shortage.ConnectionShortage.release_for_queued_login
+
+    def check(self):
+        """Only the regular check may notice first. Otherwise each call that ends late would hand
+        its slot on, and no connection would become idle."""
+        monkeypatch.setattr(shortage, "_QUEUED_LOGIN", 1.0)
+        release(self)
+        if "runs fewer calls" not in caplog.text:
+            monkeypatch.setattr(shortage, "_QUEUED_LOGIN", math.inf)
+
+    monkeypatch.setattr(shortage, "_QUEUED_LOGIN", math.inf)
+    monkeypatch.setattr(shortage.ConnectionShortage, "release_for_queued_login", check)
     stack = Stack(name)
     service = Service("billing", database="unused.db", identity=broker.identity("billing"))
     handled = set()

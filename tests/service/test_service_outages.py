@@ -108,7 +108,10 @@ async def interrupt(tenant, answer, part, moment):
 
 
 @pytest.mark.parametrize("kind", ANSWERS)
-def test_both_drivers_agree_whether_a_refusal_is_temporary(kind):
+def test_both_drivers_agree_whether_a_refusal_is_temporary(kind, monkeypatch):
+    if kind != "silent":  # a timeout would hide the answer
+        monkeypatch.setattr(login, "DATABASE_CONNECT", 100.0)
+        monkeypatch.setenv("PGCONNECT_TIMEOUT", "100")
     with closing(ProviderProxy(0)) as proxy:
         proxy.answer = ANSWERS[kind]
         own = login.DatabaseLogin(url_of("a", proxy.port))
@@ -233,9 +236,12 @@ async def test_a_full_disk_is_waited_out(name, small_database, broker, shop):
         await tenant.start()
         await tenant.ready()
         # After a crash or a change of the catalogue, the next login must write this cache anew.
-        for cache in disk.path.glob("*/*/pg_internal.init"):
-            cache.unlink()
+        # A login that comes before the disk is full succeeds in that.
         filler = disk.fill()
+        while caches := list(disk.path.glob("*/*/pg_internal.init*")):
+            for cache in caches:
+                cache.unlink(missing_ok=True)
+            disk.fill()
         await tenant.order(0, 1)
         for pid in tenant.connections():
             database.execute(f"SELECT pg_terminate_backend({pid})")

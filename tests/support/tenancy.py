@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
-import select
+import selectors
 import socket
 import struct
 import threading
@@ -64,12 +64,16 @@ class ProviderProxy:
             self.refused += 1
 
     def _forward(self, client: socket.socket) -> None:
-        with socket.create_connection(("127.0.0.1", self._target)) as server:
+        with (
+            socket.create_connection(("127.0.0.1", self._target)) as server,
+            selectors.DefaultSelector() as selector,  # `select` refuses descriptors from 1024 on
+        ):
             peers = {client: server, server: client}
             for each in peers:
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                selector.register(each, selectors.EVENT_READ)
             while True:
-                for source in select.select(list(peers), [], [])[0]:
+                for source in (key.fileobj for key, _ in selector.select()):
                     if not (data := source.recv(1 << 16)):
                         return
                     peers[source].sendall(data)

@@ -28,6 +28,10 @@ from support.waiting import until, until_async
 
 FOREVER = 1e5
 HAS_ROWS = "EXISTS (SELECT FROM ciphermq_outbox_waiting)"
+LOCKS = (
+    "SELECT FROM pg_locks JOIN pg_database d ON d.oid = database"
+    " WHERE locktype = 'advisory' AND datname = current_database()"
+)
 
 
 @pytest.fixture
@@ -130,7 +134,7 @@ async def test_the_last_look_finds_a_commit_between_snapshot_and_lock(database, 
         box.outbox.add(db, b"x", to="bob")
         gate.execute("SELECT pg_advisory_xact_lock(1)")
         sleeps = asyncio.create_task(sleeper.sleeps(f"{HAS_ROWS} OR {waits}"))
-        await until_async(lambda: database.rows("SELECT FROM pg_locks WHERE NOT granted"))
+        await until_async(lambda: database.rows(f"{LOCKS} AND NOT granted"))
         db.commit()
     assert not await sleeps
     assert sleeper.was_woken()
@@ -159,11 +163,12 @@ async def test_a_frozen_relay_fails_no_commit_and_loses_its_lock(
     assert box.outbox.promised == 50
     if not database.rows("SELECT FROM pg_settings WHERE name = 'idle_session_timeout'"):
         return
-    monkeypatch.setattr(postgres_waking, "OUTBOX_FROZEN_SESSION", 1)
+    monkeypatch.setattr(postgres_waking, "OUTBOX_FROZEN_SESSION", 3)
     sleeper.database._connection.probe(anew=True)
     assert await sleeper.sleeps("false")
     with sleeper.frozen():
         until(lambda: box.add(b"x") and not sleepers(database))
+        monkeypatch.setattr(postgres_waking, "OUTBOX_FROZEN_SESSION", FOREVER)
     assert await sleeper.sleeps("false")
 
 
@@ -284,6 +289,7 @@ async def test_a_retry_wakes_the_relay(alice, bob, database, stack):
     added = box.add(b"x")
     async with alice.relay(box.outbox):
         await until_async(box.codes)
+    await until_async(lambda: not database.rows(LOCKS), "the relay's session has ended")
     sleeper = Sleeper(stack, box.outbox)
     assert await sleeper.sleeps()
     assert box.outbox.retry(added) == 1
@@ -297,6 +303,7 @@ async def test_a_resend_wakes_the_relay(alice, bob, database, stack, tmp_path):
     box.add(b"x")
     async with alice.relay(box.outbox) as relay, Worker(bob, inbox):
         await relay.drained(60)
+    await until_async(lambda: not database.rows(LOCKS), "the relay's session has ended")
     sleeper = Sleeper(stack, box.outbox)
     assert await sleeper.sleeps()
     assert box.outbox.resend(to="bob", since=since).messages == 1

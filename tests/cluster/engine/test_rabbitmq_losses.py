@@ -25,8 +25,8 @@ async def test_all_servers_report_each_loss_except_that_of_dead_letters(
         await first.declare_queue(QueueSpec(name))
         await operator.queue_delete(name)
         await first.declare_queue(QueueSpec(name))
-        assert first._losses._noted + second._losses._noted == count // 2
         await eventually(lambda count=count: len(reported) == count)
+        assert first._losses._noted + second._losses._noted == count // 2
     assert reported[0] == reported[1] != reported[2] == reported[3]
     async with running(vhost, topology) as later:
         assert later._losses._last == reported[3]
