@@ -43,6 +43,7 @@ group = typer.Typer(
 _WHERE_TO_LOOK = {
     "waiting": ": see the relay's log",
     "sent": ": see the logs of the receiver and the relay",
+    "staged": ": `ciphermq outbox resend` has not finished. If it was interrupted, run it again",
     "failed": ": see `ciphermq outbox failed`",
     "rejected": ": repair the receiver and redrive it, or cancel it. If it has no dead letter, "
     "give its id to `ciphermq outbox retry`",

@@ -171,7 +171,7 @@ class OutboxBase:
         Raises:
             UsageError: The Outbox has had no message for `to`, or `since` is no time in the past.
             StoreError: The Outbox can't be written. Some messages may wait again already, and
-                another call adds the rest.
+                another call adds the rest. Until then, their keys may wait.
         """
         ids.check_receiver(arguments.text("to", to))
         if not isinstance(cast("object", since), datetime):

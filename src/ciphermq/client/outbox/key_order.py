@@ -58,6 +58,11 @@ HELD: Final = 2
 """A held row has this as its `receipts`, and its negative as its `again_ms`. So the row is in none
 of the indexes in which a relay looks for work."""
 
+STAGED: Final = 3
+"""The `receipts` of a held row while `resend` may have more of its key to put back. Every release
+with keys takes it for pending and doesn't release it, so the key waits, even if `resend` is killed.
+Only a new row is staged: a relay that has read a row checks just whether it is `HELD` since."""
+
 _NEW: Final = in_index("state = 0")
 _OPEN: Final = in_index("state = 1")
 """Both states are also in the index by route, of which PostgreSQL would read all."""
@@ -68,7 +73,6 @@ PAGE: Final = 512
 """Entries in one statement."""
 
 _WAITING: Final = "ciphermq_outbox_waiting"
-_HOLD: Final = f"UPDATE {_WAITING} SET receipts = {HELD}, again_ms = -{HELD}"
 _THESE: Final = (
     "(id, route) IN (SELECT * FROM unnest($1::bytea[], $2::bigint[]) AS t (its_id, its_route))"
     + and_among("id", "$1::bytea[]")
@@ -302,8 +306,16 @@ def given_up(bases: Iterable[bytes]) -> Operation[None]:
         yield from advance([base for base, _ in last.values()], keeps=keeps)
 
 
-def put_back(rows: Sequence[Entry]) -> Operation[None]:
-    """These rows wait again: return those that have a key to their places in it."""
+def _hold(condition: str, receipts: int = HELD) -> str:
+    return (
+        f"UPDATE {_WAITING} SET receipts = {receipts}, again_ms = -{HELD}"
+        f" WHERE {condition} AND receipts <> {STAGED}"
+    )
+
+
+def put_back(rows: Sequence[Entry], *, staged: bool = False) -> Operation[None]:
+    """These rows wait again: return those that have a key to their places in it. If they are
+    `staged`, their keys wait for `unstage`."""
     yield from check_rights(base for base, _ in rows)
     found = yield from digests(base for base, _ in rows)
     if not (entries := [each for each in rows if each in found]):
@@ -316,15 +328,30 @@ def put_back(rows: Sequence[Entry]) -> Operation[None]:
             [base for base, _ in some],
         )
         seqs = [seq for base, route, seq in heads if seq is not None and (base, route) in some]
-        yield from together(for_any(f"{_HOLD} WHERE seq = ANY ($1::bigint[])", seqs))
+        yield from together(for_any(_hold("seq = ANY ($1::bigint[])"), seqs))
     for some in pages(entries):
         yield from together(
             # SQLite's index by id is partial, and `_THESE` alone would read all rows.
-            for_rows(f"{_HOLD} WHERE id IS NOT NULL AND {_THESE}", some),
+            for_rows(_hold(f"id IS NOT NULL AND {_THESE}", STAGED if staged else HELD), some),
             for_rows(f"UPDATE {TABLE} SET state = 1 WHERE {_THESE}", some),
         )
     keeps = yield from kept_payloads.has_table()
     yield from advance([base for base, _ in one_of_each], keeps=keeps)
+
+
+def find_staged(routes: Sequence[int]) -> Operation[list[Entry]]:
+    """The staged rows of these routes, the oldest first. This reads all waiting rows."""
+    those = f"route = ANY ($1::bigint[]) AND receipts = {STAGED}"
+    rows = yield Sql(f"SELECT id, route FROM {_WAITING} WHERE {those} ORDER BY seq", list(routes))
+    return [(base, route) for base, route in rows]
+
+
+def unstage(rows: Sequence[Entry]) -> Operation[None]:
+    """Make held rows of a page of staged ones, and release the heads among them."""
+    those = f"id IS NOT NULL AND {_THESE} AND receipts = {STAGED}"
+    yield from together(for_rows(f"UPDATE {_WAITING} SET receipts = {HELD} WHERE {those}", rows))
+    keeps = yield from kept_payloads.has_table()
+    yield from advance([base for base, _ in rows], keeps=keeps)
 
 
 def prune(before_ms: int) -> Operation[None]:

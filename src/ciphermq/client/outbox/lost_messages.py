@@ -24,7 +24,7 @@ from ciphermq.protocol.receipt import parse as parse_receipt
 
 _READ_TOGETHER: Final = 2000
 _RESENT_TOGETHER: Final = 100
-"""Rows in one transaction, which the relay has to wait for."""
+"""Rows in one transaction, for which the relay waits, and in SQLite the application too."""
 _END_OF_TIME: Final = 1 << 62
 
 _Done = defaultdict[tuple[bytes, str], Bitmap]
@@ -79,10 +79,14 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
             expired += read(_add_kept(rows, bases[at : at + _READ_TOGETHER], done, to, now_ms))
     rows.sort()
     resent = 0
-    for some in _transactions(rows, read(key_order.digests([row.base for row in rows]))):
-        count, waited = write(_restore(some, now_ms))
+    for some, staged in _transactions(rows, read(key_order.digests([row.base for row in rows]))):
+        count, waited = write(_restore(some, now_ms, staged=staged))
         resent, owed = resent + count, max(0, owed - waited)
     if send_again is not None:
+        routes = read(_routes_to(to))
+        # Also those of an interrupted call, whose `since_ms` may have been another.
+        for entries in key_order.pages(read(key_order.find_staged(routes))):
+            write(_unstage(entries))
         write(_locked(send_again))
     kept_since_ms = read(marks.read(marks.PRUNED)) or 0
     return ResentMessages(resent, expired, total - resent - expired, owed, kept_since_ms)
@@ -90,24 +94,44 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
 
 def _transactions(
     rows: Sequence[_KeptRow], digests: Mapping[key_order.Entry, bytes]
-) -> Iterator[list[_KeptRow]]:
-    """Divide rows among transactions. A key's rows share one, or it could go on without some."""
+) -> Iterator[tuple[list[_KeptRow], bool]]:
+    """Divide rows among transactions, and say whether they are to be staged. A key's rows share one
+    transaction or are staged, or the key could go on without some."""
     by_key: defaultdict[object, list[_KeptRow]] = defaultdict(list)
     for row in rows:
         by_key[digests.get((row.base, row.route), row.seq)].append(row)
     some: list[_KeptRow] = []
     for group in by_key.values():
-        some += group
+        if len(group) > _RESENT_TOGETHER:
+            for at in range(0, len(group), _RESENT_TOGETHER):
+                yield group[at : at + _RESENT_TOGETHER], True
+        else:
+            some += group
         if len(some) >= _RESENT_TOGETHER:
-            yield some
+            yield some, False
             some = []
     if some:
-        yield some
+        yield some, False
 
 
 def _locked(write: Sql) -> Operation[None]:
     yield Sql(LOCK)
     yield write
+
+
+def _unstage(entries: Sequence[key_order.Entry]) -> Operation[None]:
+    yield Sql(LOCK)
+    yield from key_order.unstage(entries)
+
+
+def _routes_to(to: str) -> Operation[list[int]]:
+    found = yield Sql("SELECT id, receivers FROM ciphermq_outbox_route")
+    if not (routes := [number for number, names in found if to in names.split(",")]):
+        known = sorted({name for _, names in found for name in names.split(",") if name})
+        raise UsageError(
+            f"the outbox has had no message for {to!r}. Its receivers: {', '.join(known) or 'none'}"
+        )
+    return routes
 
 
 def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int, Sql | None]]:
@@ -118,12 +142,7 @@ def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int
     That time comes from the tables, so it is by the relay's clock, like a receipt's `reached_ms`.
     """
     yield Sql(LOCK)
-    found = yield Sql("SELECT id, receivers FROM ciphermq_outbox_route")
-    if not (routes := {number for number, names in found if to in names.split(",")}):
-        known = sorted({name for _, names in found for name in names.split(",") if name})
-        raise UsageError(
-            f"the outbox has had no message for {to!r}. Its receivers: {', '.join(known) or 'none'}"
-        )
+    routes = yield from _routes_to(to)
     owed = f"route IN ({numbers(routes)}) AND receipts > 0"
     (times,) = yield Sql(
         "SELECT max(sent_ms), (SELECT max(at_ms) FROM ciphermq_outbox_outcome),"
@@ -196,19 +215,10 @@ def _add_kept(
     return expired
 
 
-def _restore(rows: Sequence[_KeptRow], now_ms: int) -> Operation[tuple[int, int]]:
+def _restore(rows: Sequence[_KeptRow], now_ms: int, *, staged: bool) -> Operation[tuple[int, int]]:
     """Make these rows wait. Returns how many of their messages do, and how many did before."""
     yield Sql(LOCK)
     yield from kept_payloads.restore_keys(now_ms)
-    count = waited = 0
-    for some in key_order.pages(rows):
-        more, before = yield from _restore_page(some)
-        count, waited = count + more, waited + before
-    yield from key_order.put_back([(row.base, row.route) for row in rows])
-    return count, waited
-
-
-def _restore_page(rows: Sequence[_KeptRow]) -> Operation[tuple[int, int]]:
     found = yield Sql(
         "SELECT id, route, unsettled FROM ciphermq_outbox_waiting WHERE id = ANY ($1::bytea[])",
         [row.base for row in rows],
@@ -220,5 +230,7 @@ def _restore_page(rows: Sequence[_KeptRow]) -> Operation[tuple[int, int]]:
     new = {row.seq: bits for row in rows if (bits := row.bits & ~waiting[row.base, row.route])}
     deleted = new.keys() - (yield from kept_payloads.restore(new))
     yield from key_holds.restore({row.seq: row.base for row in rows})
+    entries = [(row.base, row.route) for row in rows if row.seq in new or not staged]
+    yield from key_order.put_back(entries, staged=staged)
     count = sum(row.bits.bit_count() for row in rows if row.seq not in deleted)
     return count, sum((row.bits & waiting[row.base, row.route]).bit_count() for row in rows)

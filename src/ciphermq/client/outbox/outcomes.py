@@ -631,7 +631,7 @@ def state(message_id: str) -> Operation[MessageState]:
     base, index = ids.parse_message_id(message_id)
     # One statement: a relay may be moving the message from one table to another.
     rows = yield Sql(
-        f"SELECT CASE WHEN receipts = {key_order.HELD} THEN 'held' ELSE 'owed' END, unsettled,"
+        f"SELECT CASE WHEN receipts >= {key_order.HELD} THEN 'held' ELSE 'owed' END, unsettled,"
         " attempts, receivers, NULL::bytea FROM ciphermq_outbox_waiting w"
         " JOIN ciphermq_outbox_route r ON r.id = w.route WHERE w.id = $1::bytea"
         " UNION SELECT 'failed', bits, 0, code || ' ' || detail, NULL::bytea"

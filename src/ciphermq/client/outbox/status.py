@@ -130,15 +130,18 @@ def read_key_backlogs(most: int) -> Operation[list[KeyBacklog]]:
 def _read_copy(base: bytes, route: int) -> Operation[tuple[tuple[str, ...], str]]:
     """The receivers and the status of a key's first message on one route."""
     copy = "c.id = $1::bytea AND c.route = $2::bigint"
-    ((names, attempts, failures, done),) = yield Sql(
+    ((names, attempts, receipts, failures, done),) = yield Sql(
         "SELECT (SELECT receivers FROM ciphermq_outbox_route WHERE id = $2::bigint),"
         f" (SELECT max(attempts) FROM ciphermq_outbox_waiting c WHERE {copy}),"
+        f" (SELECT max(receipts) FROM ciphermq_outbox_waiting c WHERE {copy}),"
         f" (SELECT count(*) FROM ciphermq_outbox_failed c WHERE {copy} AND {key_holds.IS_FAILURE}),"
         " (SELECT min(done) FROM ciphermq_outbox_outcome"
         "  WHERE id = $1::bytea AND length(bits) > 0)",
         *(base, route),
     )
-    if attempts is not None:
+    if receipts == key_order.STAGED:
+        status = "staged"
+    elif attempts is not None:
         status = "sent" if attempts else "waiting"
     elif failures:
         status = "failed"

@@ -1,0 +1,148 @@
+"""A recovery of many messages takes short transactions, and may be interrupted after each."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import sys
+from datetime import UTC, datetime
+
+import pytest
+
+from ciphermq import Inbox, Receipts
+from ciphermq._common.clock import now_ms
+from ciphermq.cli.main import run
+from ciphermq.client.outbox import key_order, lost_messages, outcomes
+from ciphermq.client.outbox.base import store_of
+from ciphermq.protocol import ids
+from support.broker import TIMEOUT
+from support.outboxes import Worker, make_outbox
+from support.released import environment
+
+__all__ = ["make_outbox"]
+
+KEEP = Receipts(resend_after=3600, keep_payloads=True)
+EVER = datetime(2000, 1, 1, tzinfo=UTC)
+PAGE = 2
+
+RELEASED_RELAY = """
+import asyncio, sys, ciphermq
+url, alice, where, other = sys.argv[1:]
+kind = ciphermq.PostgresOutbox if "://" in where else ciphermq.Outbox
+
+async def main():
+    outbox = kind(where, identity=alice, receipts=True)
+    outbox.forget_failed(2**50)
+    async with ciphermq.connect(url, identity=alice) as client, client.relay(outbox):
+        while not outbox.state(other).attempts:
+            await asyncio.sleep(0.02)
+
+asyncio.run(asyncio.wait_for(main(), 100))
+"""
+
+
+class Killed(Exception):
+    pass
+
+
+@pytest.fixture
+def stored(make_outbox, monkeypatch):
+    monkeypatch.setattr(lost_messages, "_RESENT_TOGETHER", PAGE)
+    monkeypatch.setattr(key_order, "PAGE", PAGE)
+    return make_outbox(receipts=KEEP)
+
+
+@pytest.fixture
+def deliver(stored, alice, bob, tmp_path):
+    """Drains the Outbox into an empty Inbox, as after a restore. Returns the handled ids."""
+    numbers = itertools.count()
+
+    async def deliver():
+        with Inbox(tmp_path / f"inbox-{next(numbers)}.db") as inbox:
+            async with Worker(bob, inbox) as worker, alice.relay(stored.outbox) as relay:
+                await relay.drained(TIMEOUT)
+        return [each for each, _ in worker.handled]
+
+    return deliver
+
+
+def add_and_admit(stored):
+    """A new message makes a relay look for the head of its key."""
+    message_id = stored.add(b"x", key="a")
+    store_of(stored.outbox).write(key_order.admit(keeps=True))
+    return message_id
+
+
+def released(stored):
+    rows = stored.sql("SELECT id FROM @waiting WHERE receipts = 1")
+    return [ids.message_id(base, 0) for (base,) in rows]
+
+
+def resend_until_killed(stored, transactions):
+    store = store_of(stored.outbox)
+    begun = itertools.count()
+
+    def write(operation):
+        if next(begun) == transactions:
+            raise Killed
+        before = set(stored.sql("SELECT seq, receipts FROM @waiting"))
+        result = store.write(operation)
+        changed = set(stored.sql("SELECT seq, receipts FROM @waiting")) - before
+        assert len(changed) <= PAGE + 1  # and the key's head
+        return result
+
+    with pytest.raises(Killed):
+        lost_messages.resend("bob", 0, now_ms(), store.read, write)
+
+
+# One transaction begins the resend, two stage the rows, and two unstage them.
+@pytest.mark.parametrize("transactions", [2, 3, 4, 5])
+async def test_a_killed_resend_keeps_the_order_and_the_next_finishes_it(
+    stored, make_outbox, deliver, transactions
+):
+    # With a clock that is behind, the key's first message is not in the first transaction.
+    behind = make_outbox(receipts=KEEP, clock=lambda: now_ms() / 1000 - 100)
+    sent = [each.add(b"x", key="a", on_reject="hold") for each in (stored, behind, behind, stored)]
+    await deliver()
+    sent.append(add_and_admit(stored))
+    for _ in range(1 if transactions > 3 else 2):
+        resend_until_killed(stored, transactions)
+        sent.append(add_and_admit(stored))
+        assert released(stored) == (sent[:1] if transactions == 5 else [])
+    assert stored.outbox.resend(to="bob", since=EVER).messages == 4
+    assert released(stored) == sent[:1]
+    assert await deliver() == sent
+
+
+async def test_a_staged_key_waits_for_any_resend_to_its_receiver(stored, deliver, capsys):
+    sent = [stored.add(b"x", key="a") for _ in range(4)]
+    await deliver()
+    resend_until_killed(stored, 3)
+    stored.outbox.cancel(sent[0], stored.add(b"x", "carol"))
+    stored.outbox.resend(to="carol", since=EVER)
+    assert released(stored) == []
+    assert "held" in stored.outbox.state(sent[1]).detail
+    assert await asyncio.to_thread(run, ["outbox", "status", str(stored.where)]) == 0
+    assert f"{sent[1]} (staged) for bob: `ciphermq outbox resend`" in capsys.readouterr().out
+    store_of(stored.outbox).write(outcomes.prune(now_ms() + 1))
+    assert stored.outbox.resend(to="bob", since=EVER).messages == 0
+    assert await deliver() == sent[1:]
+
+
+async def test_a_relay_of_the_last_release_leaves_a_staged_key_waiting(
+    stored, deliver, deployment, broker, release_b4
+):
+    sent = [stored.add(b"x", key="a") for _ in range(4)]
+    await deliver()
+    resend_until_killed(stored, 2)
+    sent.append(stored.add(b"x", key="a"))
+    other = stored.add(b"x", key="b")
+    old = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-c", RELEASED_RELAY),
+        *(broker.url, deployment.identity("alice"), stored.where, other),
+        env=environment(release_b4),
+    )
+    assert await old.wait() == 0
+    assert released(stored) == [other]
+    stored.outbox.resend(to="bob", since=EVER)
+    assert [each for each in await deliver() if each != other] == sent
