@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import sys
+from contextlib import closing
 from datetime import UTC, datetime
 
 import pytest
@@ -12,8 +13,9 @@ import pytest
 from ciphermq import Inbox, Receipts
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
-from ciphermq.client.outbox import key_order, lost_messages, outcomes
+from ciphermq.client.outbox import forgetting, key_order, lost_messages, outcomes
 from ciphermq.client.outbox.base import store_of
+from ciphermq.errors import NoReceipt
 from ciphermq.protocol import ids
 from support.broker import TIMEOUT
 from support.outboxes import Worker, make_outbox
@@ -146,3 +148,25 @@ async def test_a_relay_of_the_last_release_leaves_a_staged_key_waiting(
     assert released(stored) == [other]
     stored.outbox.resend(to="bob", since=EVER)
     assert [each for each in await deliver() if each != other] == sent
+
+
+def test_forget_failed_ends_a_page_of_messages_in_each_transaction(stored, monkeypatch):
+    for key in "abcde" * 2:
+        stored.add(b"x", key=key, on_reject="hold")
+    store = store_of(stored.outbox)
+    with closing(store.relay_database(standby=False)) as database:
+        database.open()  # makes SQLite's table of failed payloads
+    while store.write(key_order.admit(keeps=True)):
+        pass
+    store.write(outcomes.fail_where("again_ms = 0", NoReceipt("late"), 1))
+    assert forgetting.forget_failed(store, 1, keep_retryable=True) == (0, 5)
+    states = []
+
+    def write(operation):
+        payloads = stored.sql("SELECT 1 FROM @retained")
+        states.append((len(stored.codes()), len(payloads), len(released(stored))))
+        return store.write(operation)
+
+    monkeypatch.setattr(store, "bulk_writer", lambda: write)
+    assert forgetting.forget_failed(store, 1) == (5, 0)
+    assert states == [(5, 5, 0), (3, 3, 2), (1, 1, 4), (0, 0, 5)]

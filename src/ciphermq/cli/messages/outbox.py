@@ -519,16 +519,14 @@ def forget_failed(
 
     Messages that can be retried stay, unless you give --retryable.
     """
-    from ciphermq._common.clock import now_ms
-    from ciphermq.client.outbox import outcomes
+    from ciphermq.client.outbox import forgetting
     from ciphermq.client.outbox.base import store_of
 
     until_ms = 1 << 62 if until is None else int(until.timestamp() * 1000)
-    forgetting = outcomes.forget_failed(
-        until_ms, unless_retryable_at=None if retryable else now_ms()
-    )
     with _open(database) as outbox:
-        count, kept = store_of(outbox).write(forgetting)
+        count, kept = forgetting.forget_failed(
+            store_of(outbox), until_ms, keep_retryable=not retryable
+        )
     said = f"{counted(count, 'failed message')} forgotten"
     if kept:
         said += f"; {kept:,} kept for `ciphermq outbox retry`, which --retryable would discard"

@@ -12,7 +12,7 @@ from ciphermq._common import arguments, clock
 from ciphermq._common.quantities import Seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import lost_messages, outcomes
+from ciphermq.client.outbox import forgetting, lost_messages, outcomes
 from ciphermq.client.outbox.capacity import IF_SENT, IF_WAITING
 from ciphermq.client.outbox.lost_messages import ResentMessages
 from ciphermq.client.outbox.outcomes import FailedMessages, MessageState
@@ -195,7 +195,7 @@ class OutboxBase:
             StoreError: The Outbox can't be written.
         """
         until_ms = arguments.size("until_ms", until_ms)
-        self._store.write(outcomes.forget_failed(until_ms))
+        forgetting.forget_failed(self._store, until_ms)
 
     def state(self, message_id: str) -> MessageState:
         """Look up what has become of a message.

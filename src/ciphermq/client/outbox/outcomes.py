@@ -257,29 +257,6 @@ def _receivers(names: str | None, code: str, detail: str) -> tuple[str, ...]:
     return tuple(names.split(",")) if names else ()
 
 
-def forget_failed(
-    until_ms: int, *, unless_retryable_at: int | None = None
-) -> Operation[tuple[int, int]]:
-    """See `Outbox.forget_failed`. With `unless_retryable_at`, the entries stay that can be retried
-    at that time. Returns how many messages were removed, and how many stay for that reason."""
-    yield Sql(LOCK)
-    until = f"at_ms <= $1::bigint AND {key_holds.IS_FAILURE}"
-    those = f"FROM ciphermq_outbox_failed AS f WHERE {until}"
-    stays = "1 = 0"
-    if unless_retryable_at is not None:
-        stays = yield from failed_payloads.retryable(unless_retryable_at)
-    ((total, staying),) = yield Sql(
-        f"SELECT sum(count)::bigint, sum(CASE WHEN {stays} THEN count END)::bigint {those}",
-        until_ms,
-    )
-    named = yield Sql(f"SELECT id {those} AND id IS NOT NULL AND code <> 'cancelled'", until_ms)
-    yield from key_holds.delete_with_failures(f"{until} AND NOT ({stays})", until_ms)
-    yield Sql(f"DELETE {those} AND NOT ({stays})", until_ms)
-    yield from key_order.given_up(row[0] for row in named)
-    yield from failed_payloads.release()
-    return (total or 0) - (staying or 0), staying or 0
-
-
 def by_row(message_ids: Iterable[str]) -> dict[bytes, Bitmap]:
     """These messages, by the ids of their rows."""
     asked: defaultdict[bytes, Bitmap] = defaultdict(int)
