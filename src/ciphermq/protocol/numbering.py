@@ -80,13 +80,6 @@ class Numbering(msgspec.Struct, frozen=True):
     """Whether messages are sent again. The body's layout says so, not the header: released
     receivers refuse that layout, since they would take the messages for new ones."""
 
-    @property
-    def is_query(self) -> bool:
-        """Whether the batch has only ids, and asks for the receipts of those that are done."""
-        return self.again and all(
-            run.skip.bit_count() == run.count and not run.first for run in self.runs
-        )
-
 
 def new_stream(now_ms: int) -> bytes:
     """Generate a stream's id."""

@@ -1,8 +1,7 @@
 """A service rejects bookings until it is repaired, and the broker loses their dead letters.
 
 Some bookings hold their accounts. The sender cancels some, and sends rejected ones again. In the
-end, an operator follows the runbook for a lost disk, and the first "done" of each redriven booking
-that holds its account is lost.
+end, an operator follows the runbook for a lost disk.
 """
 
 from __future__ import annotations
@@ -20,7 +19,6 @@ from ciphermq._common.clock import now_ms
 from ciphermq.client.outbox import outcomes, rejected_messages
 from ciphermq.client.outbox.base import store_of
 from ciphermq.errors import NotFound
-from ciphermq.protocol import ids
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.server import Server
 from simulation.applications import Application
@@ -108,7 +106,7 @@ class RejectedMessages(Feature):
                 async with asyncio.timeout(_RECOVERY_TIMEOUT):
                     while shop.unfinished():
                         await asyncio.sleep(_POLL)
-                    self._billing.repair()
+                    self._billing.is_repaired = True
                     while shop.count("waiting") or shop.count("rejected"):
                         with suppress(NotFound):
                             await until_answered(lambda: client.redrive(_DEAD))
@@ -207,32 +205,8 @@ class _Shop(_Program):
 
 class _Billing(_Program):
     is_repaired = False
-    _service: Any = None
-
-    def repair(self) -> None:
-        """Accept all bookings, and lose one receipt of each that was too new and holds its key."""
-        self.is_repaired = True
-        runner = self._service._runner
-        if runner is None or runner._client is None:
-            return
-        bookings = self.world.ledger.record(Bookings).by_id
-        to_lose = {
-            ids.batch_of(it) for it, each in bookings.items() if each.holds and each.is_too_new
-        }
-        send = runner._client._receipts._send
-
-        async def send_others(address: Any, ranges: list[Any], reached_ms: int) -> None:
-            others = [each for each in ranges if each.base_id not in to_lose]
-            to_lose.difference_update(each.base_id for each in ranges)
-            self.world.timeline.counts["receipts of redrives lost"] += len(ranges) - len(others)
-            if others:
-                await send(address, others, reached_ms)
-
-        runner._client._receipts._send = send_others
 
     def define(self, service: ciphermq.Service) -> None:
-        self._service = service
-
         @service.on_start
         def create_table(db: sqlite3.Connection) -> None:
             db.execute("CREATE TABLE IF NOT EXISTS effects (number)")

@@ -14,16 +14,14 @@ from typing import Final, NamedTuple, ParamSpec, Protocol, TypeVar
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq._common.quantities import to_seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import query
-from ciphermq.client.outbox import kept_payloads, rejected_messages
+from ciphermq.client.outbox import kept_payloads
 from ciphermq.client.outbox.data_keys import hold_sealing_keys
 from ciphermq.client.outbox.outcomes import EXPIRED_AFTER_SENDING
 from ciphermq.client.outbox.overdue import reset_future_times
 from ciphermq.client.outbox.paused_routes import PausedRoutes
 from ciphermq.client.outbox.polling import PollSchedule
-from ciphermq.client.outbox.receipt_queries import ReceiptQueries
 from ciphermq.client.outbox.relay_operations import (
     BatchToStore,
     FailedBatch,
@@ -133,13 +131,6 @@ class ActiveRelay:
         self._readers = RevokedReaders(
             parts.client.context, parts.sealer, state.left_out, state.certificates
         )
-        self._queries = ReceiptQueries(
-            parts.publisher,
-            parts.sealer,
-            self._readers,
-            state.token,
-            to_seconds(policy.resend_after),
-        )
         self._rows = parts.tables
         self._in_thread = parts.in_thread
         self._loop = asyncio.get_running_loop()
@@ -247,15 +238,7 @@ class ActiveRelay:
         self._rounds_behind = 0
         if self.tracker.is_review_due:
             await self._review()
-            await self._query_receipts()
         self.paused.resume(self._loop.time())
-
-    async def _query_receipts(self) -> None:
-        is_connected = self._parts.client.context.connection.current is not None
-        if self._queries.is_due and self._rows.keys.has_table and is_connected:
-            read = self._rows.database.read
-            holding = await self._in_thread(read, rejected_messages.holding_ids())
-            await self._queries.send(holding, self._rows.routes)
 
     async def _review(self) -> None:
         if self.tracker.has_arrivals:  # their messages must not count as overdue

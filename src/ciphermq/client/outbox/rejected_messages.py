@@ -162,16 +162,6 @@ def holding(now_ms: int) -> Operation[dict[bytes, Bitmap]]:
     return {each.base: each.bits for each in found}
 
 
-def holding_ids() -> Operation[dict[int, list[bytes]]]:
-    """The sorted ids of the rejected messages that hold their keys, by route."""
-    found: defaultdict[int, list[bytes]] = defaultdict(list)
-    if (yield Sql(FIND_READABLE_TABLE)):
-        rows = yield Sql(f"SELECT route, id FROM {TABLE} e WHERE {key_holds.has_hold('e')}")
-        for route, base in sorted({(route, base) for route, base in rows}):
-            found[route].append(base)
-    return found
-
-
 def prolong_holding(tables: Sequence[str], before_ms: int, now_ms: int) -> Operation[None]:
     """Give a new time to the rejections from before that time which hold their keys, to their
     receipts, and to their rows in `tables`. Then no relay deletes them for another `keep`."""

@@ -238,13 +238,9 @@ class ReceiveBuffer:
 
     def add(self, arrivals: Sequence[UnsealedBatch]) -> list[UnsealedBatch]:
         """Add opened batches to those that are `unadmitted`, and return all of those."""
-        # An Inbox that stores payloads counts a rejected message as done, and takes no redrive.
-        answers = self.inbox is not None and not self.inbox.store_payloads
         for arrival in arrivals:
             if arrival.numbering is None:
                 self.unadmitted.append(arrival)
-            elif arrival.numbering.is_query:
-                self.unadmitted += split(arrival, with_queries=answers)
             else:
                 self.unadmitted += split(self.gaps.sighted(arrival) if self.gaps else arrival)
         return self.unadmitted

@@ -135,10 +135,6 @@ class InboxBase(ABC):
         """The new messages of a batch, if any. `busy`: those that were unacked in another delivery
         when the Inbox was asked, and may have been done since."""
         origin, delivery = arrival.origin, arrival.delivery
-        if arrival.is_query:
-            if not isinstance(known, BatchError):
-                teller.receipt(origin, arrival.live & known, rejected=False)
-            return []
         # The tables know a batch only once a message of it is done.
         if not isinstance(known, BatchError) and teller.holds_another(origin):
             known = reused_id(origin)

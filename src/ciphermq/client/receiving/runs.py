@@ -26,24 +26,17 @@ class UnsealedBatch(NamedTuple):
     delivery: DeliveryHolder
     numbering: Numbering | None = None
     """None also once the batch has been split."""
-    is_query: bool = False
-    """Whether it is a run of a query. That is acked already, and must not be delivered."""
 
 
-def split(arrival: UnsealedBatch, *, with_queries: bool = False) -> list[UnsealedBatch]:
-    """The runs that have messages to deliver. Acks those that only hold a place.
-
-    `with_queries`: also the runs of a query, for an Inbox to answer.
-    """
+def split(arrival: UnsealedBatch) -> list[UnsealedBatch]:
+    """The runs that have messages to deliver. Acks those that only hold a place."""
     numbering, whole = arrival.numbering, arrival.origin
     if numbering is None or not (numbering.runs[0].batch_id or numbering.again):
         return [arrival]
-    is_query = with_queries and numbering.is_query
     found, start, skipped = [], 0, 0
     for run in numbering.runs:
         skipped |= run.skip << start
-        wanted = run.skip if is_query else bitmap.full(run.count) & ~run.skip
-        if live := arrival.live >> start & wanted:
+        if live := arrival.live >> start & bitmap.full(run.count) & ~run.skip:
             origin = replace(
                 whole,
                 batch_id=run.batch_id or whole.batch_id,
@@ -55,7 +48,7 @@ def split(arrival: UnsealedBatch, *, with_queries: bool = False) -> list[Unseale
             )
             messages = arrival.messages.part(start, start + run.count)
             delivery = RunDelivery(arrival.delivery, start)
-            found.append(UnsealedBatch(messages, origin, live, delivery, is_query=is_query))
+            found.append(UnsealedBatch(messages, origin, live, delivery))
         start += run.count
     if skipped:
         arrival.delivery.ack(skipped & arrival.live)
