@@ -116,6 +116,25 @@ async def test_a_killed_resend_keeps_the_order_and_the_next_finishes_it(
     assert await deliver() == sent
 
 
+@pytest.mark.parametrize("transactions", [1, 2, 4])
+async def test_two_resends_at_once_put_each_message_back_once(stored, deliver, transactions):
+    sent = [stored.add(b"x", key="a", on_reject="hold") for _ in range(4)]
+    await deliver()
+    sent.append(add_and_admit(stored))
+    store = store_of(stored.outbox)
+    begun = itertools.count()
+
+    def write(operation):
+        if next(begun) == transactions:
+            stored.outbox.resend(to="bob", since=EVER)
+        return store.write(operation)
+
+    assert lost_messages.resend("bob", 0, now_ms(), store.read, write).messages == 4
+    assert len(stored.sql("SELECT 1 FROM @waiting")) == len(sent)
+    assert released(stored) == sent[:1]
+    assert await deliver() == sent
+
+
 async def test_a_staged_key_waits_for_any_resend_to_its_receiver(stored, deliver, capsys):
     sent = [stored.add(b"x", key="a") for _ in range(4)]
     await deliver()
