@@ -14,9 +14,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, Final, Literal, NamedTuple
+from unittest.mock import DEFAULT, patch
 
 import ciphermq
-from ciphermq.client.outbox import key_order
+from ciphermq.client.outbox import key_order, lost_messages
+from ciphermq.client.outbox.base import store_of
 from ciphermq.errors import AlreadyDone, UsageError
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.server import Server
@@ -138,6 +140,7 @@ class KeyedSender(Application):
         )
         self._by_id: dict[str, Sent] = {}
         self._is_empty = False
+        self._to_resend: set[str] = set()
 
     def unfinished(self) -> str | None:
         for sent, receiver in self._open():
@@ -160,6 +163,8 @@ class KeyedSender(Application):
                     count = self._commit() if len(self._by_id) < world.plan.messages else 2
                     await self.pause(count)
                     await self._intervene(client)
+                for to in sorted(self._to_resend):
+                    self._resend(to)
                 while True:
                     self._retry_once_all_else_has_ended()
                     self._is_empty = not (self._outbox.promised or self._failed())
@@ -217,8 +222,7 @@ class KeyedSender(Application):
                 self._cancel(pick([*list(self._by_id)[-6:], *dict(failed)]))
             case "resend" if self._by_id and self._policy.keep_payloads:
                 to = pick(list(self._by_id.values())).queues[0]
-                resent = self._outbox.resend(to=to, since=_LONG_AGO)
-                self.world.happened("resends keyed messages", str(resent))
+                self._resend(to, transactions=pick((2, 3, 1000)))
             case "retry":
                 self._retry(pick(failed)[0])
             case "forget":
@@ -228,6 +232,20 @@ class KeyedSender(Application):
             case "rotate" if self.choices.random() < 0.5:
                 await client.rotate_key()
                 self.world.happened("made a new key")
+
+    def _resend(self, to: str, transactions: int = 1000) -> None:
+        """Stages each key of several messages, and is interrupted after so many transactions."""
+        store = store_of(self._outbox)
+        writes = [DEFAULT] * transactions + [_RolledBack]
+        self._to_resend.add(to)
+        with (
+            patch.object(lost_messages, "_RESENT_TOGETHER", 1),
+            patch.object(store, "write", wraps=store.write, side_effect=writes),
+            suppress(_RolledBack),
+        ):
+            resent = self._outbox.resend(to=to, since=_LONG_AGO)
+            self._to_resend.remove(to)
+            self.world.happened("resends keyed messages", str(resent))
 
     def _cancel(self, message_id: str) -> None:
         if self._outbox.cancel(message_id):
@@ -332,7 +350,7 @@ def the_messages_of_a_senders_key_take_effect_in_order(ledger: Ledger) -> Iterat
 
 @with_any_broker
 def no_key_stays_stuck_once_the_broker_behaves(ledger: Ledger) -> Iterator[str]:
-    """The sender's only help is to retry the messages that have failed."""
+    """The sender's only help is to retry the messages that have failed, and to finish a resend."""
     yield from ledger.record(KeyedMessages).stuck
 
 
