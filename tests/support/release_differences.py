@@ -46,6 +46,12 @@ INTENDED: dict[str, list[str]] = {
         "test_bytes_beyond_the_known_length_are_cut_off",
         "test_a_file_that_lost_something_is_refused",
     ],
+    "the internal `OwnPool` takes other arguments": [
+        "test_a_pool_leaves_a_primary_that_has_gone_silent[*]",
+    ],
+    "SQLite's Outbox also imports the internal `index_hints`, which loads no driver": [
+        "test_a_program_without_postgresql_imports_none_of_it",
+    ],
     "the internal `RelayMonitor` and `row_reader._oldest` take other arguments": [
         "test_an_absent_receiver_holds_only_its_own_copies[*]",
         "test_the_others_get_their_messages_and_the_reader_is_named[*]",
