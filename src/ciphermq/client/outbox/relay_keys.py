@@ -76,7 +76,7 @@ class RelayKeys:
 
     def warn_if_unusable(self) -> None:
         """Log that rows stay held, if another role has added them. This may read all rows."""
-        held = f"SELECT 1 FROM ciphermq_outbox_waiting WHERE receipts = {key_order.HELD} LIMIT 1"  # noqa: S608
+        held = f"SELECT 1 FROM ciphermq_outbox_waiting WHERE receipts >= {key_order.HELD} LIMIT 1"  # noqa: S608
         if not self.has_table and self._database.read(query(held)):
             _log.error("the relay can't send messages with a key", reason=key_order.NOT_MIGRATED)
 

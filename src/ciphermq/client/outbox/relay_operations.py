@@ -83,7 +83,7 @@ _DELETE_ROWS: Final = "DELETE FROM ciphermq_outbox_waiting WHERE seq = ANY ($1::
 _NOTE_SENT: Final = (
     "UPDATE ciphermq_outbox_waiting SET attempts = attempts + 1, first_number = its_first,"
     # A `resend` may have held the row since it was read.
-    f" sent_ms = its_ms, again_ms = CASE receipts WHEN {key_order.HELD} THEN again_ms"
+    f" sent_ms = its_ms, again_ms = CASE WHEN receipts >= {key_order.HELD} THEN again_ms"
     " ELSE its_again END"
     " FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::bigint[])"
     " AS t (its_seq, its_first, its_ms, its_again) WHERE seq = its_seq"
@@ -286,7 +286,7 @@ class OutboxTables:
         again = [row for row in sealed if row.route in stale and row.kept]
         for row in again:
             yield from _drop_sealed(row)
-            those = f"seq IN ({numbers(row.kept)}) AND receipts <> {key_order.HELD}"
+            those = f"seq IN ({numbers(row.kept)}) AND receipts < {key_order.HELD}"
             yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE {those}")
         awaiting = yield Sql(
             "SELECT 1 FROM ciphermq_outbox_waiting WHERE again_ms > 0"
