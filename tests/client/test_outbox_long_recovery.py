@@ -97,8 +97,8 @@ def resend_until_killed(stored, transactions):
         lost_messages.resend("bob", 0, now_ms(), store.read, write)
 
 
-# One transaction begins the resend, two stage the rows, and two unstage them.
-@pytest.mark.parametrize("transactions", [2, 3, 4, 5])
+# One transaction begins the resend, two stage the rows, one ends the staging, and two unstage them.
+@pytest.mark.parametrize("transactions", [2, 3, 4, 5, 6])
 async def test_a_killed_resend_keeps_the_order_and_the_next_finishes_it(
     stored, make_outbox, deliver, transactions
 ):
@@ -110,13 +110,13 @@ async def test_a_killed_resend_keeps_the_order_and_the_next_finishes_it(
     for _ in range(1 if transactions > 3 else 2):
         resend_until_killed(stored, transactions)
         sent.append(add_and_admit(stored))
-        assert released(stored) == (sent[:1] if transactions == 5 else [])
+        assert released(stored) == (sent[:1] if transactions == 6 else [])
     assert stored.outbox.resend(to="bob", since=EVER).messages == 4
     assert released(stored) == sent[:1]
     assert await deliver() == sent
 
 
-@pytest.mark.parametrize("transactions", [1, 2, 4])
+@pytest.mark.parametrize("transactions", [1, 2, 3, 5])
 async def test_two_resends_at_once_put_each_message_back_once(stored, deliver, transactions):
     sent = [stored.add(b"x", key="a", on_reject="hold") for _ in range(4)]
     await deliver()
@@ -132,6 +132,45 @@ async def test_two_resends_at_once_put_each_message_back_once(stored, deliver, t
     assert lost_messages.resend("bob", 0, now_ms(), store.read, write).messages == 4
     assert len(stored.sql("SELECT 1 FROM @waiting")) == len(sent)
     assert released(stored) == sent[:1]
+    assert await deliver() == sent
+
+
+async def test_a_later_since_finishes_a_killed_resend_without_a_gap(stored, deliver, capsys):
+    sent = [stored.add(b"x", key="a") for _ in range(4)]
+    await deliver()
+    stored.sql("UPDATE @outcome SET at_ms = at_ms - 7200000")
+    sent.append(add_and_admit(stored))
+    resend_until_killed(stored, 2)
+    command = ["outbox", "resend", str(stored.where), "--to", "bob", "--since", "1h ago"]
+    assert await asyncio.to_thread(run, command) == 0
+    said = capsys.readouterr()
+    assert '4 "done" since 1970' in said.out
+    assert "interrupted resend" in said.err
+    assert await asyncio.to_thread(run, command) == 0
+    assert ': 0 "done"' in capsys.readouterr().out
+    assert await deliver() == sent
+
+
+@pytest.mark.parametrize("transactions", [1, 2])
+async def test_a_resend_leaves_a_key_staged_that_another_has_begun_meanwhile(
+    stored, deliver, transactions
+):
+    sent = [stored.add(b"x", key="a") for _ in range(4)]
+    await deliver()
+    stored.sql("UPDATE @outcome SET at_ms = at_ms - 7200000")
+    sent.append(stored.add(b"x", key="a"))
+    await deliver()
+    store = store_of(stored.outbox)
+    begun = itertools.count()
+
+    def write(operation):
+        if next(begun) == transactions:
+            resend_until_killed(stored, 2)
+        return store.write(operation)
+
+    lost_messages.resend("bob", now_ms() - 3_600_000, now_ms(), store.read, write)
+    assert released(stored) == []
+    assert stored.outbox.resend(to="bob", since=EVER).resumed_since_ms == 0
     assert await deliver() == sent
 
 

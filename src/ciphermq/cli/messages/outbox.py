@@ -363,8 +363,16 @@ def resend(
     from ciphermq.crypto.pki import dates
 
     with _open(database) as outbox:
-        found = outbox.resend(to=to, since=since)
-    since_ms = int(since.timestamp() * 1000)
+        try:
+            found = outbox.resend(to=to, since=since)
+        except KeyboardInterrupt:
+            print("interrupted: run the command again. Until then, keys may wait", file=sys.stderr)
+            raise
+    fields = msgspec.to_builtins(found)
+    if (since_ms := fields.pop("resumed_since_ms")) is None:
+        since_ms = int(since.timestamp() * 1000)
+    else:
+        print("warning: the earlier --since of an interrupted resend was used", file=sys.stderr)
     said = (
         f"{counted(found.messages + found.owed, 'message')} to be sent again to {to}: "
         f'{found.messages:,} "done" since {dates.to_text(since_ms)}, '
@@ -372,7 +380,7 @@ def resend(
     )
     if found.expired:
         said += f"; {found.expired:,} left out as expired"
-    report(said, msgspec.to_builtins(found) | {"since_ms": since_ms}, as_json=as_json)
+    report(said, fields | {"since_ms": since_ms}, as_json=as_json)
     if since_ms < found.kept_since_ms:
         print(
             "warning: --since is older than the relay's `keep`. Messages that were done before "

@@ -43,6 +43,7 @@ class ResentMessages(msgspec.Struct, frozen=True):
         owed: How many others go again too, because they were sent and have no receipt yet.
         kept_since_ms: Receipts from before this time are deleted, after `Receipts.keep`. If `since`
             is earlier, their messages are neither sent nor counted. In milliseconds since 1970.
+        resumed_since_ms: The earlier `since` of an interrupted call, if that was used instead.
     """
 
     messages: int
@@ -50,6 +51,7 @@ class ResentMessages(msgspec.Struct, frozen=True):
     missing: int
     owed: int = 0
     kept_since_ms: int = 0
+    resumed_since_ms: int | None = None
 
 
 class _KeptRow(NamedTuple):
@@ -68,8 +70,11 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
     done: _Done = defaultdict(int)
     # First, so that no "done" from before the restore is stored behind those that are read below.
     latest_ms, owed, send_again = write(_distrust_earlier_receipts(to, now_ms))
-    while since_ms <= latest_ms:
-        since_ms = read(_add_done(done, to, since_ms))
+    if (resumed_ms := read(_staged_before(to, since_ms))) is not None:
+        since_ms = resumed_ms
+    next_ms = since_ms
+    while next_ms <= latest_ms:
+        next_ms = read(_add_done(done, to, next_ms))
     total = sum(bits.bit_count() for bits in done.values())
     rows: list[_KeptRow] = []
     expired = 0
@@ -80,16 +85,18 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
     rows.sort()
     resent = 0
     for some, staged in _transactions(rows, read(key_order.digests([row.base for row in rows]))):
-        count, waited = write(_restore(some, now_ms, staged=staged))
+        count, waited = write(_restore(some, to, since_ms, now_ms, staged=staged))
         resent, owed = resent + count, max(0, owed - waited)
     if send_again is not None:
-        routes = read(_routes_to(to))
-        # Also those of an interrupted call, whose `since_ms` may have been another.
-        for entries in key_order.pages(read(key_order.find_staged(routes))):
-            write(_unstage(entries))
+        # Read before the check, which then covers every call that has staged one of these.
+        found = read(key_order.find_staged(read(_routes_to(to))))
+        if write(_end_staging(to, since_ms)):
+            for entries in key_order.pages(found):
+                write(_unstage(entries))
         write(_locked(send_again))
     kept_since_ms = read(marks.read(marks.PRUNED)) or 0
-    return ResentMessages(resent, expired, total - resent - expired, owed, kept_since_ms)
+    missing = total - resent - expired
+    return ResentMessages(resent, expired, missing, owed, kept_since_ms, resumed_ms)
 
 
 def _transactions(
@@ -117,6 +124,22 @@ def _transactions(
 def _locked(write: Sql) -> Operation[None]:
     yield Sql(LOCK)
     yield write
+
+
+def _staged_before(to: str, since_ms: int) -> Operation[int | None]:
+    """The `since_ms` of an unfinished call that has staged rows, if it is before this one."""
+    staged_ms = yield from marks.read(marks.STAGED_SINCE + to)
+    return staged_ms if staged_ms is not None and staged_ms < since_ms else None
+
+
+def _end_staging(to: str, since_ms: int) -> Operation[bool]:
+    """Note that all rows since this time are back. Returns whether the staged keys are complete."""
+    yield Sql(LOCK)
+    if (staged_ms := (yield from marks.read(marks.STAGED_SINCE + to))) is not None:
+        if staged_ms < since_ms:
+            return False  # a call that began meanwhile has more to put back
+        yield from marks.delete(marks.STAGED_SINCE + to)
+    return True
 
 
 def _unstage(entries: Sequence[key_order.Entry]) -> Operation[None]:
@@ -215,9 +238,13 @@ def _add_kept(
     return expired
 
 
-def _restore(rows: Sequence[_KeptRow], now_ms: int, *, staged: bool) -> Operation[tuple[int, int]]:
+def _restore(
+    rows: Sequence[_KeptRow], to: str, since_ms: int, now_ms: int, *, staged: bool
+) -> Operation[tuple[int, int]]:
     """Make these rows wait. Returns how many of their messages do, and how many did before."""
     yield Sql(LOCK)
+    if staged and (yield from _staged_before(to, since_ms)) is None:
+        yield from marks.store(marks.STAGED_SINCE + to, since_ms)
     yield from kept_payloads.restore_keys(now_ms)
     found = yield Sql(
         "SELECT id, route, unsettled FROM ciphermq_outbox_waiting WHERE id = ANY ($1::bytea[])",

@@ -23,6 +23,10 @@ RESENT: Final = "ciphermq: resent to "
 RESENT_AT: Final = RESENT + "{} at"
 """With a receiver's name: when the last `resend` ran."""
 
+STAGED_SINCE: Final = "ciphermq: staged for "
+"""With a receiver's name: the `since` of a `resend` that has put back only a part of a key. With a
+later time, the next `resend` would let that key go on with a gap."""
+
 RECOVERED: Final = "ciphermq: recovered in route {}"
 """With a route's number: when its newest message was added that `retry` or `resend` has brought
 back. See `recovered`."""
@@ -59,3 +63,8 @@ def store(name: str, number: int) -> Operation[None]:
         " ON CONFLICT (source) DO UPDATE SET position = excluded.position",
         *(name, number),
     )
+
+
+def delete(name: str) -> Operation[None]:
+    """Delete the number with this name."""
+    yield Sql("DELETE FROM ciphermq_outbox_source WHERE source = $1::text", name)
