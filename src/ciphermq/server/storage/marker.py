@@ -19,7 +19,7 @@ import msgspec
 from ciphermq._common import disk
 from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.telemetry import get_logger
-from ciphermq.errors import JournalDamaged
+from ciphermq.errors import JournalDamaged, JournalFailed
 from ciphermq.server.journal import OsFiles
 from ciphermq.server.journal.bounds import BoundsFile
 from ciphermq.server.settings import ServerSettings
@@ -85,8 +85,14 @@ def write_marker(path: Path, marker: Marker) -> None:
 
 
 def journal_id(directory: Path) -> str:
-    """Return the id of the journal in a directory; empty if there is none."""
-    bounds = BoundsFile(OsFiles(), directory).bounds
+    """Return the id of a directory's journal; empty if there is none. Raises `JournalFailed`."""
+    try:
+        bounds = BoundsFile(OsFiles(), directory).bounds
+    except OSError as error:
+        raise JournalFailed(
+            f"{error.filename or directory}: the journal can't be read "
+            f"({error.strerror or error}). Check the disk and the file's owner, then try again"
+        ) from error
     return "" if bounds is None else bounds.journal.hex()
 
 
@@ -139,7 +145,7 @@ def record(settings: ServerSettings, config: Path, catalog: str) -> None:
         )
         if _write_copies(outer_paths(settings, config), marker, inner):
             write_marker(inner, marker)
-    except (OSError, JournalDamaged) as error:
+    except (OSError, JournalDamaged, JournalFailed) as error:
         _log.warning("the marker can't be written", path=str(inner), reason=str(error))
 
 
