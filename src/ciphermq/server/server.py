@@ -49,7 +49,6 @@ from ciphermq.server.session import Session
 from ciphermq.server.settings import ServerSettings
 from ciphermq.server.settings.connections import rabbitmq_warnings
 from ciphermq.server.settings.ineffective import ineffective_settings
-from ciphermq.server.storage.marker import journal_id
 from ciphermq.server.tls_reload import TlsReloader
 from ciphermq.server.tls_state import renewed_path
 from ciphermq.server.transient import TransientQueues
@@ -307,10 +306,9 @@ class Server:
                 await move.start(self._failed)
             if self._sharing is not None:
                 await self._sharing.compare()  # an engine's start can take minutes
-            storage, embedded = self._settings.storage, self._settings.engine.kind == "embedded"
-            journal = journal_id(storage.journal_directory) if embedded else ""
-            self.context.lost_names.start(storage.directory, catalog.identity, journal)
-            await self.context.keys.restored.load(storage.directory, catalog)
+            directory = self._settings.storage.directory
+            self.context.lost_names.start(directory, catalog.identity, engine.journal_id())
+            await self.context.keys.restored.load(directory, catalog)
             await self.context.keys.restore_group_queues()
             where = self.listener.start()
             self._start_zmq()

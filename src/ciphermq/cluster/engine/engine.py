@@ -834,6 +834,10 @@ class RabbitEngine:
         """Whether this server can't use PostgreSQL, and another server says that it can."""
         return await self._health.lacks_catalog_alone()
 
+    def journal_id(self) -> str:
+        """Return no id: the messages are in RabbitMQ."""
+        return ""
+
     def disk(self) -> Disk | None:
         """Return None: the disks are RabbitMQ's."""
         return None

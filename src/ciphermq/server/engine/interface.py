@@ -425,6 +425,9 @@ class Engine(Protocol):
     def unavailable(self) -> str | None:
         """Return why the engine can store nothing now, apart from a full disk; None if it can."""
 
+    def journal_id(self) -> str:
+        """Return the id of the started engine's journal; empty if it has none."""
+
     def disk(self) -> Disk | None:
         """Return the disk's present state, waiting for the disk; None if unknown."""
 

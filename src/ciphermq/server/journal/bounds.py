@@ -89,6 +89,11 @@ class BoundsFile:
             self._generation, self.bounds = max(slots)
         self.damaged = not slots
 
+    @property
+    def journal_id(self) -> str:
+        """The journal's id in hex; empty if there are no bounds."""
+        return "" if self.bounds is None else self.bounds.journal.hex()
+
     def current(self) -> Bounds:
         """Return the bounds, or those of a new log if there are none."""
         return self.bounds or Bounds(os.urandom(16))

@@ -106,6 +106,8 @@ class Journal:
     ) -> None:
         _check_size("a segment", segment_size, SMALLEST_SEGMENT)
         _check_size("a group", max_group, 1)
+        self.identity = ""
+        """The id that the bounds held after `open`; empty if a full disk had no space for them."""
         self._directory = directory
         self._files = OsFiles() if files is None else files
         self._segment_size = segment_size
@@ -172,6 +174,7 @@ class Journal:
             max_group=self._max_group,
         )
         self._writer.open()
+        self.identity = bounds.journal_id
 
     def start(
         self,

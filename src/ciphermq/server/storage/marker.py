@@ -87,13 +87,12 @@ def write_marker(path: Path, marker: Marker) -> None:
 def journal_id(directory: Path) -> str:
     """Return the id of a directory's journal; empty if there is none. Raises `JournalFailed`."""
     try:
-        bounds = BoundsFile(OsFiles(), directory).bounds
+        return BoundsFile(OsFiles(), directory).journal_id
     except OSError as error:
         raise JournalFailed(
             f"{error.filename or directory}: the journal can't be read "
             f"({error.strerror or error}). Check the disk and the file's owner, then try again"
         ) from error
-    return "" if bounds is None else bounds.journal.hex()
 
 
 def outer_paths(settings: ServerSettings, config: Path) -> list[Path]:

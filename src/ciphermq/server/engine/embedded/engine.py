@@ -639,6 +639,10 @@ class EmbeddedEngine:
         """Return None: a journal that fails stops the server."""
         return None
 
+    def journal_id(self) -> str:
+        """Return the id of the open journal."""
+        return self._store.journal.identity
+
     def disk(self) -> Disk:
         """Return the size and free space of the disk that holds the journal."""
         needed = self._store.journal.space_needed + _MIN_FREE
