@@ -98,3 +98,10 @@ async def test_a_damaged_list_keeps_the_broker_from_starting(broker, restore_aft
     (broker.settings.storage.directory / RESTORED_GROUPS).write_text("{")
     with pytest.raises(StoreError, match=RESTORED_GROUPS):
         await broker.start()
+
+
+async def test_a_broker_that_cannot_read_the_list_does_not_advise_deleting_it(broker):
+    await broker.stop()
+    (broker.settings.storage.directory / RESTORED_GROUPS).mkdir()
+    with pytest.raises(StoreError, match=f"{RESTORED_GROUPS} can't be read .* Check the disk"):
+        await broker.start()

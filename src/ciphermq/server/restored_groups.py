@@ -47,7 +47,13 @@ def _read(path: Path) -> dict[str, int] | None:
         )
     except (FileNotFoundError, NotADirectoryError):
         return {}
-    except (OSError, *UNDECODABLE) as error:
+    except OSError as error:
+        # The list may be intact, and without it the broker would serve the restored records.
+        raise StoreError(
+            f"{path} can't be read ({error.strerror or error}). Check the disk and the file's "
+            "owner, then try again"
+        ) from error
+    except UNDECODABLE as error:
         raise StoreError(
             f"{path} can't be read: {error}. Delete it, start the broker, and have the owner "
             "of each group run `ciphermq groups renew`"

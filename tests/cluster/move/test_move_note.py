@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from ciphermq.cluster.move.progress import LeftMessages, MoveProgress
+from ciphermq.errors import ConfigError
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 
 
@@ -80,3 +81,8 @@ def test_a_request_waits_for_the_progress_that_is_being_written(file: MoveFile) 
     SlowFile(file.path).update(later := replace(MOVING, moved=2))
     asking.join()
     assert file.read() == MoveNote(target="embedded", turns=later)
+
+
+def test_an_error_of_the_disk_does_not_advise_deleting_the_note(tmp_path):
+    with pytest.raises(ConfigError, match="Check the disk"):
+        MoveFile(tmp_path).read()

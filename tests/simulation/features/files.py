@@ -31,6 +31,7 @@ from ciphermq.errors import (
     StoreError,
     UsageError,
 )
+from ciphermq.server.restored_groups import RESTORED_GROUPS
 from ciphermq.server.settings import load_server_settings
 from simulation.applications import Application, idle
 from simulation.checkers import each_effect_happens_once_with_an_inbox
@@ -114,6 +115,8 @@ class FailingFiles(Feature):
         process = current(self.world.scheduler)
         # A broker may refuse to start, and a relay that is being closed logs why it ends.
         kinds: Any = CatalogError | ConfigError | IdentityError if machine == BROKER else StoreError
+        if RESTORED_GROUPS in str(error):  # see docs/reference/recovery.md
+            kinds = StoreError
         # `send_file` raises this for a file that can't be read.
         if isinstance(error, UsageError) and isinstance(error.__cause__, OSError):
             kinds = UsageError

@@ -93,7 +93,12 @@ class MoveFile:
             return msgspec.json.decode(self.path.read_bytes(), type=MoveNote)
         except FileNotFoundError:
             return None
-        except (OSError, *UNDECODABLE) as error:
+        except OSError as error:
+            raise ConfigError(
+                f"{self.path} can't be read ({error.strerror or error}). Check the disk and the "
+                "file's owner, then try again"
+            ) from error
+        except UNDECODABLE as error:
             raise ConfigError(
                 f"{self.path} should say how far a move of the queues is, and can't be read: "
                 f"{error}. Correct it, or delete it and run `ciphermq engine move` again"
