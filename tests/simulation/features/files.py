@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import ciphermq
 from ciphermq._common.audit.heads import read_witness
+from ciphermq._common.audit.trail import AUDIT_RETRY
 from ciphermq._common.audit.verify import verify
 from ciphermq._common.clock import now_ms
 from ciphermq._common.limits import KIB, MIB
@@ -137,6 +138,8 @@ class FailingFiles(Feature):
                 found.unusable.append(f"{name}: {error!r}")
         found.forgotten += self._forgotten_receivers()
         found.undeleted += self._writer.copies_of_deleted_keys()
+        if world.programs[BROKER].process in self._faults.failed:
+            await asyncio.sleep(AUDIT_RETRY)  # the trail's first entry may wait for its retry
         trail = load_server_settings(world.deployment.config).storage.audit_directory
         heads = [read_witness(world.deployment.identity(name) / AUDIT_HEADS) for name in names]
         verdict = verify(trail, witnesses=heads)
