@@ -59,9 +59,9 @@ def deliver(stored, alice, bob, tmp_path):
     """Drains the Outbox into an empty Inbox, as after a restore. Returns the handled ids."""
     numbers = itertools.count()
 
-    async def deliver():
+    async def deliver(queue=None):
         with Inbox(tmp_path / f"inbox-{next(numbers)}.db") as inbox:
-            async with Worker(bob, inbox) as worker, alice.relay(stored.outbox) as relay:
+            async with Worker(bob, inbox, queue) as worker, alice.relay(stored.outbox) as relay:
                 await relay.drained(TIMEOUT)
         return [each for each, _ in worker.handled]
 
@@ -187,6 +187,21 @@ async def test_a_staged_key_waits_for_any_resend_to_its_receiver(stored, deliver
     store_of(stored.outbox).write(outcomes.prune(now_ms() + 1))
     assert stored.outbox.resend(to="bob", since=EVER).messages == 0
     assert await deliver() == sent[1:]
+
+
+async def test_a_resend_to_another_reader_of_its_queue_leaves_a_key_staged(
+    stored, deliver, deployment, join, bob
+):
+    deployment.add("carol")
+    await (await join("carol")).register_key()
+    await bob.declare_queue("work")
+    sent = [stored.add(b"x", ["bob", "carol"], queue="work", key="a") for _ in range(4)]
+    await deliver("work")
+    resend_until_killed(stored, 2)
+    stored.outbox.resend(to="carol", since=EVER)
+    assert released(stored) == []
+    stored.outbox.resend(to="bob", since=EVER)
+    assert await deliver("work") == sent
 
 
 async def test_a_relay_of_the_last_release_leaves_a_staged_key_waiting(

@@ -90,9 +90,9 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
     if send_again is not None:
         # Read before the check, which then covers every call that has staged one of these.
         found = read(key_order.find_staged(read(_routes_to(to))))
-        if write(_end_staging(to, since_ms)):
-            for entries in key_order.pages(found):
-                write(_unstage(entries))
+        incomplete = write(_end_staging(to, since_ms))
+        for entries in key_order.pages([each for each in found if each[1] not in incomplete]):
+            write(_unstage(entries))
         write(_locked(send_again))
     kept_since_ms = read(marks.read(marks.PRUNED)) or 0
     missing = total - resent - expired
@@ -132,14 +132,26 @@ def _staged_before(to: str, since_ms: int) -> Operation[int | None]:
     return staged_ms if staged_ms is not None and staged_ms < since_ms else None
 
 
-def _end_staging(to: str, since_ms: int) -> Operation[bool]:
-    """Note that all rows since this time are back. Returns whether the staged keys are complete."""
+def unfinished() -> Operation[set[str]]:
+    """The receivers for which a `resend` has put back only a part of a key."""
+    rows = yield Sql(
+        "SELECT source FROM ciphermq_outbox_source WHERE source LIKE $1::text",
+        f"{marks.STAGED_SINCE}%",
+    )
+    return {name.removeprefix(marks.STAGED_SINCE) for (name,) in rows}
+
+
+def _end_staging(to: str, since_ms: int) -> Operation[set[int]]:
+    """Note that all rows since this time are back. Returns the routes in which another call has
+    more to put back: one that began meanwhile, or one for another reader of a shared queue."""
     yield Sql(LOCK)
-    if (staged_ms := (yield from marks.read(marks.STAGED_SINCE + to))) is not None:
-        if staged_ms < since_ms:
-            return False  # a call that began meanwhile has more to put back
+    staged_ms = yield from marks.read(marks.STAGED_SINCE + to)
+    if staged_ms is not None and staged_ms >= since_ms:
         yield from marks.delete(marks.STAGED_SINCE + to)
-    return True
+    routes: set[int] = set()
+    for name in (yield from unfinished()):
+        routes.update((yield from _routes_to(name)))
+    return routes
 
 
 def _unstage(entries: Sequence[key_order.Entry]) -> Operation[None]:
