@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import shlex
 import sys
 from contextlib import closing
 from datetime import UTC, datetime
@@ -202,6 +203,25 @@ async def test_a_resend_to_another_reader_of_its_queue_leaves_a_key_staged(
     assert released(stored) == []
     stored.outbox.resend(to="bob", since=EVER)
     assert await deliver("work") == sent
+
+
+async def test_ctrl_c_names_a_fixed_time_that_finishes_the_resend(
+    stored, deliver, capsys, monkeypatch
+):
+    sent = [stored.add(b"x", key="a")]
+    await deliver()
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    command = ["outbox", "resend", str(stored.where), "--to", "bob"]
+    with monkeypatch.context() as patch:
+        patch.setattr(lost_messages, "_transactions", interrupt)
+        assert await asyncio.to_thread(run, [*command, "--since", "1h ago"]) == 130
+    option = capsys.readouterr().err.partition("run the command again with ")[2].partition(".")[0]
+    assert option.endswith(' UTC"')
+    assert await asyncio.to_thread(run, [*command, *shlex.split(option)]) == 0
+    assert await deliver() == sent
 
 
 async def test_a_relay_of_the_last_release_leaves_a_staged_key_waiting(

@@ -362,16 +362,21 @@ def resend(
 
     from ciphermq.crypto.pki import dates
 
+    since_ms = int(since.timestamp() * 1000)
     with _open(database) as outbox:
         try:
             found = outbox.resend(to=to, since=since)
         except KeyboardInterrupt:
-            print("interrupted: run the command again. Until then, keys may wait", file=sys.stderr)
+            # A repeated '3h ago' would be a later time, and could leave messages out.
+            print(
+                f'interrupted: run the command again with --since "{dates.to_text(since_ms)}". '
+                "Until then, keys may wait",
+                file=sys.stderr,
+            )
             raise
     fields = msgspec.to_builtins(found)
-    if (since_ms := fields.pop("resumed_since_ms")) is None:
-        since_ms = int(since.timestamp() * 1000)
-    else:
+    if (resumed_ms := fields.pop("resumed_since_ms")) is not None:
+        since_ms = resumed_ms
         print("warning: the earlier --since of an interrupted resend was used", file=sys.stderr)
     said = (
         f"{counted(found.messages + found.owed, 'message')} to be sent again to {to}: "
