@@ -224,6 +224,21 @@ async def test_ctrl_c_names_a_fixed_time_that_finishes_the_resend(
     assert await deliver() == sent
 
 
+async def test_cancel_warns_of_the_unfinished_resend_of_its_receiver(stored, deliver, capsys):
+    sent = [stored.add(b"x", key="a") for _ in range(4)]
+    await deliver()
+    sent.append(add_and_admit(stored))
+    resend_until_killed(stored, 2)
+    command = ["outbox", "cancel", str(stored.where)]
+    assert await asyncio.to_thread(run, [*command, stored.add(b"x", "carol")]) == 0
+    assert "resend" not in capsys.readouterr().err
+    assert await asyncio.to_thread(run, [*command, *sent[:2]]) == 0
+    assert released(stored) == sent[4:]
+    assert "a resend to bob has not finished" in capsys.readouterr().err
+    stored.outbox.resend(to="bob", since=EVER)
+    assert await deliver() == sent
+
+
 async def test_a_relay_of_the_last_release_leaves_a_staged_key_waiting(
     stored, deliver, deployment, broker, release_b4
 ):

@@ -428,6 +428,7 @@ def cancel(
     This recalls nothing from the broker, which gets even a delayed message at once. The command
     says how many of the messages were sent already.
     """
+    from ciphermq.client.outbox import lost_messages
     from ciphermq.client.outbox.base import store_of
     from ciphermq.client.outbox.cancelling import Cancellation
 
@@ -441,6 +442,7 @@ def cancel(
         else:
             unfinished = _not_cancelled(*done.cancel_all())
         lost = done.by_receiver()
+        partly_resent = store_of(outbox).read(lost_messages.unfinished())
     said = f"{counted(done.messages, 'message')} cancelled"
     if done.already_sent:
         said += (
@@ -451,6 +453,13 @@ def cancel(
     for name, count in lost.items():
         line = f"{printable(name)} loses {counted(count, 'message')}"
         print(line, file=sys.stderr if as_json else sys.stdout)
+        if name in partly_resent:
+            print(
+                f"warning: a resend to {printable(name)} has not finished, so a key may now go on "
+                "without some lost messages. `ciphermq outbox resend` puts all lost ones back, "
+                "also those that were cancelled",
+                file=sys.stderr,
+            )
     if unfinished:
         raise Unfinished(unfinished)
 
