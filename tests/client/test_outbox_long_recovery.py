@@ -14,8 +14,9 @@ import pytest
 from ciphermq import Inbox, Receipts
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
-from ciphermq.client.outbox import forgetting, key_order, lost_messages, outcomes
+from ciphermq.client.outbox import foreign_rows, forgetting, key_order, lost_messages, outcomes
 from ciphermq.client.outbox.base import store_of
+from ciphermq.client.outbox.relay_keys import RelayKeys
 from ciphermq.errors import NoReceipt
 from ciphermq.protocol import ids
 from support.broker import TIMEOUT
@@ -237,6 +238,23 @@ async def test_cancel_warns_of_the_unfinished_resend_of_its_receiver(stored, del
     assert "a resend to bob has not finished" in capsys.readouterr().err
     stored.outbox.resend(to="bob", since=EVER)
     assert await deliver() == sent
+
+
+async def test_the_warnings_about_held_rows_cover_staged_ones(stored, deliver, caplog):
+    for _ in range(4):
+        stored.add(b"x", key="a")
+    await deliver()
+    resend_until_killed(stored, 2)
+    store = store_of(stored.outbox)
+    with closing(store.relay_database(standby=False)) as database:
+        database.open()
+        RelayKeys(database).warn_if_unusable()  # it has not found the table of keys
+    assert "can't send messages with a key" in caplog.text
+    foreign = bytes(16)
+    stored.sql(
+        "UPDATE @waiting SET data_key = ? WHERE seq = (SELECT min(seq) FROM @waiting)", foreign
+    )
+    assert store.read(foreign_rows.hold_others([foreign]))
 
 
 async def test_a_relay_of_the_last_release_leaves_a_staged_key_waiting(
