@@ -137,20 +137,27 @@ async def test_two_resends_at_once_put_each_message_back_once(stored, deliver, t
     assert await deliver() == sent
 
 
-async def test_a_later_since_finishes_a_killed_resend_without_a_gap(stored, deliver, capsys):
-    sent = [stored.add(b"x", key="a") for _ in range(4)]
+@pytest.mark.parametrize("keys", ["aaaa", "aabb", "aabbb", [None] * 4], ids=str)
+async def test_a_later_since_finishes_a_killed_resend_without_a_gap(stored, deliver, capsys, keys):
+    sent = [stored.add(b"x", key=key) for key in keys]
     await deliver()
     stored.sql("UPDATE @outcome SET at_ms = at_ms - 7200000")
     sent.append(add_and_admit(stored))
     resend_until_killed(stored, 2)
+    status = ["outbox", "status", str(stored.where)]
+    assert await asyncio.to_thread(run, status) == 0
+    assert "resend --to bob` has not finished" in capsys.readouterr().err
     command = ["outbox", "resend", str(stored.where), "--to", "bob", "--since", "1h ago"]
     assert await asyncio.to_thread(run, command) == 0
     said = capsys.readouterr()
-    assert '4 "done" since 1970' in said.out
+    assert f'{len(keys)} "done" since 1970' in said.out
     assert "interrupted resend" in said.err
     assert await asyncio.to_thread(run, command) == 0
     assert ': 0 "done"' in capsys.readouterr().out
-    assert await deliver() == sent
+    assert await asyncio.to_thread(run, status) == 0
+    assert "resend" not in capsys.readouterr().err
+    key_of = {each: key or each for each, key in zip(sent, [*keys, "a"], strict=True)}
+    assert sorted(await deliver(), key=key_of.get) == sorted(sent, key=key_of.get)
 
 
 @pytest.mark.parametrize("transactions", [1, 2])

@@ -152,6 +152,7 @@ def status(
     """
     import msgspec
 
+    from ciphermq.client.outbox import lost_messages
     from ciphermq.client.outbox.base import store_of
     from ciphermq.client.outbox.status import read_backlogs, read_key_backlogs
 
@@ -161,6 +162,11 @@ def status(
         if len(keys) > most_keys:
             keys.pop()
             print_note(f"more than {most_keys} keys have held messages: --keys lists more")
+        for name in sorted(store_of(outbox).read(lost_messages.unfinished())):
+            print_note(
+                f"`ciphermq outbox resend --to {printable(name)}` has not finished. If it was "
+                "interrupted, run it again"
+            )
     said = f"{found.waiting:,} waiting, {found.owed:,} without a receipt, {found.failed:,} failed"
     if found.waiting or found.owed:
         said += f"; the oldest has waited for {found.oldest_age:,.0f} s"

@@ -70,7 +70,7 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
     done: _Done = defaultdict(int)
     # First, so that no "done" from before the restore is stored behind those that are read below.
     latest_ms, owed, send_again = write(_distrust_earlier_receipts(to, now_ms))
-    if (resumed_ms := read(_staged_before(to, since_ms))) is not None:
+    if (resumed_ms := read(_unfinished_before(to, since_ms))) is not None:
         since_ms = resumed_ms
     next_ms = since_ms
     while next_ms <= latest_ms:
@@ -87,12 +87,12 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
     for some, staged in _transactions(rows, read(key_order.digests([row.base for row in rows]))):
         count, waited = write(_restore(some, to, since_ms, now_ms, staged=staged))
         resent, owed = resent + count, max(0, owed - waited)
+    # Read before `_finish`, whose result then covers every call that has staged one of these.
+    found = [] if send_again is None else read(key_order.find_staged(read(_routes_to(to))))
+    incomplete = write(_finish(to, since_ms))
+    for entries in key_order.pages([each for each in found if each[1] not in incomplete]):
+        write(_unstage(entries))
     if send_again is not None:
-        # Read before the check, which then covers every call that has staged one of these.
-        found = read(key_order.find_staged(read(_routes_to(to))))
-        incomplete = write(_end_staging(to, since_ms))
-        for entries in key_order.pages([each for each in found if each[1] not in incomplete]):
-            write(_unstage(entries))
         write(_locked(send_again))
     kept_since_ms = read(marks.read(marks.PRUNED)) or 0
     missing = total - resent - expired
@@ -126,28 +126,28 @@ def _locked(write: Sql) -> Operation[None]:
     yield write
 
 
-def _staged_before(to: str, since_ms: int) -> Operation[int | None]:
-    """The `since_ms` of an unfinished call that has staged rows, if it is before this one."""
-    staged_ms = yield from marks.read(marks.STAGED_SINCE + to)
-    return staged_ms if staged_ms is not None and staged_ms < since_ms else None
+def _unfinished_before(to: str, since_ms: int) -> Operation[int | None]:
+    """The `since_ms` of an unfinished call, if it is before this one."""
+    stored_ms = yield from marks.read(marks.RESENDING_SINCE + to)
+    return stored_ms if stored_ms is not None and stored_ms < since_ms else None
 
 
 def unfinished() -> Operation[set[str]]:
-    """The receivers for which a `resend` has put back only a part of a key."""
+    """The receivers for which a `resend` has put back only some of the lost messages."""
     rows = yield Sql(
         "SELECT source FROM ciphermq_outbox_source WHERE source LIKE $1::text",
-        f"{marks.STAGED_SINCE}%",
+        f"{marks.RESENDING_SINCE}%",
     )
-    return {name.removeprefix(marks.STAGED_SINCE) for (name,) in rows}
+    return {name.removeprefix(marks.RESENDING_SINCE) for (name,) in rows}
 
 
-def _end_staging(to: str, since_ms: int) -> Operation[set[int]]:
+def _finish(to: str, since_ms: int) -> Operation[set[int]]:
     """Note that all rows since this time are back. Returns the routes in which another call has
     more to put back: one that began meanwhile, or one for another reader of a shared queue."""
     yield Sql(LOCK)
-    staged_ms = yield from marks.read(marks.STAGED_SINCE + to)
-    if staged_ms is not None and staged_ms >= since_ms:
-        yield from marks.delete(marks.STAGED_SINCE + to)
+    stored_ms = yield from marks.read(marks.RESENDING_SINCE + to)
+    if stored_ms is not None and stored_ms >= since_ms:
+        yield from marks.delete(marks.RESENDING_SINCE + to)
     routes: set[int] = set()
     for name in (yield from unfinished()):
         routes.update((yield from _routes_to(name)))
@@ -255,8 +255,8 @@ def _restore(
 ) -> Operation[tuple[int, int]]:
     """Make these rows wait. Returns how many of their messages do, and how many did before."""
     yield Sql(LOCK)
-    if staged and (yield from _staged_before(to, since_ms)) is None:
-        yield from marks.store(marks.STAGED_SINCE + to, since_ms)
+    if (yield from _unfinished_before(to, since_ms)) is None:
+        yield from marks.store(marks.RESENDING_SINCE + to, since_ms)
     yield from kept_payloads.restore_keys(now_ms)
     found = yield Sql(
         "SELECT id, route, unsettled FROM ciphermq_outbox_waiting WHERE id = ANY ($1::bytea[])",

@@ -23,9 +23,9 @@ RESENT: Final = "ciphermq: resent to "
 RESENT_AT: Final = RESENT + "{} at"
 """With a receiver's name: when the last `resend` ran."""
 
-STAGED_SINCE: Final = "ciphermq: staged for "
-"""With a receiver's name: the `since` of a `resend` that has put back only a part of a key. With a
-later time, the next `resend` would let that key go on with a gap."""
+RESENDING_SINCE: Final = "ciphermq: staged for "
+"""With a receiver's name: the `since` of a `resend` that has put back only some of the lost
+messages. With a later time, the next `resend` would leave the others out."""
 
 RECOVERED: Final = "ciphermq: recovered in route {}"
 """With a route's number: when its newest message was added that `retry` or `resend` has brought
