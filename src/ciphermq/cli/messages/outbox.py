@@ -164,7 +164,7 @@ def status(
             print_note(f"more than {most_keys} keys have held messages: --keys lists more")
         for name in sorted(store_of(outbox).read(lost_messages.unfinished())):
             print_note(
-                f"`ciphermq outbox resend --to {printable(name)}` has not finished. If it was "
+                f"`ciphermq outbox resend --to {name}` has not finished. If it was "
                 "interrupted, run it again"
             )
     said = f"{found.waiting:,} waiting, {found.owed:,} without a receipt, {found.failed:,} failed"

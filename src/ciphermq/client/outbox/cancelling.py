@@ -41,11 +41,8 @@ class Cancellation:
         self._routes = [route for route, names in self._receivers.items() if to in names]
         self._own = {route for route in self._routes if len(self._receivers[route]) == 1}
         if to is not None and not self._routes:
-            known = sorted({name for names in self._receivers.values() for name in names})
-            raise UsageError(
-                f"the outbox has had no message for {to!r}. "
-                f"Its receivers: {', '.join(known) or 'none'}"
-            )
+            known = (name for names in self._receivers.values() for name in names)
+            raise outcomes.no_message_for(to, known)
 
     def by_receiver(self) -> dict[str, int]:
         """How many messages each receiver has lost."""

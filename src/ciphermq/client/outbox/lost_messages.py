@@ -15,8 +15,8 @@ import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import kept_payloads, key_holds, key_order, marks
-from ciphermq.client.outbox.outcomes import LOCK, numbers
-from ciphermq.errors import ReceiptInvalid, UsageError
+from ciphermq.client.outbox.outcomes import LOCK, no_message_for, numbers
+from ciphermq.errors import ReceiptInvalid
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.receipt import parse as parse_receipt
 
@@ -162,10 +162,7 @@ def _unstage(entries: Sequence[key_order.Entry]) -> Operation[None]:
 def _routes_to(to: str) -> Operation[list[int]]:
     found = yield Sql("SELECT id, receivers FROM ciphermq_outbox_route")
     if not (routes := [number for number, names in found if to in names.split(",")]):
-        known = sorted({name for _, names in found for name in names.split(",") if name})
-        raise UsageError(
-            f"the outbox has had no message for {to!r}. Its receivers: {', '.join(known) or 'none'}"
-        )
+        raise no_message_for(to, (name for _, names in found for name in names.split(",")))
     return routes
 
 

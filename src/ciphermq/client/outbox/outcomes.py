@@ -33,7 +33,7 @@ from ciphermq.client.outbox.resending import (
 )
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.receipts import VerifiedReceipt
-from ciphermq.errors import BatchExpired, CipherMQError, NoReceipt, ReceiptInvalid
+from ciphermq.errors import BatchExpired, CipherMQError, NoReceipt, ReceiptInvalid, UsageError
 from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.receipt import parse as parse_receipt
@@ -115,6 +115,15 @@ class MessageState(msgspec.Struct, frozen=True):
     def __repr__(self) -> str:
         shown = (name for name in self.__struct_fields__ if name != "receipts")  # kilobytes each
         return f"MessageState({', '.join(f'{name}={getattr(self, name)!r}' for name in shown)})"
+
+
+def no_message_for(to: str, receivers: Iterable[str]) -> UsageError:
+    """The error for a name that is not among an Outbox's `receivers`."""
+    known = ", ".join(sorted(set(receivers) - {""})) or "none"
+    return UsageError(
+        f"the outbox has had no message for {to!r}. Its receivers: {known}. Check the name, and "
+        "that this is the sender's database"
+    )
 
 
 def numbers(values: Iterable[int]) -> str:

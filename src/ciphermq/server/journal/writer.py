@@ -470,7 +470,8 @@ def _size(entry: JournalEntry) -> int:
 def _deleted(path: Path) -> JournalFailed:
     return JournalFailed(
         f"{path} was deleted while the broker ran, and the messages in it are lost. Restore a "
-        f"backup, or accept the loss with `ciphermq journal repair {path.parent}`"
+        f"backup, or accept the loss with `ciphermq journal repair {path.parent}`. If all of the "
+        "data directory is gone, use `ciphermq journal start-empty`"
     )
 
 

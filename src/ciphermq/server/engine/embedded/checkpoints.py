@@ -88,7 +88,7 @@ class CheckpointFile:
         except OSError as error:
             return f"it can't be read ({error.strerror})"
         if data[: len(_MAGIC)] != _MAGIC:
-            return "another version wrote it"
+            return "it is damaged, or another version wrote it"
         if crc32(data[_HEAD:]) != int.from_bytes(data[len(_MAGIC) : _HEAD], "big"):
             return "it fails its checksum"
         try:
