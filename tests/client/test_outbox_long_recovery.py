@@ -137,13 +137,19 @@ async def test_two_resends_at_once_put_each_message_back_once(stored, deliver, t
     assert await deliver() == sent
 
 
-@pytest.mark.parametrize("keys", ["aaaa", "aabb", "aabbb", [None] * 4], ids=str)
-async def test_a_later_since_finishes_a_killed_resend_without_a_gap(stored, deliver, capsys, keys):
+@pytest.mark.parametrize(
+    ("keys", "transactions"),
+    [("aaaa", 2), ("aabb", 1), ("aabb", 2), ("aabbb", 2), ([None] * 4, 2)],
+    ids=str,
+)
+async def test_a_later_since_finishes_a_killed_resend_without_a_gap(
+    stored, deliver, capsys, keys, transactions
+):
     sent = [stored.add(b"x", key=key) for key in keys]
     await deliver()
     stored.sql("UPDATE @outcome SET at_ms = at_ms - 7200000")
     sent.append(add_and_admit(stored))
-    resend_until_killed(stored, 2)
+    resend_until_killed(stored, transactions)
     status = ["outbox", "status", str(stored.where)]
     assert await asyncio.to_thread(run, status) == 0
     assert "resend --to bob` has not finished" in capsys.readouterr().err

@@ -69,7 +69,7 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
     """See `Outbox.resend`. Each call of `write` is one transaction."""
     done: _Done = defaultdict(int)
     # First, so that no "done" from before the restore is stored behind those that are read below.
-    latest_ms, owed, send_again = write(_distrust_earlier_receipts(to, now_ms))
+    latest_ms, owed, send_again = write(_begin(to, since_ms, now_ms))
     if (resumed_ms := read(_unfinished_before(to, since_ms))) is not None:
         since_ms = resumed_ms
     next_ms = since_ms
@@ -126,6 +126,18 @@ def _locked(write: Sql) -> Operation[None]:
     yield write
 
 
+def _begin(to: str, since_ms: int, now_ms: int) -> Operation[tuple[int, int, Sql | None]]:
+    """Store the time with the first write, since the search for lost messages may be long."""
+    found = yield from _distrust_earlier_receipts(to, now_ms)
+    yield from _note_unfinished(to, since_ms)
+    return found
+
+
+def _note_unfinished(to: str, since_ms: int) -> Operation[None]:
+    if (yield from _unfinished_before(to, since_ms)) is None:
+        yield from marks.store(marks.RESENDING_SINCE + to, since_ms)
+
+
 def _unfinished_before(to: str, since_ms: int) -> Operation[int | None]:
     """The `since_ms` of an unfinished call, if it is before this one."""
     stored_ms = yield from marks.read(marks.RESENDING_SINCE + to)
@@ -133,7 +145,7 @@ def _unfinished_before(to: str, since_ms: int) -> Operation[int | None]:
 
 
 def unfinished() -> Operation[set[str]]:
-    """The receivers for which a `resend` has put back only some of the lost messages."""
+    """The receivers for which a `resend` has not yet put back all of the lost messages."""
     rows = yield Sql(
         "SELECT source FROM ciphermq_outbox_source WHERE source LIKE $1::text",
         f"{marks.RESENDING_SINCE}%",
@@ -252,8 +264,7 @@ def _restore(
 ) -> Operation[tuple[int, int]]:
     """Make these rows wait. Returns how many of their messages do, and how many did before."""
     yield Sql(LOCK)
-    if (yield from _unfinished_before(to, since_ms)) is None:
-        yield from marks.store(marks.RESENDING_SINCE + to, since_ms)
+    yield from _note_unfinished(to, since_ms)  # another call may have finished meanwhile
     yield from kept_payloads.restore_keys(now_ms)
     found = yield Sql(
         "SELECT id, route, unsettled FROM ciphermq_outbox_waiting WHERE id = ANY ($1::bytea[])",

@@ -24,7 +24,7 @@ RESENT_AT: Final = RESENT + "{} at"
 """With a receiver's name: when the last `resend` ran."""
 
 RESENDING_SINCE: Final = "ciphermq: staged for "
-"""With a receiver's name: the `since` of a `resend` that has put back only some of the lost
+"""With a receiver's name: the `since` of a `resend` that has not yet put back all of the lost
 messages. With a later time, the next `resend` would leave the others out."""
 
 RECOVERED: Final = "ciphermq: recovered in route {}"
