@@ -218,6 +218,18 @@ async def test_a_resend_to_another_reader_of_its_queue_leaves_a_key_staged(
     stored.outbox.resend(to="bob", since=EVER)
     assert await deliver("work") == sent
 
+    # If both run at once, the one that finishes last releases the key.
+    store = store_of(stored.outbox)
+    begun = itertools.count()
+
+    def write(operation):
+        if next(begun) == 1:
+            stored.outbox.resend(to="bob", since=EVER)
+        return store.write(operation)
+
+    lost_messages.resend("carol", 0, now_ms(), store.read, write)
+    assert released(stored) == sent[:1]
+
 
 async def test_ctrl_c_names_a_fixed_time_that_finishes_the_resend(
     stored, deliver, capsys, monkeypatch

@@ -87,9 +87,11 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
     for some, staged in _transactions(rows, read(key_order.digests([row.base for row in rows]))):
         count, waited = write(_restore(some, to, since_ms, now_ms, staged=staged))
         resent, owed = resent + count, max(0, owed - waited)
-    # Read before `_finish`, whose result then covers every call that has staged one of these.
+    write(_finish(to, since_ms))
+    # In this order, the call that finishes last finds all staged rows, and `incomplete` covers
+    # every unfinished call that has staged one of them.
     found = [] if send_again is None else read(key_order.find_staged(read(_routes_to(to))))
-    incomplete = write(_finish(to, since_ms))
+    incomplete = read(_incomplete_routes())
     for entries in key_order.pages([each for each in found if each[1] not in incomplete]):
         write(_unstage(entries))
     if send_again is not None:
@@ -153,13 +155,17 @@ def unfinished() -> Operation[set[str]]:
     return {name.removeprefix(marks.RESENDING_SINCE) for (name,) in rows}
 
 
-def _finish(to: str, since_ms: int) -> Operation[set[int]]:
-    """Note that all rows since this time are back. Returns the routes in which another call has
-    more to put back: one that began meanwhile, or one for another reader of a shared queue."""
+def _finish(to: str, since_ms: int) -> Operation[None]:
+    """Note that all rows since this time are back."""
     yield Sql(LOCK)
     stored_ms = yield from marks.read(marks.RESENDING_SINCE + to)
     if stored_ms is not None and stored_ms >= since_ms:
         yield from marks.delete(marks.RESENDING_SINCE + to)
+
+
+def _incomplete_routes() -> Operation[set[int]]:
+    """The routes in which another call has more to put back: one that began meanwhile, or one for
+    another reader of a shared queue."""
     routes: set[int] = set()
     for name in (yield from unfinished()):
         routes.update((yield from _routes_to(name)))
