@@ -116,8 +116,8 @@ class FailingFiles(Feature):
         process = current(self.world.scheduler)
         # A broker may refuse to start, and a relay that is being closed logs why it ends.
         kinds: Any = CatalogError | ConfigError | IdentityError if machine == BROKER else StoreError
-        if RESTORED_GROUPS in str(error):  # see docs/reference/recovery.md
-            kinds = StoreError
+        if RESTORED_GROUPS in str(error) and isinstance(error.__cause__, OSError):
+            kinds = StoreError  # see docs/reference/recovery.md
         # `send_file` raises this for a file that can't be read.
         if isinstance(error, UsageError) and isinstance(error.__cause__, OSError):
             kinds = UsageError
