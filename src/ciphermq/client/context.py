@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from ciphermq._common import limits
-from ciphermq._common.clock import now_ms
+from ciphermq._common.clock import SteadyClock, now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.connection import expired_crl
@@ -43,6 +43,8 @@ if TYPE_CHECKING:
     from ciphermq.client.self_renewal import SelfRenewal
 
 T = TypeVar("T")
+
+_NOTABLE_SKEW_MS: Final = limits.CLOCK_SKEW * 1000 // 2
 
 _log = get_logger("client")
 _token_log = get_logger("client.token")
@@ -182,7 +184,7 @@ class ClientContext:
             await in_thread(self.identity.check, now_ms())
         asked_ms = now_ms()
         try:
-            connection = await self._open_once()
+            connection = await self._open_with_fresh_time()
         except TlsFailed:
             # If our own files explain the failure, this error also says what to do.
             await in_thread(self._check_certificate)
@@ -195,7 +197,7 @@ class ClientContext:
             ):
                 await in_thread(self.identity.check, now_ms())
                 raise
-            connection = await self._open_once()
+            connection = await self._open_with_fresh_time()
         try:
             self._check_broker(connection)
             self._check_hello(connection)
@@ -218,6 +220,17 @@ class ClientContext:
             self.refresh()  # the former certificate may be valid
             if not dates.has_begun(self.identity.certificate, now_ms()):
                 raise
+
+    async def _open_with_fresh_time(self) -> BrokerConnection:
+        """Connect again if the machine was suspended meanwhile. The time in the broker's HELLO may
+        then be old, and every send on that connection would raise `ClockWrong`."""
+        steady = SteadyClock()
+        began_ms = steady()
+        connection = await self._open_once()
+        if steady() - began_ms <= _NOTABLE_SKEW_MS:
+            return connection
+        connection.close()
+        return await self._open_once()
 
     async def _open_once(self) -> BrokerConnection:
         return await open_connection(
@@ -250,7 +263,7 @@ class ClientContext:
         hello = connection.hello
         if hello.client != self.name:
             _log.warning("the broker knows this client by another name", broker_says=hello.client)
-        if abs(connection.skew_ms) > limits.CLOCK_SKEW * 500:
+        if abs(connection.skew_ms) > _NOTABLE_SKEW_MS:
             _log.warning(
                 "this machine's clock and the broker's differ", milliseconds=connection.skew_ms
             )
