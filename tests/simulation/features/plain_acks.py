@@ -34,8 +34,8 @@ class PlainAcks(Feature):
     def prepare(self) -> None:
         self._started: dict[str, float] = {}
         self._deliveries: dict[tuple[TappedConnection, int], DeliverFrame] = {}
-        self._acked: set[tuple[str, bytes, int]] = set()
-        """Clients, batch ids and indexes."""
+        self._acked: set[tuple[str, str, bytes, int]] = set()
+        """Receivers, senders, batch ids and indexes. A hostile sender may copy a batch id."""
         # An Inbox that stores payloads acks them before their effects.
         self._acks_prove_commits = not (
             self.world.plan.hostile or self.world.plan.settings.store_payloads
@@ -62,7 +62,8 @@ class PlainAcks(Feature):
         ]
         # An ack names no queue, and so says nothing of a batch that is in two of a client's.
         acked = {*sent.queues} <= {*self.world.plan.receivers} and (
-            (application.identity, message.origin.batch_id, message.index) in self._acked
+            (application.identity, message.sender, message.origin.batch_id, message.index)
+            in self._acked
         )
         if effects and effects[-1] < self._started[application.name] and not acked:
             sent.excuse(_NOT_COMMITTED, message.queue)
@@ -79,5 +80,5 @@ class PlainAcks(Feature):
             header = read_header(given.sealed)
             bits = bitmap.decode(given.bitmap, header.count)
             for index in bitmap.indices(bits & bitmap.decode(frame.bitmap, header.count)):
-                self._acked.add((connection.client, header.batch_id, index))
+                self._acked.add((connection.client, header.sender, header.batch_id, index))
         return (frame,)
