@@ -141,6 +141,12 @@ async def main():
     return dealer
 dealer = asyncio.run(main())
 """
+DROPPED_BY_A_DAEMON = """
+closed = dealer._closed
+drop = lambda: (threading.main_thread().join(), globals().pop("dealer"))
+threading.Thread(target=drop, daemon=True).start()
+threading.Thread(target=closed.wait).start()
+"""
 
 
 def in_child(program):
@@ -172,6 +178,9 @@ PROGRAMS = {
         BLOCKING.replace("in messages", "in messages[1:]")
         + "last = lambda: (threading.main_thread().join(), dealer.send(messages[0]))\n"
         + "threading.Thread(target=last).start()"
+    ),
+    "a daemon thread drops it as a child ends": in_child(
+        "global dealer" + BLOCKING + DROPPED_BY_A_DAEMON
     ),
     "destroyed": in_context(BLOCKING) + "context.destroy()",
     "collected, destroyed": in_context(BLOCKING) + "del dealer; context.destroy()",

@@ -243,7 +243,10 @@ def close_abandoned(sock: OpenSocket) -> None:
         sock.socket.on_close = partial(_finish, [closing])
         _closer.add(closing)
     else:
+        # This may be a daemon thread, such as the socket's own, so `_close_all` must wait too.
+        _closer.closings.add(closing)
         _finish([closing])
+        _closer.closings.discard(closing)
 
 
 def warn_of_unsent(messages: int, reason: str) -> None:
