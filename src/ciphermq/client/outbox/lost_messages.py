@@ -88,13 +88,13 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
         count, waited = write(_restore(some, to, since_ms, now_ms, staged=staged))
         resent, owed = resent + count, max(0, owed - waited)
     write(_finish(to, since_ms))
-    # In this order, the call that finishes last finds all staged rows, and `incomplete` covers
-    # every unfinished call that has staged one of them.
-    found = [] if send_again is None else read(key_order.find_staged(read(_routes_to(to))))
-    incomplete = read(_incomplete_routes())
-    for entries in key_order.pages([each for each in found if each[1] not in incomplete]):
-        write(_unstage(entries))
     if send_again is not None:
+        # In this order, the call that finishes last finds all staged rows, and `incomplete` covers
+        # every unfinished call that has staged one of them.
+        found = read(key_order.find_staged(read(_routes_to(to))))
+        incomplete = read(_incomplete_routes())
+        for entries in key_order.pages([each for each in found if each[1] not in incomplete]):
+            write(_unstage(entries))
         write(_locked(send_again))
     kept_since_ms = read(marks.read(marks.PRUNED)) or 0
     missing = total - resent - expired
