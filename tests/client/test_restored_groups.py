@@ -103,5 +103,6 @@ async def test_a_damaged_list_keeps_the_broker_from_starting(broker, restore_aft
 async def test_a_broker_that_cannot_read_the_list_does_not_advise_deleting_it(broker):
     await broker.stop()
     (broker.settings.storage.directory / RESTORED_GROUPS).mkdir()
-    with pytest.raises(StoreError, match=f"{RESTORED_GROUPS} can't be read .* Check the disk"):
+    with pytest.raises(StoreError, match=f"{RESTORED_GROUPS} can't be read .* Check the disk") as e:
         await broker.start()
+    assert "delete it" not in str(e.value).lower()

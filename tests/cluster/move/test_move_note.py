@@ -84,5 +84,6 @@ def test_a_request_waits_for_the_progress_that_is_being_written(file: MoveFile) 
 
 
 def test_an_error_of_the_disk_does_not_advise_deleting_the_note(tmp_path):
-    with pytest.raises(ConfigError, match="Check the disk"):
+    with pytest.raises(ConfigError, match="Check the disk") as raised:
         MoveFile(tmp_path).read()
+    assert "delete it" not in str(raised.value).lower()
