@@ -24,7 +24,7 @@ def count(service, table):
 
 
 def numbers(client):
-    return [json.loads(each.payload)["id"] for each in client.fetch()]
+    return sorted(json.loads(each.payload)["id"] for each in client.fetch(messages=1000))
 
 
 def leave_rows(where):
