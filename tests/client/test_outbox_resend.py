@@ -315,6 +315,7 @@ async def test_the_command_shows_mistakes(
         )
     code, _, err = await command("bobb", "1h ago")
     assert (code != 0, "receivers: bob" in err) == (True, True)
+    assert "the sender's database" in err
     code, out, err = await command("bob", "1h ago")
     assert (code, out.startswith("3 messages"), "keep" in err) == (0, True, False)
     code, out, err = await command("bob", "2020-01-01T03:00+02:00")

@@ -278,7 +278,7 @@ def replace_first_segment(journal: Path) -> None:
 
 
 async def test_whatever_is_wrong_with_the_cache_the_journal_has_it_all(
-    start: Start, tmp_path: Path
+    start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     engine = await start(checkpoint=100)
     sent = await fill(engine, 400)
@@ -299,6 +299,7 @@ async def test_whatever_is_wrong_with_the_cache_the_journal_has_it_all(
         await engine.stop()
         shutil.rmtree(journal)
         shutil.copytree(whole, journal)
+    assert "it is damaged, or another version wrote it" in caplog.text
 
 
 async def test_a_damaged_journal_is_refused_in_spite_of_a_checkpoint(

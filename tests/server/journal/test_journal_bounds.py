@@ -266,6 +266,8 @@ def test_an_idle_journal_notices_that_an_end_is_deleted(tmp_path: Path, index: i
     assert owner.failed.wait(30)
     owner.journal.close()
     assert str(path) in str(owner.failure)
+    assert "journal repair" in str(owner.failure)
+    assert "journal start-empty" in str(owner.failure)
 
 
 def test_a_check_that_compaction_overtakes_finds_no_loss(tmp_path: Path) -> None:
