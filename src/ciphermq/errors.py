@@ -474,10 +474,13 @@ class HostUnknown(ConnectFailed):
 
 
 class TlsFailed(TransportError):
-    """TLS was refused by one side; the message says which and why."""
+    """One side has refused TLS, or it has failed otherwise; the message says why."""
 
     unfinished = False
     """Whether the peer left during the handshake, as a peer does when it is stopped."""
+
+    temporary = False
+    """Whether neither side has refused the other, as after a timeout or a damaged record."""
 
 
 class ProtocolNotOffered(TransportError):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import socket
 import ssl
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,14 @@ from ciphermq.crypto.keystore.signatures import FileSigner
 from ciphermq.crypto.pki import dates, keyfile, pem, renewal_request, renewing
 from ciphermq.crypto.pki.authority import Authority
 from ciphermq.crypto.pki.tls import ignore_dates
-from ciphermq.errors import AccessRefused, BadRequest, CertificateError, CipherMQError, Unavailable
+from ciphermq.errors import (
+    AccessRefused,
+    BadRequest,
+    CertificateError,
+    CipherMQError,
+    TlsFailed,
+    Unavailable,
+)
 from ciphermq.protocol import keyrecord
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.server.assembly import check_dates
@@ -260,6 +268,15 @@ async def ask(made: Deployment, broker: Broker, name: str, kind: Any, **members:
         timeout=60,
     ) as connection:
         return await connection.request(kind, **members)
+
+
+async def test_a_silent_broker_has_not_refused_an_expired_client(tmp_path: Path) -> None:
+    made = enrolled_deployment(tmp_path, ["alice"], days_ago=40)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"cmq://127.0.0.1:{silent.getsockname()[1]}"
+        with pytest.raises(TlsFailed) as raised:
+            await connect(url, identity=made.load("alice"), connect_timeout=1)
+    assert raised.value.temporary
 
 
 async def test_what_has_expired_can_do_nothing_but_ask(tmp_path: Path) -> None:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import errno
 import itertools
-from contextlib import closing
+from contextlib import closing, nullcontext
+from functools import partial
+from urllib.parse import urlsplit
 
 import pytest
 
-from ciphermq import Service, errors
+from ciphermq import Service, connect, errors
 from ciphermq._common import limits, system
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.database import login
@@ -26,6 +28,7 @@ from ciphermq.server.session import Session
 from ciphermq.service.outages import is_temporary
 from ciphermq.transport.acceptor import ConnectionAcceptor
 from support.databases import Database, url_of
+from support.lossy_proxy import LossyProxy
 from support.mounts import volume
 from support.postgres import Postgres, required_binaries
 from support.services import count_of, place
@@ -51,6 +54,16 @@ PERMANENT = {
     "no right": refusal("42501", 'permission denied for database "a"'),
 }
 ANSWERS = TEMPORARY | PERMANENT
+
+ALERT = b"\x15\x03\x03\x00\x02\x02"
+"""A fatal alert of TLS, without its last byte (RFC 8446 section 6)."""
+NOT_TLS = b"HTTP/1.1 503 Service Unavailable\r\n\r\n"
+HANDSHAKES = {
+    "silent": None,
+    "closed": b"",
+    "internal error": ALERT + bytes([80]),
+    "damaged record": ALERT + bytes([20]),
+}
 
 POOLS = ("url", "url async", "django", "engine psycopg2", "pool psycopg", "pool asyncpg async")
 PARTS = [
@@ -319,6 +332,42 @@ async def test_the_brokers_permanent_refusal_ends_the_service(
         await asyncio.to_thread(broker.drop_connections)
         with pytest.raises(errors.AccessRefused):
             await tenant.until(lambda: False)
+
+
+@pytest.fixture
+async def broker_proxy(broker, monkeypatch):
+    """What stands between billing and the broker."""
+    monkeypatch.setattr("ciphermq.service.service.connect", partial(connect, connect_timeout=0.5))
+    async with LossyProxy(urlsplit(broker.url).port) as proxy:
+        monkeypatch.setenv("CIPHERMQ_URL", proxy.url)
+        yield proxy
+
+
+@pytest.mark.parametrize("moment", ["at the start", "later"])
+@pytest.mark.parametrize("kind", HANDSHAKES)
+async def test_a_handshake_that_fails_without_a_refusal_is_waited_out(
+    kind, moment, database, broker, broker_proxy
+):
+    async with tenant_on("url", database, broker, None) as tenant:
+        await tenant.start()
+        if moment == "later":
+            await tenant.ready()
+        broker_proxy.interruptions += [HANDSHAKES[kind]] * 4
+        broker_proxy.cut()
+        await tenant.until(lambda: not broker_proxy.interruptions)
+        await tenant.ready()
+
+
+@pytest.mark.parametrize("lasts", [False, True])
+async def test_a_refused_handshake_ends_the_start_only_if_it_is_repeated(
+    lasts, database, broker, broker_proxy
+):
+    async with tenant_on("url", database, broker, None) as tenant:
+        broker_proxy.interruptions += [NOT_TLS] * (1000 if lasts else 1)
+        await tenant.start()
+        with pytest.raises(errors.TlsFailed) if lasts else nullcontext():
+            await tenant.ready()
+        assert broker_proxy.connections > 1
 
 
 def test_an_internal_error_of_each_request_is_waited_out(file, broker, monkeypatch):

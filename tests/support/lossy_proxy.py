@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
+from contextlib import closing, suppress
 from types import TracebackType
 from typing import Self
 
@@ -27,6 +28,8 @@ class LossyProxy:
         """If false, everything that the broker sends is discarded."""
         self.open = True
         """If false, new connections are refused."""
+        self.interruptions: list[bytes | None] = []
+        """What the next connections get in place of the broker's handshake; None is silence."""
         self.connections = 0
         self._server: asyncio.Server
         self._writers: set[asyncio.StreamWriter] = set()
@@ -97,6 +100,9 @@ class LossyProxy:
             writer.transport.abort()
             return
         self.connections += 1
+        if self.interruptions:
+            await _interrupt(reader, writer, self.interruptions.pop())
+            return
         try:
             broker = await asyncio.open_connection("127.0.0.1", self.broker_port)
         except OSError:
@@ -124,3 +130,13 @@ class LossyProxy:
         finally:
             writer.transport.abort()
             self._writers.discard(writer)
+
+
+async def _interrupt(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, answer: bytes | None
+) -> None:
+    with closing(writer), suppress(OSError):
+        if answer is not None:
+            writer.write(answer)
+            writer.write_eof()
+        await reader.read()

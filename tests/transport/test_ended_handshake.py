@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import ssl
 
 import pytest
@@ -24,3 +25,28 @@ def test_an_ended_connection_is_an_unfinished_handshake(
 ) -> None:
     error.reason = ""
     assert explain(error, Role.SERVER, "here").unfinished is unfinished
+
+
+def tls_error(reason, kind=ssl.SSLError):
+    error = kind()
+    error.reason = reason
+    error.verify_code = 23  # revoked
+    return error
+
+
+@pytest.mark.parametrize(
+    ("error", "temporary"),
+    [
+        (TimeoutError(), True),
+        (EOFError(), True),
+        (OSError(errno.EHOSTUNREACH, "No route to host"), True),
+        (tls_error("DECRYPTION_FAILED_OR_BAD_RECORD_MAC"), True),
+        (tls_error("TLSV1_ALERT_INTERNAL_ERROR"), True),
+        (tls_error("SSLV3_ALERT_CERTIFICATE_REVOKED"), False),
+        (tls_error("TLSV1_ALERT_UNKNOWN_CA"), False),
+        (tls_error("WRONG_VERSION_NUMBER"), False),
+        (tls_error("CERTIFICATE_VERIFY_FAILED", ssl.SSLCertVerificationError), False),
+    ],
+)
+def test_a_failure_is_temporary_unless_it_is_a_refusal(error, temporary):
+    assert explain(error, Role.SERVER, "here").temporary is temporary

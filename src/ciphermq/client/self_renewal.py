@@ -16,7 +16,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.connection import expired_crl
 from ciphermq.client.connection.broker_connection import BrokerConnection
-from ciphermq.client.connection.reconnect import is_unreachable
+from ciphermq.client.connection.reconnect import is_outage
 from ciphermq.client.connection.short_connection import ShortConnection, short_connection
 from ciphermq.client.identity import files
 from ciphermq.client.identity.identity import Identity
@@ -125,7 +125,7 @@ class SelfRenewal:
         try:
             await self._recover(url, options, limit)
         except (AccessRefused, TlsFailed) as error:
-            if is_unreachable(error):
+            if is_outage(error):
                 raise
             raise CertificateError(
                 f"the certificate of {self._identity.name!r} has expired, and the broker doesn't "

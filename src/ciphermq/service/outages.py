@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
-from ciphermq.client.connection.reconnect import REASONS_REMEMBERED, is_unreachable
+from ciphermq.client.connection.reconnect import REASONS_REMEMBERED, is_outage
 from ciphermq.client.database import failures
 from ciphermq.errors import (
     CipherMQError,
@@ -29,6 +29,7 @@ from ciphermq.errors import (
     RemoteProtocolError,
     ResourceLimit,
     RevocationListStale,
+    TlsFailed,
     TokenAway,
     Unavailable,
     WaitTimeout,
@@ -54,7 +55,7 @@ BROKER_LOGIN: Final = (RemoteProtocolError, ResourceLimit)
 """Temporary only at a login, where the limit is that of connections."""
 
 _CONFIRMATION: Final = 300.0
-"""Seconds in which a second error of the database confirms the first."""
+"""Seconds in which a second error confirms the first."""
 
 _log = get_logger("client")
 
@@ -65,7 +66,7 @@ def is_temporary(error: Exception) -> bool:
         return failures.is_database_failure(error)
     if type(error) is Refused:  # a code that this version doesn't know
         return True
-    return isinstance(error, _TEMPORARY) or is_unreachable(error) or is_unavailable(error)
+    return isinstance(error, _TEMPORARY) or is_outage(error) or is_unavailable(error)
 
 
 async def retrying(
@@ -77,8 +78,8 @@ async def retrying(
 ) -> T:
     """Repeat `step` after each temporary error, and after those in `also`.
 
-    `confirms`: whether to repeat it once after any other error of one of our statements. That may
-    be the fault of its connection alone, which has been closed.
+    `confirms`: whether to repeat it once after any other error of TLS or of one of our statements.
+    That may be the fault of its connection alone, which has been closed.
     """
     backoff = Backoff()
     logged: deque[str] = deque(maxlen=REASONS_REMEMBERED)
@@ -92,7 +93,7 @@ async def retrying(
                 raise
             if not (is_temporary(error) or isinstance(error, also)):
                 now = clock.source.monotonic()
-                if not (confirms and _is_of_statement(error)) or now < confirms_until:
+                if not (confirms and _may_be_of_connection(error)) or now < confirms_until:
                     raise
                 confirms_until = now + _CONFIRMATION
             if (reason := failures.reason(error)) not in logged:
@@ -101,5 +102,7 @@ async def retrying(
         await asyncio.sleep(backoff.next())
 
 
-def _is_of_statement(error: Exception) -> bool:
+def _may_be_of_connection(error: Exception) -> bool:
+    if isinstance(error, TlsFailed):
+        return True
     return isinstance(error, CipherMQError) and any(map(failures.sqlstate, failures.causes(error)))

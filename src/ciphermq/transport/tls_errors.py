@@ -69,6 +69,9 @@ _ALERTS: Final[Mapping[str, str]] = {
 _UNEXPLAINED: Final = frozenset({"CERTIFICATE_UNKNOWN", "ACCESS_DENIED", "INTERNAL_ERROR"})
 """Alerts whose reason only the peer knows."""
 
+_NO_REFUSALS: Final = frozenset({"INTERNAL_ERROR", "BAD_RECORD_MAC"})
+"""Alerts that say nothing about this side's certificate or settings."""
+
 _NOT_TLS: Final = frozenset(
     {
         "WRONG_VERSION_NUMBER",
@@ -100,10 +103,28 @@ def _is_tls_eof(error: BaseException) -> bool:
     return is_cut or isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError)
 
 
+def _is_damaged(error: ssl.SSLError) -> bool:
+    return error.reason in _DAMAGED or (error.reason in _NOT_TLS and _speaks_tls(error))
+
+
+def _is_temporary(error: BaseException) -> bool:
+    if not isinstance(error, ssl.SSLError):
+        return isinstance(error, OSError)  # a timeout, or a failure of the network
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return False
+    return _alert(error) in _NO_REFUSALS or _is_damaged(error)
+
+
+def _alert(error: ssl.SSLError) -> str:
+    """The name of the peer's alert; empty for any other error."""
+    return (error.reason or "").partition("_ALERT_")[2]
+
+
 def explain(error: BaseException, peer: Role, where: str) -> TlsFailed:
     """The `TlsFailed` for `error`, raised in the handshake or later, with the `peer` at `where`."""
     failure = TlsFailed(f"TLS with the {peer.value} at {where} failed: {_sentence(error, peer)}")
     failure.unfinished = isinstance(error, ConnectionError | EOFError) or _is_tls_eof(error)
+    failure.temporary = failure.unfinished or _is_temporary(error)
     return failure
 
 
@@ -137,13 +158,12 @@ def where_to_look(peer: Role) -> str:
 
 def _explain_ssl_error(error: ssl.SSLError, peer: Role) -> str:
     who, reason = f"the {peer.value}", error.reason or ""
-    alert = reason.partition("_ALERT_")[2]
-    if alert:
+    if alert := _alert(error):
         said = f"{who} {_ALERTS.get(alert, f'sent the alert {alert.lower()}')}"
         if alert == "BAD_CERTIFICATE" and peer is Role.CLIENT:
             said += ", or for another name than it connected to"  # only clients check the name
         return said + where_to_look(peer) if alert in _UNEXPLAINED else said
-    if reason in _DAMAGED or (reason in _NOT_TLS and _speaks_tls(error)):
+    if _is_damaged(error):
         return (
             f"a TLS record from {who} is damaged ({reason.lower().replace('_', ' ')}): something "
             "on the way changes or loses bytes, or another program writes to the connection"

@@ -56,6 +56,12 @@ def is_unreachable(error: BaseException) -> bool:
     return isinstance(error, _UNREACHABLE) and not isinstance(error, HostUnknown)
 
 
+def is_outage(error: BaseException) -> bool:
+    """Whether a connection failed without a refusal. Unlike `is_unreachable`, this covers a peer
+    that is silent in the handshake, which `connect` takes for a wrong port."""
+    return error.temporary if isinstance(error, TlsFailed) else is_unreachable(error)
+
+
 class ConnectionListener(Protocol):
     """A user of the connection, which is notified when the connection changes."""
 
@@ -115,7 +121,7 @@ class ReconnectingConnection:
         """Why there is no connection, if TLS or the broker has refused the last attempt."""
         error = self._last_error
         if self.current is None and isinstance(error, TlsFailed | ProtocolNotOffered | Refused):
-            return None if is_unreachable(error) else error
+            return None if is_outage(error) else error
         return None
 
     @property
@@ -273,9 +279,7 @@ class ReconnectingConnection:
                 reason = str(error)
                 if reason not in logged:  # each reason once: it can take hours
                     event = (
-                        "waiting for the broker"
-                        if is_unreachable(error)
-                        else "no connection, retrying"
+                        "waiting for the broker" if is_outage(error) else "no connection, retrying"
                     )
                     _user_log.warning(event, url=self.url, reason=reason)
                     logged.append(reason)
