@@ -474,13 +474,13 @@ class HostUnknown(ConnectFailed):
 
 
 class TlsFailed(TransportError):
-    """One side has refused TLS, or it has failed otherwise; the message says why."""
+    """TLS was refused, timed out or met a damaged record; the message says which and why."""
 
     unfinished = False
     """Whether the peer left during the handshake, as a peer does when it is stopped."""
 
     temporary = False
-    """Whether neither side has refused the other, as after a timeout or a damaged record."""
+    """Whether a later connection may succeed without a change, as after a timeout."""
 
 
 class ProtocolNotOffered(TransportError):

@@ -12,7 +12,8 @@ from ciphermq.client import connect
 from ciphermq.client.identity import enrol, files
 from ciphermq.crypto.pki.authority import REVOCATION_LIST
 from ciphermq.crypto.pki.crl import RevocationList
-from ciphermq.errors import TlsFailed
+from ciphermq.errors import InternalError, ResourceLimit, TlsFailed, Unavailable
+from ciphermq.transport.acceptor import ConnectionAcceptor
 from support.broker import Broker, running_broker
 from support.deployment import Deployment, now_ms
 from support.odd_certificates import DAY_MS
@@ -65,6 +66,18 @@ async def test_a_broker_whose_certificate_was_revoked_meanwhile_gains_nothing(
             await connect(stolen.url, identity=deployment.load("alice"))
         await asyncio.sleep(0)
         assert not stolen.server.context.sessions
+
+
+@pytest.mark.parametrize("kind", [Unavailable, ResourceLimit, InternalError])
+async def test_a_temporary_error_is_not_reported_as_the_crls_expiry(
+    kind, deployment, broker, monkeypatch
+):
+    def refuse(*_):
+        raise kind("not now")
+
+    monkeypatch.setattr(ConnectionAcceptor, "_start_of", refuse)
+    with pytest.raises(kind):
+        await connect(broker.url, identity=deployment.load("alice"))
 
 
 async def test_an_older_crl_is_refused(deployment: Deployment) -> None:

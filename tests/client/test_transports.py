@@ -221,6 +221,22 @@ async def test_something_else_is_there(
             await connect(url, identity=deployment.load("alice"), options=QUICK)
 
 
+@needs_zmq
+async def test_a_reset_before_zeromq_connects_is_a_lost_connection(deployment, monkeypatch):
+    async def connect_and_reset(where, limit):
+        probe = socket.create_connection(where)
+        listener.close()  # this resets the connections that it has not accepted
+        with pytest.raises(ConnectionResetError):
+            probe.recv(1)
+        return probe
+
+    monkeypatch.setattr("ciphermq.transport.dialler.connect_tcp", connect_and_reset)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        url = f"zmq+tls://127.0.0.1:{listener.getsockname()[1]}"
+        with pytest.raises(ConnectionLost, match="reset"):
+            await connect(url, identity=deployment.load("alice"))
+
+
 # --- transports that lose, repeat and reorder ---
 
 

@@ -7,6 +7,7 @@ import errno
 import itertools
 from contextlib import closing, nullcontext
 from functools import partial
+from ssl import AlertDescription
 from urllib.parse import urlsplit
 
 import pytest
@@ -32,7 +33,7 @@ from support.lossy_proxy import LossyProxy
 from support.mounts import volume
 from support.postgres import Postgres, required_binaries
 from support.services import count_of, place
-from support.tenancy import SILENCE, ProviderProxy, refusal, tenant_on
+from support.tenancy import ALERT, SILENCE, ProviderProxy, refusal, tenant_on
 from support.waiting import until
 
 TEMPORARY = {
@@ -55,8 +56,6 @@ PERMANENT = {
 }
 ANSWERS = TEMPORARY | PERMANENT
 
-ALERT = b"\x15\x03\x03\x00\x02\x02"
-"""A fatal alert of TLS, without its last byte (RFC 8446 section 6)."""
 NOT_TLS = b"HTTP/1.1 503 Service Unavailable\r\n\r\n"
 HANDSHAKES = {
     "silent": None,
@@ -120,19 +119,31 @@ async def interrupt(tenant, answer, part, moment):
     await tenant.order(0 if moment == BEFORE else 2)
 
 
+def is_temporary_for_each_driver(answer, options=""):
+    with closing(ProviderProxy(0)) as proxy:
+        proxy.answer = answer
+        own = login.DatabaseLogin(url_of("a", proxy.port) + options)
+        with pytest.raises(StoreError) as of_psycopg:
+            own.psycopg(TABLES)
+        with pytest.raises(StoreError) as of_asyncpg, closing(OwnConnection(own, TABLES)) as new:
+            new.first_schema()
+    return {of_psycopg.value.temporary, of_asyncpg.value.temporary}
+
+
 @pytest.mark.parametrize("kind", ANSWERS)
 def test_both_drivers_agree_whether_a_refusal_is_temporary(kind, monkeypatch):
     if kind != "silent":  # a timeout would hide the answer
         monkeypatch.setattr(login, "DATABASE_CONNECT", 100.0)
         monkeypatch.setenv("PGCONNECT_TIMEOUT", "100")
-    with closing(ProviderProxy(0)) as proxy:
-        proxy.answer = ANSWERS[kind]
-        own = login.DatabaseLogin(url_of("a", proxy.port))
-        with pytest.raises(StoreError) as of_psycopg:
-            own.psycopg(TABLES)
-        with pytest.raises(StoreError) as of_asyncpg, closing(OwnConnection(own, TABLES)) as new:
-            new.first_schema()
-    assert of_psycopg.value.temporary == of_asyncpg.value.temporary == (kind in TEMPORARY)
+    assert is_temporary_for_each_driver(ANSWERS[kind]) == {kind in TEMPORARY}
+
+
+@pytest.mark.parametrize("alert", [*map(AlertDescription, (20, 42, 43, 44, 45, 46, 48, 80))])
+def test_only_the_databases_alerts_on_a_certificate_are_permanent(alert, monkeypatch):
+    monkeypatch.setattr(login, "DATABASE_CONNECT", 100.0)
+    monkeypatch.setenv("PGCONNECT_TIMEOUT", "100")
+    found = is_temporary_for_each_driver(ALERT + bytes([alert]), "?sslmode=require")
+    assert found == {"CERTIFICATE" not in alert.name and "UNKNOWN_CA" not in alert.name}
 
 
 @pytest.mark.parametrize(("kind", "name", "part"), matrix(TEMPORARY, PARTS))
@@ -368,6 +379,17 @@ async def test_a_refused_handshake_ends_the_start_only_if_it_is_repeated(
         with pytest.raises(errors.TlsFailed) if lasts else nullcontext():
             await tenant.ready()
         assert broker_proxy.connections > 1
+
+
+@pytest.mark.parametrize("answers", [*itertools.product([b"", NOT_TLS], repeat=2)])
+async def test_a_refused_handshake_is_permanent_only_if_every_server_refuses(
+    answers, broker, broker_proxy
+):
+    broker_proxy.interruptions += answers
+    url = f"{broker_proxy.url},localhost:{broker_proxy.port}"
+    with pytest.raises(errors.TlsFailed) as raised:
+        await connect(url, identity=broker.identity("billing"))
+    assert is_temporary(raised.value) == (b"" in answers)
 
 
 def test_an_internal_error_of_each_request_is_waited_out(file, broker, monkeypatch):

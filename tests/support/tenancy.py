@@ -22,6 +22,9 @@ from support.waiting import until_async
 SILENCE = b"\0"
 """An answer that never becomes a whole message."""
 
+ALERT = b"\x15\x03\x03\x00\x02\x02"
+"""A fatal alert of TLS, without its last byte (RFC 8446 section 6)."""
+
 
 def refusal(sqlstate: str, text: str, severity: str = "FATAL") -> bytes:
     """PostgreSQL's ErrorResponse."""
@@ -56,7 +59,7 @@ class ProviderProxy:
                 self._forward(client)
                 return
             while len(client.recv(4096)) == 8:  # a request for TLS or GSS
-                client.sendall(b"N")
+                client.sendall(b"S" if answer.startswith(ALERT) else b"N")
             if answer is SILENCE:
                 client.recv(1)
             else:

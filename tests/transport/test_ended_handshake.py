@@ -42,6 +42,7 @@ def tls_error(reason, kind=ssl.SSLError):
         (OSError(errno.EHOSTUNREACH, "No route to host"), True),
         (tls_error("DECRYPTION_FAILED_OR_BAD_RECORD_MAC"), True),
         (tls_error("TLSV1_ALERT_INTERNAL_ERROR"), True),
+        (tls_error("TLSV1_ALERT_DECODE_ERROR"), True),
         (tls_error("SSLV3_ALERT_CERTIFICATE_REVOKED"), False),
         (tls_error("TLSV1_ALERT_UNKNOWN_CA"), False),
         (tls_error("WRONG_VERSION_NUMBER"), False),

@@ -18,6 +18,7 @@ from ciphermq.errors import (
     ConnectionLost,
     HostUnknown,
     ProtocolNotOffered,
+    TlsFailed,
     TransportError,
     Unavailable,
 )
@@ -63,6 +64,7 @@ async def dial(
     options = options or LinkOptions()
     chance.jitter.shuffle(servers)
     last_resorts: list[tuple[str, tuple[str, HostPort]]] = []
+    is_any_down = False
     while True:
         server, (scheme, where) = (servers or last_resorts).pop()
         hello = replace(hello, has_other_servers=bool(servers))
@@ -80,6 +82,12 @@ async def dial(
                     transport, sock, context, greeting, name, options
                 )
         except (TransportError, Unavailable) as error:
+            if isinstance(error, TlsFailed):
+                # A server that is down may accept this client later, although another has refused.
+                error.temporary |= is_any_down
+                is_any_down = error.temporary
+            elif not isinstance(error, ProtocolNotOffered):
+                is_any_down = True
             if hello.has_other_servers and isinstance(error, Unavailable):
                 last_resorts.append((server, (scheme, where)))
             if not (servers or last_resorts):
@@ -123,8 +131,12 @@ async def _over_extension(
 
     If nothing listens, ZeroMQ retries for ever without an error. The probe fails with a reason.
     """
-    where: HostPort = probe.getpeername()[:2]
-    probe.close()
+    try:
+        where: HostPort = probe.getpeername()[:2]
+    except OSError as error:
+        raise ConnectionLost(f"the server at {name} has reset the connection") from error
+    finally:
+        probe.close()
     tls = transport.connect(
         where, context, greeting.send_hello, greeting.refused, server_name=name, options=options
     )

@@ -69,8 +69,8 @@ _ALERTS: Final[Mapping[str, str]] = {
 _UNEXPLAINED: Final = frozenset({"CERTIFICATE_UNKNOWN", "ACCESS_DENIED", "INTERNAL_ERROR"})
 """Alerts whose reason only the peer knows."""
 
-_NO_REFUSALS: Final = frozenset({"INTERNAL_ERROR", "BAD_RECORD_MAC"})
-"""Alerts that say nothing about this side's certificate or settings."""
+_REFUSALS: Final = frozenset(_ALERTS) - {"INTERNAL_ERROR", "BAD_RECORD_MAC"}
+"""Alerts that are known to refuse this side's certificate or settings."""
 
 _NOT_TLS: Final = frozenset(
     {
@@ -112,7 +112,9 @@ def _is_temporary(error: BaseException) -> bool:
         return isinstance(error, OSError)  # a timeout, or a failure of the network
     if isinstance(error, ssl.SSLCertVerificationError):
         return False
-    return _alert(error) in _NO_REFUSALS or _is_damaged(error)
+    if alert := _alert(error):
+        return alert not in _REFUSALS
+    return _is_damaged(error)
 
 
 def _alert(error: ssl.SSLError) -> str:

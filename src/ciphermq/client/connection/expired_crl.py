@@ -17,9 +17,18 @@ from contextlib import suppress
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.connection import broker_crls
+from ciphermq.client.connection.reconnect import is_outage
 from ciphermq.client.connection.short_connection import ShortConnection, short_connection
 from ciphermq.client.identity.identity import Identity
-from ciphermq.errors import CipherMQError, IdentityError, ReceiverFault, StoreError
+from ciphermq.errors import (
+    CipherMQError,
+    IdentityError,
+    InternalError,
+    ReceiverFault,
+    ResourceLimit,
+    StoreError,
+    WaitTimeout,
+)
 from ciphermq.transport.options import LinkOptions
 
 _log = get_logger("client")
@@ -35,8 +44,8 @@ async def replace(
     identity: Identity, url: str, options: LinkOptions, *, limit: float, now_ms: int
 ) -> bool:
     """Install the broker's CRL where the client's own has expired, within `limit` seconds. Returns
-    whether a new CRL was installed. Raises nothing: the caller already has the error of its
-    connection."""
+    whether a new CRL was installed. Raises only temporary errors: the caller's own error, that the
+    CRL has expired, would say that a person is needed."""
     try:
         if not await in_thread(needs_another, identity, now_ms):
             return False
@@ -53,7 +62,11 @@ async def replace(
             ) as connection,
         ):
             installed = await install(identity, connection)
+    except TimeoutError:
+        raise WaitTimeout(f"the broker sent no newer CRL within {limit:g} s") from None
     except (CipherMQError, OSError) as error:
+        if is_outage(error) or isinstance(error, InternalError | ResourceLimit):
+            raise
         _log.warning("the expired CRL could not be replaced", error=str(error))
         return False
     if installed:

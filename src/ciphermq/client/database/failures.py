@@ -38,6 +38,7 @@ _WRONG_LOGIN_TEXT: Final = re.compile(
     r'|pg_hba.conf rejects|(database|role) ".*" does not exist|not permitted to log in'
     r"|permission denied for database|no such database|certificate verify failed"
     r"|root certificate file|does not match host name|unsupported startup parameter"
+    r"|alert (unknown ca|(bad|unsupported) certificate|certificate \w+)"
 )
 """libpq passes on no SQLSTATE while it connects, and a proxy has one for all its refusals."""
 

@@ -563,7 +563,7 @@ def connect(
         IdentityError: The identity can't be found or opened, or its certificate is not valid.
         KeyServiceFailed: The command for the passphrase failed.
         ConnectFailed: The broker is unreachable; `HostUnknown` if its name has no address.
-        TlsFailed: One side refused the other's certificate.
+        TlsFailed: One side refused the other's certificate, or the handshake didn't finish.
         ProtocolNotOffered: The server doesn't speak cmq/2.
         WaitTimeout: A step took longer than `connect_timeout`.
 
