@@ -28,6 +28,7 @@ from support import odd_certificates as odd
 from support.databases import Database, django_settings, url_of
 from support.deployment import now_ms
 from support.postgres import PASSWORD, USER, Postgres, required_binaries
+from support.waiting import until
 
 TABLES = TableSet("notes", ["CREATE TABLE ciphermq_notes ()"], failure=StoreError)
 PLACE = "SELECT current_setting('search_path'), current_user::text, current_database()::text"
@@ -189,6 +190,27 @@ def test_an_engine_with_asyncpg_ignores_what_asyncpg_ignores(
 ) -> None:
     monkeypatch.setenv("PGOPTIONS", "-c search_path=env,public")
     assert "env" not in place_of(engine_of("asyncpg", url))[0]
+
+
+def test_a_refused_client_certificate_is_a_permanent_error() -> None:
+    """In TLS 1.3 the server's alert comes after the client's handshake has ended."""
+    server = Postgres(required_binaries())
+    for name in ("server", "client"):
+        ca = odd.authority(name=name, start_ms=now_ms() - odd.DAY_MS)
+        key = ca.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        certificate = ca.certificate.public_bytes(Encoding.PEM)
+        server.write(server.data / f"{name}.key", key.decode())
+        server.write(server.data / f"{name}.crt", certificate.decode())
+    server.configure(ssl="on", ssl_ca_file="server.crt")
+    files = f"sslcert={server.data}/client.crt&sslkey={server.data}/client.key"
+
+    def is_refused():
+        with pytest.raises(StoreError) as raised:
+            place_of(f"{url_of('postgres', server.port)}?sslmode=require&{files}")
+        return not raised.value.temporary and "unknown ca" in str(raised.value)
+
+    with server:
+        until(is_refused)  # the server's reset can overtake its alert
 
 
 def test_the_systems_cas_verify_the_servers_name(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import ssl
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, Final
@@ -69,6 +70,8 @@ def reason(error: BaseException) -> str:
     error = original(error)
     if isinstance(error, TimeoutError):
         return "no answer in time"
+    if sqlstate(error) == "08003" and isinstance(error.__cause__, ssl.SSLError):
+        error = error.__cause__  # asyncpg says only that the connection was closed
     return str(error).strip().partition("\n")[0] or type(error).__name__
 
 
