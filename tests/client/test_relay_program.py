@@ -7,6 +7,7 @@ import json
 import signal
 import sys
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,13 +16,15 @@ import pytest
 import ciphermq
 from ciphermq import Client, Outbox, PostgresOutbox, Receipts
 from ciphermq.cli.main import run
+from ciphermq.client import relay_program
 from ciphermq.client.outbox import overdue
 from ciphermq.client.outbox import relay as relays
 from ciphermq.client.outbox.paused_routes import PausedRoutes
-from ciphermq.errors import CertificateError, StoreError, UnknownReceiver, UsageError
+from ciphermq.errors import CertificateError, StoreError, TlsFailed, UnknownReceiver, UsageError
 from support.broker import TIMEOUT, Broker
 from support.databases import Database, url_of
 from support.deployment import Deployment, now_ms
+from support.lossy_proxy import LossyProxy
 from support.outboxes import AnyOutbox, MakeOutbox, make_outbox
 from support.postgres import database_link
 from support.waiting import until_async
@@ -122,6 +125,22 @@ async def test_a_blocking_relay_runs_until_it_is_stopped(
             return before, relay.confirmed, outbox.status().waiting
 
     assert await asyncio.to_thread(program) == (1, 1, 0)
+
+
+async def test_the_programs_start_outlasts_a_silent_broker_and_ends_for_a_refusal(
+    broker, deployment, monkeypatch
+):
+    monkeypatch.setattr(relay_program, "connect", partial(ciphermq.connect, connect_timeout=0.5))
+    async with LossyProxy(broker.port) as proxy:
+        start = partial(
+            relay_program._wait_for_broker, proxy.url, deployment.load("alice"), TIMEOUT
+        )
+        proxy.interruptions += [None, None]
+        async with await start() as client:
+            assert client.connected
+        proxy.interruptions += [b"HTTP/1.1 400 Bad Request\r\n\r\n"] * 1000
+        with pytest.raises(TlsFailed, match="doesn't speak TLS"):
+            await start()
 
 
 @pytest.mark.parametrize("broker_starts", [True, False])

@@ -13,11 +13,17 @@ from typing import Any
 
 from ciphermq._common import greenlets, limits
 from ciphermq._common.signals import stopping_on_signals
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.client import Client
 from ciphermq.client.connecting import connect
+from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.outbox.monitoring import monitoring
 from ciphermq.client.outbox.store import OutboxStore
+from ciphermq.errors import TlsFailed
+
+_log = get_logger("client.connection")
 
 
 def run_relay(
@@ -37,9 +43,7 @@ def run_relay(
             monitor = None
             if http is not None:
                 monitor = await stack.enter_async_context(monitoring(outbox, http))
-            client = await stack.enter_async_context(
-                connect(url, identity=identity, wait=math.inf, request_timeout=timeout)
-            )
+            client = await stack.enter_async_context(await _wait_for_broker(url, identity, timeout))
             relay = client.relay(OutboxBase(outbox), standby=True)
             if monitor is not None:
                 monitor.relay = relay
@@ -55,3 +59,17 @@ def run_relay(
 
     with asyncio.Runner(loop_factory=greenlets.new_event_loop) as runner:
         runner.run(main())
+
+
+async def _wait_for_broker(url: str | None, identity: Identity | None, limit: float) -> Client:
+    """Unlike `connect`, this also waits for a broker that is silent in the handshake."""
+    backoff = Backoff()
+    while True:
+        try:
+            return await connect(url, identity=identity, wait=math.inf, request_timeout=limit)
+        except TlsFailed as error:
+            if not error.temporary:
+                raise
+            if not backoff.attempts:
+                _log.warning("waiting for the broker", reason=str(error))
+        await asyncio.sleep(backoff.next())
