@@ -63,7 +63,7 @@ async def replace(
         ):
             installed = await install(identity, connection)
     except TimeoutError:
-        raise WaitTimeout(f"the broker sent no newer CRL within {limit:g} s") from None
+        raise WaitTimeout(f"the expired CRL was not replaced within {limit:g} s") from None
     except (CipherMQError, OSError) as error:
         if is_outage(error) or isinstance(error, InternalError | ResourceLimit):
             raise

@@ -261,7 +261,8 @@ class QueueSubscription:
                             await consumer.connection.cancel(consumer.number, release=True)
                         await consumer.connection.wait_settled(limit)
         except (TimeoutError, CipherMQError) as error:
-            _log.info("the receiver stopped without an answer from the broker", error=str(error))
+            reason = str(error) or "timeout"
+            _log.info("the receiver stopped without an answer from the broker", error=reason)
         finally:
             if self._serving is not None:
                 self._serving.cancel()
