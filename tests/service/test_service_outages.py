@@ -57,6 +57,7 @@ PERMANENT = {
 ANSWERS = TEMPORARY | PERMANENT
 
 NOT_TLS = b"HTTP/1.1 503 Service Unavailable\r\n\r\n"
+REVOKED = ALERT + bytes([44])
 HANDSHAKES = {
     "silent": None,
     "closed": b"",
@@ -381,15 +382,15 @@ async def test_a_refused_handshake_ends_the_start_only_if_it_is_repeated(
         assert broker_proxy.connections > 1
 
 
-@pytest.mark.parametrize("answers", [*itertools.product([b"", NOT_TLS], repeat=2)])
-async def test_a_refused_handshake_is_permanent_only_if_every_server_refuses(
+@pytest.mark.parametrize("answers", [*itertools.product([b"", NOT_TLS, REVOKED], repeat=2)])
+async def test_a_refused_handshake_is_temporary_while_another_server_may_accept(
     answers, broker, broker_proxy
 ):
     broker_proxy.interruptions += answers
     url = f"{broker_proxy.url},localhost:{broker_proxy.port}"
     with pytest.raises(errors.TlsFailed) as raised:
         await connect(url, identity=broker.identity("billing"))
-    assert is_temporary(raised.value) == (b"" in answers)
+    assert is_temporary(raised.value) == (b"" in answers and REVOKED not in answers)
 
 
 def test_an_internal_error_of_each_request_is_waited_out(file, broker, monkeypatch):

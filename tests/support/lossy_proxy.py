@@ -29,7 +29,7 @@ class LossyProxy:
         self.open = True
         """If false, new connections are refused."""
         self.interruptions: list[bytes | None] = []
-        """What the next connections get in place of the broker's handshake; None is silence."""
+        """What the next connections get in place of a handshake, last first; None is silence."""
         self.connections = 0
         self._server: asyncio.Server
         self._writers: set[asyncio.StreamWriter] = set()

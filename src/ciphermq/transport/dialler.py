@@ -64,8 +64,8 @@ async def dial(
     options = options or LinkOptions()
     chance.jitter.shuffle(servers)
     last_resorts: list[tuple[str, tuple[str, HostPort]]] = []
-    is_any_down = False
-    while True:
+    errors: list[CipherMQError] = []
+    while servers or last_resorts:
         server, (scheme, where) = (servers or last_resorts).pop()
         hello = replace(hello, has_other_servers=bool(servers))
         transport = None
@@ -82,19 +82,32 @@ async def dial(
                     transport, sock, context, greeting, name, options
                 )
         except (TransportError, Unavailable) as error:
-            if isinstance(error, TlsFailed):
-                # A server that is down may accept this client later, although another has refused.
-                error.temporary |= is_any_down
-                is_any_down = error.temporary
-            elif not isinstance(error, ProtocolNotOffered):
-                is_any_down = True
+            errors.append(error)
             if hello.has_other_servers and isinstance(error, Unavailable):
                 last_resorts.append((server, (scheme, where)))
-            if not (servers or last_resorts):
-                raise
         else:
             connection.url = server
             return connection
+    raise _error_of_all(errors)
+
+
+def _error_of_all(errors: list[CipherMQError]) -> CipherMQError:
+    """One error for all servers. Whether it is temporary doesn't depend on their random order."""
+    if revocation := next(filter(tls_errors.is_own_revocation, errors), None):
+        return revocation
+    # A server that is down may accept this client later, although another has refused it.
+    outages = [each for each in errors if not _is_refusal(each)]
+    last = errors[-1]
+    if outages and isinstance(last, TlsFailed):
+        last.temporary = True  # the caller needs this error to notice that its CRL has expired
+        return last
+    return outages[-1] if outages else last
+
+
+def _is_refusal(error: CipherMQError) -> bool:
+    if isinstance(error, TlsFailed):
+        return not error.temporary
+    return isinstance(error, ProtocolNotOffered)
 
 
 async def _over_tcp(

@@ -135,6 +135,11 @@ def is_old_tls(error: Exception) -> bool:
     return str(error).endswith(_NEEDS_TLS_1_3)
 
 
+def is_own_revocation(error: Exception) -> bool:
+    """Whether `explain` has made `error` for a peer that calls this side's certificate revoked."""
+    return str(error).endswith(_ALERTS["CERTIFICATE_REVOKED"])
+
+
 def _sentence(error: BaseException, peer: Role) -> str:
     who = f"the {peer.value}"
     if isinstance(error, ssl.SSLCertVerificationError):
