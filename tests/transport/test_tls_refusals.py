@@ -324,6 +324,14 @@ async def test_one_of_several_servers_is_enough(server, free_port: int) -> None:
 
 
 @pytest.mark.usefixtures("no_name_server")
+async def test_an_unknown_host_does_not_hide_a_server_that_is_down(server, free_port: int) -> None:
+    too_long = ".".join(["nowhere" * 8] * 6)
+    for _ in range(12):  # in a random order
+        with pytest.raises(ConnectFailed, match="nothing listens"):
+            await server.dial(url=f"cmq://127.0.0.1:{free_port},{too_long}")
+
+
+@pytest.mark.usefixtures("no_name_server")
 async def test_a_name_without_an_address(server) -> None:
     with pytest.raises(ConnectFailed, match=r"'nowhere\.invalid'"):
         await server.dial(url="cmq://nowhere.invalid:7443")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import deque
 from contextlib import AsyncExitStack, suppress
 from typing import Any
 
@@ -17,6 +18,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.client import Client
 from ciphermq.client.connecting import connect
 from ciphermq.client.connection.backoff import Backoff
+from ciphermq.client.connection.reconnect import REASONS_REMEMBERED
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.outbox.monitoring import monitoring
@@ -64,12 +66,14 @@ def run_relay(
 async def _wait_for_broker(url: str | None, identity: Identity | None, limit: float) -> Client:
     """Unlike `connect`, this also waits for a broker that is silent in the handshake."""
     backoff = Backoff()
+    logged: deque[str] = deque(maxlen=REASONS_REMEMBERED)
     while True:
         try:
             return await connect(url, identity=identity, wait=math.inf, request_timeout=limit)
         except TlsFailed as error:
             if not error.temporary:
                 raise
-            if not backoff.attempts:
-                _log.warning("waiting for the broker", reason=str(error))
+            if (reason := str(error)) not in logged:
+                _log.warning("waiting for the broker", reason=reason)
+                logged.append(reason)
         await asyncio.sleep(backoff.next())

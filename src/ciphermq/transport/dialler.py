@@ -101,7 +101,8 @@ def _error_of_all(errors: list[CipherMQError]) -> CipherMQError:
     if outages and isinstance(last, TlsFailed):
         last.temporary = True  # the caller needs this error to notice that its CRL has expired
         return last
-    return outages[-1] if outages else last
+    resolved = [each for each in outages if not isinstance(each, HostUnknown)]
+    return (resolved or outages or errors)[-1]
 
 
 def _is_refusal(error: CipherMQError) -> bool:
