@@ -25,13 +25,13 @@ from typing import Any, NamedTuple
 
 MODULES = {
     "ciphermq": (
-        "ciphermq.client.outbox.relay.Relay",
+        "ciphermq.client.outbox.relay.relay.Relay",
         "ciphermq.client.groups.Groups",
         "ciphermq.client.v1_peers.V1Peers",
         "ciphermq.client.outbox.outcomes.FailedMessages",
         "ciphermq.client.outbox.outcomes.MessageState",
         "ciphermq.client.outbox.status.OutboxStatus",
-        "ciphermq.client.outbox.lost_messages.ResentMessages",
+        "ciphermq.client.outbox.recovery.lost_messages.ResentMessages",
         "ciphermq.client.outbox.proofs.DeliveryProof",
         "ciphermq.client.inbox.pending.Rejected",
     ),

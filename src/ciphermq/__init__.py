@@ -37,10 +37,10 @@ if TYPE_CHECKING:
     from ciphermq.client.identity.identity import Identity
     from ciphermq.client.inbox.postgres_inbox import PostgresInbox
     from ciphermq.client.inbox.sqlite_inbox import Inbox
-    from ciphermq.client.outbox.postgres_outbox import PostgresOutbox
+    from ciphermq.client.outbox.postgres.postgres_outbox import PostgresOutbox
     from ciphermq.client.outbox.proofs import verify_receipt
     from ciphermq.client.outbox.resending import Receipts
-    from ciphermq.client.outbox.sqlite_outbox import Outbox
+    from ciphermq.client.outbox.sqlite.sqlite_outbox import Outbox
     from ciphermq.client.receiving.gaps import MessageGap
     from ciphermq.client.receiving.messages import Batch, Message
     from ciphermq.client.receiving.receiver import Receiver
@@ -96,7 +96,7 @@ _HOMES: Final = {
     "CipherMQError": "ciphermq.errors",
     "Guarded": "ciphermq.crypto.keystore.guarded",
     "OutgoingMessage": "ciphermq.protocol.message",
-    "PostgresOutbox": "ciphermq.client.outbox.postgres_outbox",
+    "PostgresOutbox": "ciphermq.client.outbox.postgres.postgres_outbox",
     "Receipts": "ciphermq.client.outbox.resending",
     "Requeue": "ciphermq.errors",
     "Service": "ciphermq.service.service",

@@ -9,7 +9,7 @@ import pytest
 
 from ciphermq.cli.main import run
 from ciphermq.client.connection.broker_connection import BrokerConnection
-from ciphermq.client.receiving.unseal import Unsealer
+from ciphermq.client.receiving.opening.unseal import Unsealer
 from ciphermq.errors import Unavailable
 from cli.live import broker, deployment, receive, send
 

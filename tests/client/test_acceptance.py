@@ -10,7 +10,7 @@ import pytest
 
 from ciphermq._common import limits
 from ciphermq.client import Client, Message, groups
-from ciphermq.client.receiving.acceptance import Acceptance
+from ciphermq.client.receiving.opening.acceptance import Acceptance
 from ciphermq.errors import BatchTooLarge, Unavailable, UsageError
 from ciphermq.protocol.grouprecord import GroupMember
 from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER
@@ -100,7 +100,7 @@ async def test_senders_by_group(
 async def test_a_message_is_requeued_while_its_senders_group_record_is_unavailable(
     broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    monkeypatch.setattr("ciphermq.client.receiving.unseal.GROUP_KEY_PAUSE", 0.001)
+    monkeypatch.setattr("ciphermq.client.receiving.opening.unseal.GROUP_KEY_PAUSE", 0.001)
     await alice.register_key()
     await bob.declare_queue("jobs", max_tries=2)
     await alice.sender("bob", queue="jobs").send("x")
@@ -262,7 +262,7 @@ def test_without_async() -> None:
 async def test_a_batch_for_a_group_that_withholds_its_key_is_dead_lettered(
     broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.client.receiving.unseal.GROUP_KEY_PAUSE", 0.001)
+    monkeypatch.setattr("ciphermq.client.receiving.opening.unseal.GROUP_KEY_PAUSE", 0.001)
     await alice.register_key()
     wrap = groups._member
     monkeypatch.setattr(

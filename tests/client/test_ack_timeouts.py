@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from ciphermq.client import Client, Message
-from ciphermq.client.receiving.deliveries import ConsumerDeliveries
+from ciphermq.client.receiving.consuming.deliveries import ConsumerDeliveries
 from ciphermq.errors import WaitTimeout
 from ciphermq.protocol import envelope, ids
 from ciphermq.protocol.cmq2.frames import DeliverFrame, Ok

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from ciphermq._common import limits
 from ciphermq.client.connection.backoff import Backoff
-from ciphermq.client.receiving.credit import FIRST_CREDIT
-from ciphermq.client.receiving.deliveries import CreditWindow
+from ciphermq.client.receiving.consuming.credit import FIRST_CREDIT
+from ciphermq.client.receiving.consuming.deliveries import CreditWindow
 
 
 def test_small_messages_are_prefetched_by_count() -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from ciphermq import sync
 from ciphermq.client import Client, Outbox
-from ciphermq.client.outbox import sqlite_outbox as outboxes
+from ciphermq.client.outbox.sqlite import sqlite_outbox as outboxes
 from ciphermq.client.sending.batching import Batcher, BatchItem
 from ciphermq.client.sending.outgoing import due_ms
 from ciphermq.errors import BadRequest, Unavailable, UsageError

@@ -20,8 +20,9 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import Operation, query
 from ciphermq.client.identity import enrol
-from ciphermq.client.outbox import postgres_tables, relay, relay_keys, relay_operations
-from ciphermq.client.outbox import sqlite_outbox as outboxes
+from ciphermq.client.outbox.postgres import postgres_tables
+from ciphermq.client.outbox.relay import relay, relay_keys, relay_operations
+from ciphermq.client.outbox.sqlite import sqlite_outbox as outboxes
 from ciphermq.errors import (
     CertificateError,
     IdentityError,

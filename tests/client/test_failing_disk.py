@@ -18,7 +18,7 @@ from ciphermq._common.limits import MIB
 from ciphermq.client import Client
 from ciphermq.client.identity import bundle, enrol, files
 from ciphermq.client.identity.sealing_keys import KEY_SUFFIX
-from ciphermq.client.receiving.group_keys import GroupKeys
+from ciphermq.client.receiving.opening.group_keys import GroupKeys
 from ciphermq.errors import IdentityError, RevocationListStale, StoreError
 from support.broker import Broker
 from support.deployment import Deployment, now_ms

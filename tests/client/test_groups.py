@@ -14,7 +14,7 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client import Client, Inbox, Message, Outbox
 from ciphermq.client.identity import enrol
-from ciphermq.client.receiving import group_keys
+from ciphermq.client.receiving.opening import group_keys
 from ciphermq.crypto import fips
 from ciphermq.crypto.pki.authority import REVOCATION_LIST
 from ciphermq.crypto.sealing.groups import GroupKey, wrap
@@ -293,7 +293,7 @@ async def test_a_key_that_a_sender_invented(
     shop: Client,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("ciphermq.client.receiving.unseal.GROUP_KEY_PAUSE", 0.01)
+    monkeypatch.setattr("ciphermq.client.receiving.opening.unseal.GROUP_KEY_PAUSE", 0.01)
     group = await alice.groups.create(GROUP, ["bob"])
     invented = GroupKey.create(group.suite).opener()
     wrong = ReceiverKey(GROUP, invented.key_id, invented.suite, invented.public_key)

@@ -294,7 +294,7 @@ async def test_an_old_broker_gets_no_unstarted_messages_back(
 async def test_a_cancelled_handler_leaves_the_prefetched_messages_alone(
     bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.client.receiving.scheduler._CANCELLATION_GRACE", 60)
+    monkeypatch.setattr("ciphermq.client.receiving.calls.scheduler._CANCELLATION_GRACE", 60)
     await send(bob, "ab")
     redelivered = []
 
@@ -312,7 +312,7 @@ async def test_handlers_that_never_wait_let_the_event_loop_run(
     bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Renewals and the `stop` of a signal handler must not wait for the end of a batch."""
-    monkeypatch.setattr("ciphermq.client.receiving.handler_tasks._LONGEST_BLOCK", -1)
+    monkeypatch.setattr("ciphermq.client.receiving.calls.handler_tasks._LONGEST_BLOCK", -1)
     await send(bob, "abc")
     receiver, seen = bob.receiver(), []
 

@@ -12,7 +12,7 @@ from ciphermq import Client, Message
 async def test_more_slots_do_not_block_the_event_loop_for_longer(
     bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.client.receiving.handler_tasks._LONGEST_BLOCK", -1)
+    monkeypatch.setattr("ciphermq.client.receiving.calls.handler_tasks._LONGEST_BLOCK", -1)
     calls_per_pass = [0]
 
     async def handle(_message: Message) -> None:

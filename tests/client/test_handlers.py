@@ -17,7 +17,7 @@ import ciphermq
 from ciphermq import sync
 from ciphermq._common import limits
 from ciphermq.client import Client, Message
-from ciphermq.client.receiving.handling import check_handler
+from ciphermq.client.receiving.calls.handling import check_handler
 from ciphermq.errors import UsageError, WaitTimeout
 from support.background import background_broker
 from support.deployment import Deployment
@@ -25,7 +25,7 @@ from support.deployment import Deployment
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_INITIAL", 0.05)
+    monkeypatch.setattr("ciphermq.client.receiving.calls.handling.REQUEUE_PAUSE_INITIAL", 0.05)
 
 
 @pytest.fixture
@@ -91,7 +91,7 @@ async def test_a_pause_outlasts_the_queues_ack_timeout(
 ) -> None:
     """What waits for the end of the outage is still wanted: it must neither time out nor be done
     twice."""
-    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_INITIAL", 5)
+    monkeypatch.setattr("ciphermq.client.receiving.calls.handling.REQUEUE_PAUSE_INITIAL", 5)
     await bob.declare_queue("hasty", max_tries=1, ack_timeout_ms=1000)
     sender = bob.sender("bob", queue="hasty")
     payloads = [b"%d" % number for number in range(4)]

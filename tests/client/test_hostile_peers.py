@@ -14,7 +14,7 @@ from ciphermq._common.limits import MIB
 from ciphermq.client import Client, Inbox
 from ciphermq.client.payloads.record import FileRecord
 from ciphermq.client.peer_keys import key_cache
-from ciphermq.client.receiving.deliveries import BrokerDelivery, ConsumerDeliveries
+from ciphermq.client.receiving.consuming.deliveries import BrokerDelivery, ConsumerDeliveries
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.sealing.seal import ReceiverKey, seal
 from ciphermq.errors import InternalError, NotFound, RemoteProtocolError, WaitTimeout

@@ -12,7 +12,7 @@ import pytest
 from ciphermq._common import limits
 from ciphermq.client import Client, Inbox, Message, Outbox
 from ciphermq.client.identity.identity import KEY_RECORD_LIFETIME
-from ciphermq.client.receiving import unseal
+from ciphermq.client.receiving.opening import unseal
 from ciphermq.errors import ClockWrong, WaitTimeout
 from support.broker import Broker
 from support.deployment import Deployment, now_ms
@@ -84,8 +84,8 @@ async def test_a_clock_that_jumps_sends_nothing_to_the_dead_letters(
 async def test_a_full_disk_costs_no_delivery_attempts(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_INITIAL", 0.01)
-    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_MAX", 0.01)
+    monkeypatch.setattr("ciphermq.client.receiving.calls.handling.REQUEUE_PAUSE_INITIAL", 0.01)
+    monkeypatch.setattr("ciphermq.client.receiving.calls.handling.REQUEUE_PAUSE_MAX", 0.01)
     own = sqlite3.connect(tmp_path / "app.db")
     own.execute("CREATE TABLE effects (x)")
     inbox, calls = Inbox(own), 0
@@ -113,7 +113,7 @@ async def test_a_clock_that_jumps_loses_nothing_from_an_outbox(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
     """What is sealed with a date of the future, the broker refuses for good."""
-    monkeypatch.setattr("ciphermq.client.outbox.relay.OUTBOX_HOLD", 0.05)
+    monkeypatch.setattr("ciphermq.client.outbox.relay.relay.OUTBOX_HOLD", 0.05)
     await alice.sender("bob").send(b"while they agree")
     with Outbox(tmp_path / "outbox.db") as outbox:
         async with alice.relay(outbox) as relay:

@@ -19,8 +19,8 @@ from ciphermq._common import limits
 from ciphermq.client import Client, Inbox, Outbox
 from ciphermq.client.database.operations import query
 from ciphermq.client.identity.files import IdentitySettings
-from ciphermq.client.outbox.active_relay import ActiveRelay
-from ciphermq.client.outbox.relay_operations import OutboxTables, SealedRow
+from ciphermq.client.outbox.relay.active_relay import ActiveRelay
+from ciphermq.client.outbox.relay.relay_operations import OutboxTables, SealedRow
 from ciphermq.client.sending.publisher import OrderedPublisher
 from ciphermq.errors import (
     BatchExpired,
@@ -217,7 +217,7 @@ async def test_a_relay_goes_on_by_itself(alice: Client, bob: Client, path: Path)
 async def test_what_was_sent_is_in_no_file_any_more(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, path: Path
 ) -> None:
-    monkeypatch.setattr("ciphermq.client.outbox.relay.OUTBOX_WIPE", 0.01)
+    monkeypatch.setattr("ciphermq.client.outbox.relay.relay.OUTBOX_WIPE", 0.01)
 
     def traces() -> int:
         files = [file.read_bytes() for file in path.parent.glob("outbox.db*")]
@@ -269,7 +269,7 @@ async def test_an_outbox_in_memory_is_no_use(alice: Client) -> None:
 async def test_an_unknown_receiver_ends_drain_but_a_relay_retries(
     monkeypatch: pytest.MonkeyPatch, alice: Client, join: Join, path: Path
 ) -> None:
-    monkeypatch.setattr("ciphermq.client.outbox.relay.OUTBOX_HOLD", 0.1)
+    monkeypatch.setattr("ciphermq.client.outbox.relay.relay.OUTBOX_HOLD", 0.1)
     with Outbox(path) as outbox:
         outbox.add(b"to bob", to="bob")
         outbox.add(b"to herself", to="alice")
@@ -291,7 +291,7 @@ async def test_an_outbox_whose_receiver_is_unknown_is_not_drained(
     monkeypatch: pytest.MonkeyPatch, alice: Client, path: Path
 ) -> None:
     monkeypatch.setattr(
-        "ciphermq.client.outbox.relay.OUTBOX_HOLD", 0.05
+        "ciphermq.client.outbox.relay.relay.OUTBOX_HOLD", 0.05
     )  # it ends several times meanwhile
     with Outbox(path) as outbox:
         async with alice.relay(outbox) as relay:
@@ -350,7 +350,7 @@ async def test_a_relay_whose_client_is_closed_says_so(
 async def test_a_refused_sealed_batch_is_retried(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, path: Path
 ) -> None:
-    monkeypatch.setattr("ciphermq.client.outbox.relay.OUTBOX_HOLD", 0.1)
+    monkeypatch.setattr("ciphermq.client.outbox.relay.relay.OUTBOX_HOLD", 0.1)
     with Outbox(path) as outbox:
         outbox.add(b"x", to="bob", queue="later")
         with pytest.raises(Unroutable, match="later"):
@@ -368,7 +368,7 @@ async def test_a_batch_returned_while_the_next_is_loaded_goes_first(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, path: Path
 ) -> None:
     """Else the next one's bytes would go in its name, and it would count as confirmed."""
-    monkeypatch.setattr("ciphermq.client.outbox.relay.OUTBOX_HOLD", 0.1)
+    monkeypatch.setattr("ciphermq.client.outbox.relay.relay.OUTBOX_HOLD", 0.1)
     payloads = [b"first" * 80_000, b"second" * 80_000]
     mended = threading.Event()
     declaring: list[asyncio.Task[None]] = []
@@ -406,7 +406,7 @@ async def test_a_refused_batch_is_not_overtaken_by_later_ones(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, path: Path
 ) -> None:
     """Its queue is declared while the refusal is on its way."""
-    monkeypatch.setattr("ciphermq.client.outbox.relay.OUTBOX_HOLD", 0.1)
+    monkeypatch.setattr("ciphermq.client.outbox.relay.relay.OUTBOX_HOLD", 0.1)
     returned = OrderedPublisher.returned
     declaring: list[asyncio.Task[None]] = []
 
@@ -430,7 +430,7 @@ async def test_a_refused_batch_is_not_overtaken_by_later_ones(
 async def test_a_relay_outlives_a_full_disk(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, path: Path
 ) -> None:
-    monkeypatch.setattr("ciphermq.client.outbox.relay.OUTBOX_HOLD", 0.01)
+    monkeypatch.setattr("ciphermq.client.outbox.relay.relay.OUTBOX_HOLD", 0.01)
     move, failures = OutboxTables.move, iter([True, True, False, True])
 
     def full_at_times(rows: OutboxTables, **changes: Any) -> Any:

@@ -12,8 +12,10 @@ from ciphermq import Inbox, Outbox, Receipts
 from ciphermq._common import clock
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
-from ciphermq.client.outbox import key_order, outcomes, sqlite_store
+from ciphermq.client.outbox import outcomes
 from ciphermq.client.outbox.base import store_of
+from ciphermq.client.outbox.order import key_order
+from ciphermq.client.outbox.sqlite import sqlite_store
 from ciphermq.errors import NoReceipt, OutboxFull
 from support.broker import TIMEOUT
 from support.outboxes import Worker, make_outbox

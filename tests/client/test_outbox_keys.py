@@ -20,10 +20,13 @@ from ciphermq import Inbox, Receipts
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
 from ciphermq.client.database.operations import Sql
-from ciphermq.client.outbox import key_order, lost_messages, outcomes, overdue, relay_keys
-from ciphermq.client.outbox.active_relay import ActiveRelay
-from ciphermq.client.outbox.monitoring import RelayMonitor
-from ciphermq.client.outbox.relay_operations import OutboxTables
+from ciphermq.client.outbox import outcomes
+from ciphermq.client.outbox.order import key_order
+from ciphermq.client.outbox.recovery import lost_messages
+from ciphermq.client.outbox.relay import overdue, relay_keys
+from ciphermq.client.outbox.relay.active_relay import ActiveRelay
+from ciphermq.client.outbox.relay.monitoring import RelayMonitor
+from ciphermq.client.outbox.relay.relay_operations import OutboxTables
 from ciphermq.client.outbox.resending import Evidence
 from ciphermq.client.receiving import receipts
 from ciphermq.client.sending.sealing import Route

@@ -14,9 +14,12 @@ import pytest
 from ciphermq import Inbox, Receipts
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
-from ciphermq.client.outbox import foreign_rows, forgetting, key_order, lost_messages, outcomes
+from ciphermq.client.outbox import outcomes
 from ciphermq.client.outbox.base import store_of
-from ciphermq.client.outbox.relay_keys import RelayKeys
+from ciphermq.client.outbox.order import key_order
+from ciphermq.client.outbox.recovery import forgetting, lost_messages
+from ciphermq.client.outbox.relay import foreign_rows
+from ciphermq.client.outbox.relay.relay_keys import RelayKeys
 from ciphermq.errors import NoReceipt
 from ciphermq.protocol import ids
 from support.broker import TIMEOUT

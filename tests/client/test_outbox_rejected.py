@@ -17,8 +17,10 @@ from ciphermq import Inbox, PostgresOutbox, Receipts, Service
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
 from ciphermq.client.database.operations import Sql, query
-from ciphermq.client.outbox import key_holds, key_order, outcomes, rejected_messages, relay_keys
-from ciphermq.client.outbox.relay_operations import OutboxTables
+from ciphermq.client.outbox import outcomes, rejected_messages
+from ciphermq.client.outbox.order import key_holds, key_order
+from ciphermq.client.outbox.relay import relay_keys
+from ciphermq.client.outbox.relay.relay_operations import OutboxTables
 from ciphermq.crypto import receipts
 from ciphermq.errors import NoReceipt, UsageError
 from ciphermq.protocol import ids

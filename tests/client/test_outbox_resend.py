@@ -18,7 +18,8 @@ from ciphermq import Client, Inbox, PostgresOutbox, Receipts, Service, connect
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
 from ciphermq.client.identity import outbox_holds
-from ciphermq.client.outbox import lost_messages, marks
+from ciphermq.client.outbox import marks
+from ciphermq.client.outbox.recovery import lost_messages
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.protocol import ids
 from support.broker import TIMEOUT, Broker
@@ -381,7 +382,7 @@ async def test_kept_rows_outlive_their_sealing_key(
 
 RELEASED_RELAY = """
 import sys, ciphermq
-from ciphermq.client.outbox import row_reader
+from ciphermq.client.outbox.relay import row_reader
 row_reader.UNUSED_KEY_KEPT = 0  # as if a week had passed
 url, identity, where = sys.argv[1:]
 kind = ciphermq.PostgresOutbox if "://" in where else ciphermq.Outbox

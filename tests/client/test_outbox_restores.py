@@ -14,8 +14,8 @@ import psycopg
 import pytest
 
 from ciphermq import Client, Inbox, Outbox, PostgresOutbox
-from ciphermq.client.outbox import relay as relays
-from ciphermq.client.outbox.relay_operations import OutboxTables
+from ciphermq.client.outbox.relay import relay as relays
+from ciphermq.client.outbox.relay.relay_operations import OutboxTables
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.errors import StoreError, Unroutable
 from ciphermq.protocol import ids

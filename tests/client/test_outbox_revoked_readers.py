@@ -12,7 +12,7 @@ from cryptography.x509 import ReasonFlags
 from ciphermq import Client
 from ciphermq.cli.main import run
 from ciphermq.client.outbox import revoked_readers
-from ciphermq.client.outbox.monitoring import RelayMonitor
+from ciphermq.client.outbox.relay.monitoring import RelayMonitor
 from ciphermq.crypto.pki.verify import key_sha256
 from ciphermq.errors import (
     KeyRecordError,

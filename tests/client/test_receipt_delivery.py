@@ -10,8 +10,9 @@ import pytest
 
 from ciphermq import Inbox, Receipts, errors
 from ciphermq.client.connection.backoff import Backoff
-from ciphermq.client.receiving import deliveries, receipts
+from ciphermq.client.receiving import receipts
 from ciphermq.client.receiving.acks import DeliveryInfo
+from ciphermq.client.receiving.consuming import deliveries
 from ciphermq.protocol import ids
 from support.broker import TIMEOUT
 from support.outboxes import Worker, make_outbox

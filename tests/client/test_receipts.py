@@ -16,7 +16,8 @@ import ciphermq
 from ciphermq import Client, Inbox, Outbox, Receipts, verify_receipt
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq.client.outbox import capacity, relay_receipts
+from ciphermq.client.outbox import capacity
+from ciphermq.client.outbox.relay import relay_receipts
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.receipts import ReceiptSender
 from ciphermq.crypto import receipts
@@ -317,7 +318,7 @@ async def test_what_is_added_while_the_broker_is_down_follows_what_it_has_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(relay_receipts, "_REVIEWED_TOGETHER", 1)  # fewer than there are routes
-    monkeypatch.setattr("ciphermq.client.outbox.relay.OUTBOX_HOLD", 0.05)  # bob may be late
+    monkeypatch.setattr("ciphermq.client.outbox.relay.relay.OUTBOX_HOLD", 0.05)  # bob may be late
     stored = make_outbox(receipts=NEVER_AGAIN)
     routes: list[dict[str, Any]] = [{}, {"queue": "bob"}]
     lost = [stored.add(b"lost", **route) for route in routes]

@@ -17,9 +17,9 @@ import ciphermq
 from ciphermq import Client, Outbox, PostgresOutbox, Receipts
 from ciphermq.cli.main import run
 from ciphermq.client import relay_program
-from ciphermq.client.outbox import overdue
-from ciphermq.client.outbox import relay as relays
-from ciphermq.client.outbox.paused_routes import PausedRoutes
+from ciphermq.client.outbox.relay import overdue
+from ciphermq.client.outbox.relay import relay as relays
+from ciphermq.client.outbox.relay.paused_routes import PausedRoutes
 from ciphermq.errors import CertificateError, StoreError, TlsFailed, UnknownReceiver, UsageError
 from support.broker import TIMEOUT, Broker
 from support.databases import Database, url_of

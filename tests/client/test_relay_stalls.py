@@ -10,8 +10,9 @@ import pytest
 from ciphermq import Receipts
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
-from ciphermq.client.outbox import monitoring, stalls
-from ciphermq.client.outbox.monitoring import RelayMonitor
+from ciphermq.client.outbox import stalls
+from ciphermq.client.outbox.relay import monitoring
+from ciphermq.client.outbox.relay.monitoring import RelayMonitor
 from ciphermq.client.outbox.status import read_status
 from ciphermq.protocol import ids
 from support.outboxes import make_outbox

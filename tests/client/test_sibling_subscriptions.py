@@ -221,7 +221,7 @@ def test_without_async(deployment: Deployment, engine: Engine) -> None:
 async def test_a_hung_subscription_holds_nothing_from_its_sibling(
     broker: Broker, bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.client.receiving.siblings._HUNG_DELAY", 0.05)
+    monkeypatch.setattr("ciphermq.client.receiving.consuming.siblings._HUNG_DELAY", 0.05)
     await bob.update_queue("bob", max_tries=1)
     go, seen = asyncio.Event(), []
 

@@ -13,7 +13,7 @@ import pytest
 from ciphermq._common import clock, limits
 from ciphermq.client import Client
 from ciphermq.client.connection.broker_connection import BrokerConnection
-from ciphermq.client.receiving.deliveries import BrokerDelivery, ConsumerDeliveries
+from ciphermq.client.receiving.consuming.deliveries import BrokerDelivery, ConsumerDeliveries
 from ciphermq.client.sending import sealing
 from ciphermq.client.sending.window import InFlightBatch
 from ciphermq.protocol.cmq2.frames import DeliverFrame, Ok

@@ -17,7 +17,7 @@ import ciphermq
 from ciphermq import sync
 from ciphermq.client import client as connection
 from ciphermq.client import v1_peers
-from ciphermq.client.outbox import relay
+from ciphermq.client.outbox.relay import relay
 from ciphermq.client.receiving import receiver
 from ciphermq.client.sending import sender
 from ciphermq.client.sync import v1_peers as sync_v1_peers

@@ -10,7 +10,7 @@ import pytest
 
 from ciphermq import Outbox, Receipts, Service
 from ciphermq._common.patterns import matches_topic, topics_overlap
-from ciphermq.client.outbox import relay
+from ciphermq.client.outbox.relay import relay
 from ciphermq.errors import AccessRefused, Unroutable
 from ciphermq.protocol import ids
 from ciphermq.protocol.topology import QueueSpec

@@ -476,7 +476,7 @@ async def test_requeue_drops_only_its_own_request(
     early: bool,
 ) -> None:
     """The others wait at the broker or at the receiver, which has opened those that came early."""
-    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_INITIAL", 0.02)
+    monkeypatch.setattr("ciphermq.client.receiving.calls.handling.REQUEUE_PAUSE_INITIAL", 0.02)
 
     async def handle(message: Message) -> None:
         if message.text == "0":

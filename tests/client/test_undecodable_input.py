@@ -10,7 +10,7 @@ from cryptography import x509
 
 from ciphermq.client.identity import files, sealing_keys
 from ciphermq.client.identity.trust import TrustFile
-from ciphermq.client.receiving import unseal
+from ciphermq.client.receiving.opening import unseal
 from ciphermq.crypto.pki import names, pem
 from ciphermq.crypto.pki.authority import Policy
 from ciphermq.crypto.pki.crl import RevocationList

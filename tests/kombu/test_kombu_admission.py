@@ -13,7 +13,7 @@ import pytest
 
 from ciphermq import sync
 from ciphermq._common import limits
-from ciphermq.client.receiving.deliveries import BrokerDelivery
+from ciphermq.client.receiving.consuming.deliveries import BrokerDelivery
 from ciphermq.kombu import admission
 from ciphermq.protocol import ids
 from ciphermq.protocol.topology import DeadInfo

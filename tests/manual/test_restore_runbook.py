@@ -20,7 +20,7 @@ import pytest
 
 from ciphermq import Message, Receipts, Service
 from ciphermq.cli.main import run
-from ciphermq.client.outbox import postgres_tables
+from ciphermq.client.outbox.postgres import postgres_tables
 from ciphermq.testing import TemporaryBroker
 from support import runbooks
 from support.broker import TIMEOUT

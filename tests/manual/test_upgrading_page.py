@@ -12,7 +12,7 @@ from ciphermq.amqp import format as amqp_format
 from ciphermq.cli.broker import archive
 from ciphermq.cli.main import run
 from ciphermq.client.inbox import sqlite_tables as inbox_tables
-from ciphermq.client.outbox import sqlite_tables as outbox_tables
+from ciphermq.client.outbox.sqlite import sqlite_tables as outbox_tables
 from ciphermq.protocol import envelope, grouprecord, keyrecord
 from ciphermq.server.catalog import postgres_schema, sqlite_schema
 from ciphermq.server.journal import format as journal_format

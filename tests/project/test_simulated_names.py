@@ -39,7 +39,7 @@ RULES = (
         (
             "_common/threads.py",
             "transport/keepalive_thread.py",  # replaced as a whole
-            "client/receiving/watchdog.py",  # likewise
+            "client/receiving/calls/watchdog.py",  # likewise
             # Not simulated:
             "client/sync/",
             "crypto/keystore/pkcs11/",

@@ -9,7 +9,7 @@ import pytest
 
 from ciphermq import Service
 from ciphermq._common import limits
-from ciphermq.client.receiving import call_groups, handling
+from ciphermq.client.receiving.calls import call_groups, handling
 from ciphermq.testing import TemporaryBroker
 
 

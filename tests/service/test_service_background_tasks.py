@@ -8,7 +8,7 @@ import pkgutil
 import pytest
 
 from ciphermq.client.connection.reconnect import ReconnectingConnection
-from ciphermq.client.receiving.consumer import QueueSubscription
+from ciphermq.client.receiving.consuming.consumer import QueueSubscription
 from support.services import Order, bill, billing_service, invoices, place
 from support.waiting import until
 
@@ -16,9 +16,9 @@ TASKS = (
     "client.connection.reconnect:ReconnectingConnection._keep_connected",
     "client.maintenance:Maintenance._follow_changes",
     "client.maintenance:Maintenance._repeat",
-    "client.outbox.relay_receipts:ReceiptTracker._read",
+    "client.outbox.relay.relay_receipts:ReceiptTracker._read",
     "client.receiving.receipts:ReceiptSender._send_all",
-    "client.receiving.scheduler:HandlerScheduler._renew_and_supervise",
+    "client.receiving.calls.scheduler:HandlerScheduler._renew_and_supervise",
     "server.key_directory:KeyDirectory._read_changes",
     "server.key_directory:KeyDirectory.watch",
 )

@@ -16,7 +16,7 @@ import sqlalchemy
 from psycopg2.extras import RealDictCursor
 
 from ciphermq import Message, Requeue, Service
-from ciphermq.client.receiving import call_groups
+from ciphermq.client.receiving.calls import call_groups
 from ciphermq.errors import UsageError
 from ciphermq.service.calls import worker
 from ciphermq.service.orm import uncommitted_sends

@@ -16,7 +16,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from ciphermq import Message, PostgresInbox, Requeue
-from ciphermq.client.receiving import conflicts, handling
+from ciphermq.client.receiving.calls import conflicts, handling
 from ciphermq.errors import UsageError
 from ciphermq.service.postgres.database import PostgresDatabase
 from support.services import Order, bill, billing_service, count_of, dead_letters, invoices, place

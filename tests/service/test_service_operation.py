@@ -11,7 +11,7 @@ import pytest
 from ciphermq import Receipts, Service
 from ciphermq.cli.main import run
 from ciphermq.client.database.operations import query
-from ciphermq.client.outbox.active_relay import ActiveRelay
+from ciphermq.client.outbox.relay.active_relay import ActiveRelay
 from ciphermq.errors import AccessRefused, NotFound
 from ciphermq.protocol import grouprecord
 from ciphermq.server.key_directory import KeyDirectory

@@ -19,9 +19,9 @@ from ciphermq.client.database import login
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import query
 from ciphermq.client.inbox.sqlite_store import DurableStore
-from ciphermq.client.outbox import relay
-from ciphermq.client.outbox.postgres_tables import TABLES
-from ciphermq.client.receiving import handling
+from ciphermq.client.outbox.postgres.postgres_tables import TABLES
+from ciphermq.client.outbox.relay import relay
+from ciphermq.client.receiving.calls import handling
 from ciphermq.errors import InboxError, StoreError
 from ciphermq.protocol.cmq2.frames import FrameType
 from ciphermq.server.engine.embedded.engine import EmbeddedEngine

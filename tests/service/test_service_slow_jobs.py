@@ -13,8 +13,8 @@ from types import ModuleType
 import pytest
 
 from ciphermq import Service
-from ciphermq.client.receiving import backlog_sharing, call_groups
-from ciphermq.client.receiving.queue_evidence import QueueEvidence
+from ciphermq.client.receiving.calls import backlog_sharing, call_groups
+from ciphermq.client.receiving.consuming.queue_evidence import QueueEvidence
 from support.services import Order, bill, place
 from support.waiting import until
 

@@ -10,9 +10,10 @@ import psycopg_pool
 import pytest
 
 from ciphermq import Service
-from ciphermq.client.outbox import polling, postgres_tables
-from ciphermq.client.outbox.relay import Relay
-from ciphermq.client.outbox.relay_receipts import ReceiptTracker
+from ciphermq.client.outbox import polling
+from ciphermq.client.outbox.postgres import postgres_tables
+from ciphermq.client.outbox.relay.relay import Relay
+from ciphermq.client.outbox.relay.relay_receipts import ReceiptTracker
 from support.databases import url_of
 from support.handler_stacks import Stack
 from support.postgres import pgbouncer

@@ -8,7 +8,8 @@ from simulation.command import unbroken
 
 WITHOUT_BOTH = """
 from ciphermq.client.database.operations import together
-from ciphermq.client.outbox import key_holds, rejected_messages
+from ciphermq.client.outbox.order import key_holds
+from ciphermq.client.outbox import rejected_messages
 
 key_holds.add = rejected_messages.mark_as_services = lambda *_: together()
 """

@@ -99,7 +99,7 @@ async def worker(
             return Inbox(tmp_path / "inbox", store_payloads=kind == "storing")
         return PostgresInbox(url) if url else None
 
-    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_INITIAL", 0.02)
+    monkeypatch.setattr("ciphermq.client.receiving.calls.handling.REQUEUE_PAUSE_INITIAL", 0.02)
     client: Any = bob
     if request.param == "blocking":
         client = await asyncio.to_thread(sync.connect, broker.url, identity=deployment.load("bob"))

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from ciphermq.client.identity.identity import Identity
     from ciphermq.client.inbox.postgres_inbox import PostgresInbox
     from ciphermq.client.inbox.sqlite_inbox import Inbox
-    from ciphermq.client.outbox.sqlite_outbox import Outbox
+    from ciphermq.client.outbox.sqlite.sqlite_outbox import Outbox
     from ciphermq.client.receiving.gaps import MessageGap
     from ciphermq.client.receiving.messages import Batch, Message
     from ciphermq.client.receiving.receiver import Receiver

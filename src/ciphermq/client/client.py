@@ -32,18 +32,18 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.client.inbox.sqlite_inbox import Inbox
 from ciphermq.client.maintenance_jobs import schedule_of
 from ciphermq.client.peer_keys.key_cache import KeyCache
-from ciphermq.client.receiving.acceptance import Acceptance, Routes, Senders
+from ciphermq.client.receiving.consuming.siblings import Siblings, SubscribedRoute
 from ciphermq.client.receiving.fetching import fetch, messages_of
 from ciphermq.client.receiving.gaps import GAP_TIMEOUT, GapOptions, MessageGap
 from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.opening.acceptance import Acceptance, Routes, Senders
+from ciphermq.client.receiving.opening.unseal import Unsealer
 from ciphermq.client.receiving.options import receiver_options
 from ciphermq.client.receiving.payload_receiver import ArrivalQueue
 from ciphermq.client.receiving.receipts import ReceiptSender
 from ciphermq.client.receiving.receiver import Receiver
 from ciphermq.client.receiving.runs import UnsealedBatch
-from ciphermq.client.receiving.siblings import Siblings, SubscribedRoute
 from ciphermq.client.receiving.subscription import Subscription
-from ciphermq.client.receiving.unseal import Unsealer
 from ciphermq.client.replies import Requests
 from ciphermq.client.sending.bulk import Progress
 from ciphermq.client.sending.payload_sender import PayloadSender
@@ -57,7 +57,7 @@ from ciphermq.protocol.message import Payload
 if TYPE_CHECKING:
     from ciphermq.client.inbox.postgres_inbox import PostgresInbox
     from ciphermq.client.outbox.base import OutboxBase
-    from ciphermq.client.outbox.relay import Relay
+    from ciphermq.client.outbox.relay.relay import Relay
 
 T = TypeVar("T")
 
@@ -462,8 +462,8 @@ class Client(Administration):
         """
         self._context.connection.affinity.check()
         from ciphermq.client.outbox.base import OutboxBase
-        from ciphermq.client.outbox.relay import Relay
-        from ciphermq.client.outbox.relay_receipts import RelayClient
+        from ciphermq.client.outbox.relay.relay import Relay
+        from ciphermq.client.outbox.relay.relay_receipts import RelayClient
 
         if not isinstance(cast("object", outbox), OutboxBase):
             raise arguments.wrong("outbox", "an `Outbox` or a `PostgresOutbox`", outbox)

@@ -24,7 +24,7 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.client.context import ClientContext
 from ciphermq.client.payloads.headers import manifest_in, without_own
-from ciphermq.client.receiving.group_keys import GroupKeys, Postponed
+from ciphermq.client.receiving.opening.group_keys import GroupKeys, Postponed
 from ciphermq.crypto.sealing.open import VerifiedBatch
 from ciphermq.crypto.sealing.verify import verify
 from ciphermq.errors import (

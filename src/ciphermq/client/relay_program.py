@@ -21,7 +21,7 @@ from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.connection.reconnect import REASONS_REMEMBERED
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.base import OutboxBase
-from ciphermq.client.outbox.monitoring import monitoring
+from ciphermq.client.outbox.relay.monitoring import monitoring
 from ciphermq.client.outbox.store import OutboxStore
 from ciphermq.errors import TlsFailed
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from ciphermq.client.outbox.base import store_of
 from ciphermq.client.outbox.options import SendOptions
-from ciphermq.client.outbox.postgres_store import OWN_TRANSACTION
+from ciphermq.client.outbox.postgres.postgres_store import OWN_TRANSACTION
 from ciphermq.client.sending.outgoing import outgoing_message
 from ciphermq.errors import BatchTooLarge
 from ciphermq.kombu.connection import read_settings
@@ -17,7 +17,7 @@ from ciphermq.kombu.publishing import timing
 from kombu import Producer
 
 if TYPE_CHECKING:
-    from ciphermq.client.outbox.postgres_outbox import PostgresOutbox
+    from ciphermq.client.outbox.postgres.postgres_outbox import PostgresOutbox
 
 AddTask = Callable[[Any], None]
 """Adds one message in the open transaction of a connection. With None, it commits the message on

@@ -42,7 +42,7 @@ with needing("a Celery task"):
 
 if TYPE_CHECKING:
     from ciphermq.client.inbox.postgres_inbox import PostgresInbox
-    from ciphermq.client.outbox.postgres_outbox import PostgresOutbox
+    from ciphermq.client.outbox.postgres.postgres_outbox import PostgresOutbox
 
 __all__ = ["TransactionalTask"]
 

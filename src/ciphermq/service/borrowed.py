@@ -18,7 +18,7 @@ from ciphermq.client.database import failures, guard, guard_hooks, private_attri
 from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.database.drivers import AsyncDriver, BlockingDriver, driver_of
 from ciphermq.client.database.operations import Operation, perform, perform_async
-from ciphermq.client.outbox.postgres_tables import TABLES
+from ciphermq.client.outbox.postgres.postgres_tables import TABLES
 
 APPLICATION = ApplicationSide(TABLES)
 """Only begins and ends transactions, so all services can share it."""

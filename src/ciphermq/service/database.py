@@ -19,7 +19,7 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.store import OutboxStore
-from ciphermq.client.receiving.handling import HandlerFailure, failure_of
+from ciphermq.client.receiving.calls.handling import HandlerFailure, failure_of
 from ciphermq.client.receiving.inbox_base import TransactionWork
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import InboxError, StoreError, UsageError

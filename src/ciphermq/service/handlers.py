@@ -10,7 +10,7 @@ from types import CoroutineType
 from typing import Any, Final
 
 from ciphermq._common import arguments, limits
-from ciphermq.client.receiving.acceptance import Acceptance
+from ciphermq.client.receiving.opening.acceptance import Acceptance
 from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
 from ciphermq.service import signatures

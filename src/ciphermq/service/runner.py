@@ -14,9 +14,9 @@ from ciphermq._common.threads import in_daemon_thread
 from ciphermq.client.client import Client
 from ciphermq.client.connecting import ConnectContext
 from ciphermq.client.outbox.base import OutboxBase
-from ciphermq.client.outbox.monitoring import RelayMonitor
-from ciphermq.client.outbox.relay import Relay
-from ciphermq.client.receiving.handling import check_result
+from ciphermq.client.outbox.relay.monitoring import RelayMonitor
+from ciphermq.client.outbox.relay.relay import Relay
+from ciphermq.client.receiving.calls.handling import check_result
 from ciphermq.client.receiving.messages import Message
 from ciphermq.service import topology
 from ciphermq.service.attempt_counts import CrashIsolation

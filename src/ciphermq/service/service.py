@@ -25,14 +25,14 @@ from ciphermq.client.connecting import connect
 from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import outcomes
-from ciphermq.client.outbox.key_holds import OnReject
-from ciphermq.client.outbox.key_order import OrderKey
 from ciphermq.client.outbox.options import SendOptions
+from ciphermq.client.outbox.order.key_holds import OnReject
+from ciphermq.client.outbox.order.key_order import OrderKey
 from ciphermq.client.outbox.outcomes import MessageState
 from ciphermq.client.outbox.resending import Receipts, for_service
-from ciphermq.client.receiving.acceptance import Senders
-from ciphermq.client.receiving.handling import check_result
+from ciphermq.client.receiving.calls.handling import check_result
 from ciphermq.client.receiving.inbox_base import check_remember
+from ciphermq.client.receiving.opening.acceptance import Senders
 from ciphermq.client.sending.outgoing import outgoing_message
 from ciphermq.errors import IdentityNotFound, UsageError
 from ciphermq.protocol import ids

@@ -16,7 +16,7 @@ from ciphermq import deployment
 from ciphermq._common.clock import now_ms
 from ciphermq.client.connecting import connect
 from ciphermq.client.identity import enrol
-from ciphermq.client.outbox.postgres_store import OUTBOXES
+from ciphermq.client.outbox.postgres.postgres_store import OUTBOXES
 from ciphermq.client.sync.loop import running_loop
 from ciphermq.errors import ConfigError, ConnectionLost
 from ciphermq.server.assembly import assemble

@@ -21,7 +21,8 @@ import ciphermq
 from ciphermq import Inbox, Message, Outbox, PostgresInbox, PostgresOutbox, sync
 from ciphermq._common import limits
 from ciphermq.client.database import failures
-from ciphermq.client.outbox import postgres_tables, relay
+from ciphermq.client.outbox.postgres import postgres_tables
+from ciphermq.client.outbox.relay import relay
 from ciphermq.errors import AlreadyDone, InboxError, StoreError, UsageError
 from ciphermq.testing import TemporaryBroker
 from ciphermq.testing.processes import free_port

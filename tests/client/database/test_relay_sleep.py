@@ -16,9 +16,10 @@ import pytest
 
 from ciphermq import Inbox, PostgresOutbox, Receipts
 from ciphermq.client.database.operations import query
-from ciphermq.client.outbox import polling, postgres_tables, postgres_waking
+from ciphermq.client.outbox import polling
 from ciphermq.client.outbox.base import store_of
-from ciphermq.client.outbox.relay_receipts import ReceiptTracker
+from ciphermq.client.outbox.postgres import postgres_tables, postgres_waking
+from ciphermq.client.outbox.relay.relay_receipts import ReceiptTracker
 from support.databases import DRIVERS, Database, application, url_of
 from support.outboxes import AnyOutbox, Worker
 from support.postgres import PASSWORD, Postgres, required_binaries

@@ -16,15 +16,10 @@ import pytest
 from ciphermq import Receipts
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import query
-from ciphermq.client.outbox import (
-    capacity,
-    old_snapshots,
-    overdue,
-    relay,
-    relay_keys,
-    relay_receipts,
-)
-from ciphermq.client.outbox.postgres_tables import TABLES, PostgresRelayDatabase
+from ciphermq.client.outbox import capacity
+from ciphermq.client.outbox.postgres import old_snapshots
+from ciphermq.client.outbox.postgres.postgres_tables import TABLES, PostgresRelayDatabase
+from ciphermq.client.outbox.relay import overdue, relay, relay_keys, relay_receipts
 from ciphermq.testing import TemporaryBroker
 from support.databases import Database, url_of
 from support.outboxes import AnyOutbox

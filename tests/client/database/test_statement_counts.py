@@ -19,8 +19,10 @@ from ciphermq import Client, PostgresInbox, PostgresOutbox, Receipts
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import query
-from ciphermq.client.outbox import capacity, outcomes, overdue, polling, postgres_tables, row_reader
-from ciphermq.client.outbox.relay_operations import BatchToStore, OutboxTables, SealedRow
+from ciphermq.client.outbox import capacity, outcomes, polling
+from ciphermq.client.outbox.postgres import postgres_tables
+from ciphermq.client.outbox.relay import overdue, row_reader
+from ciphermq.client.outbox.relay.relay_operations import BatchToStore, OutboxTables, SealedRow
 from ciphermq.client.outbox.resending import Evidence
 from ciphermq.client.receiving.acks import AckFlusher, DeliveryInfo
 from ciphermq.client.receiving.runs import UnsealedBatch

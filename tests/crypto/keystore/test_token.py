@@ -20,7 +20,7 @@ from cryptography.x509.oid import NameOID
 from pkcs11 import exceptions
 
 from ciphermq._common import limits
-from ciphermq.client.receiving.unseal import TOKEN_SESSION_KEY_LIFETIME
+from ciphermq.client.receiving.opening.unseal import TOKEN_SESSION_KEY_LIFETIME
 from ciphermq.crypto.keystore import keys, signatures
 from ciphermq.crypto.keystore.pkcs11 import discovery, library
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress

@@ -18,7 +18,7 @@ import msgspec
 
 from ciphermq.client.administration import Administration
 from ciphermq.client.connection.broker_connection import BrokerConnection
-from ciphermq.client.receiving.queue_evidence import QueueEvidence
+from ciphermq.client.receiving.consuming.queue_evidence import QueueEvidence
 from ciphermq.client.transient_requests import TransientRequests
 from ciphermq.errors import CipherMQError, LocalProtocolError
 from ciphermq.protocol import ids
@@ -37,7 +37,7 @@ from fuzz.targets._frames import ANSWERS, REQUESTS, body
 COVERS = (
     "ciphermq.protocol.cmq2",
     "ciphermq.client.queue_properties",
-    "ciphermq.client.receiving.queue_evidence",
+    "ciphermq.client.receiving.consuming.queue_evidence",
     "ciphermq.client.transient_requests",
     "ciphermq.server.broker.topology",
 )

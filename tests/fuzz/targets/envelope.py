@@ -13,7 +13,7 @@ from contextlib import suppress
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from ciphermq.client.payloads import headers
-from ciphermq.client.receiving import unseal
+from ciphermq.client.receiving.opening import unseal
 from ciphermq.crypto import group_records, key_records
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.pki.verify import ChainVerifier

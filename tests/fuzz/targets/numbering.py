@@ -20,11 +20,11 @@ import msgspec
 from ciphermq._common import limits
 from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.client.inbox.sqlite_inbox import Inbox
-from ciphermq.client.receiving import unseal
 from ciphermq.client.receiving.buffer import ReceiveBuffer
+from ciphermq.client.receiving.consuming.queue_evidence import QueueEvidence, QueueLook
 from ciphermq.client.receiving.gaps import GapOptions, GapWatch, MessageGap
 from ciphermq.client.receiving.messages import Message
-from ciphermq.client.receiving.queue_evidence import QueueEvidence, QueueLook
+from ciphermq.client.receiving.opening import unseal
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.protocol import bitmap, body, ids, numbering
 from ciphermq.protocol.body import Body

@@ -21,13 +21,19 @@ import msgspec
 
 from ciphermq._common import chance
 from ciphermq._common.decoding import UNDECODABLE
-from ciphermq.client.outbox import outcomes, overdue
-from ciphermq.client.outbox.active_relay import seal_rows
-from ciphermq.client.outbox.relay_operations import FailedBatch, FailedRows, OutboxTables, SealedRow
+from ciphermq.client.outbox import outcomes
+from ciphermq.client.outbox.relay import overdue
+from ciphermq.client.outbox.relay.active_relay import seal_rows
+from ciphermq.client.outbox.relay.relay_operations import (
+    FailedBatch,
+    FailedRows,
+    OutboxTables,
+    SealedRow,
+)
+from ciphermq.client.outbox.relay.row_reader import WaitingMessages
 from ciphermq.client.outbox.resending import Evidence, Receipts
-from ciphermq.client.outbox.row_reader import WaitingMessages
-from ciphermq.client.outbox.sqlite_outbox import Outbox
-from ciphermq.client.outbox.sqlite_tables import RETAINED, SqliteRelayDatabase
+from ciphermq.client.outbox.sqlite.sqlite_outbox import Outbox
+from ciphermq.client.outbox.sqlite.sqlite_tables import RETAINED, SqliteRelayDatabase
 from ciphermq.client.sending.sealing import Sealer
 from ciphermq.crypto.receipts import VerifiedReceipt
 from ciphermq.crypto.sealing import rows as row_format
@@ -46,13 +52,13 @@ COVERS = (
     "ciphermq.crypto.sealing.rows",
     "ciphermq.client.outbox.capacity",
     "ciphermq.client.outbox.data_keys",
-    "ciphermq.client.outbox.row_reader",
+    "ciphermq.client.outbox.relay.row_reader",
     "ciphermq.client.outbox.outcomes",
-    "ciphermq.client.outbox.overdue",
-    "ciphermq.client.outbox.failed_payloads",
+    "ciphermq.client.outbox.relay.overdue",
+    "ciphermq.client.outbox.retained.failed_payloads",
     "ciphermq.client.outbox.status",
-    "ciphermq.client.outbox.relay_operations",
-    "ciphermq.client.outbox.active_relay",
+    "ciphermq.client.outbox.relay.relay_operations",
+    "ciphermq.client.outbox.relay.active_relay",
 )
 MAX_LENGTH = 1000
 MUTATIONS = 60

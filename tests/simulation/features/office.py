@@ -21,7 +21,7 @@ from unittest.mock import patch
 import ciphermq
 from ciphermq.client import maintenance
 from ciphermq.client.connection import crl_updates
-from ciphermq.client.outbox import relay
+from ciphermq.client.outbox.relay import relay
 from ciphermq.client.peer_keys.key_cache import KeyCache
 from ciphermq.crypto.keystore.interface import Opener
 from ciphermq.errors import CipherMQError

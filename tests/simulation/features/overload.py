@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 import ciphermq
 from ciphermq._common.limits import KIB
-from ciphermq.client.outbox import relay
+from ciphermq.client.outbox.relay import relay
 from ciphermq.errors import Refused, TransportError
 from simulation.applications import Application
 from simulation.features import Feature

@@ -17,8 +17,9 @@ from typing import Any, Final, Literal, NamedTuple
 from unittest.mock import DEFAULT, patch
 
 import ciphermq
-from ciphermq.client.outbox import key_order, lost_messages
 from ciphermq.client.outbox.base import store_of
+from ciphermq.client.outbox.order import key_order
+from ciphermq.client.outbox.recovery import lost_messages
 from ciphermq.errors import AlreadyDone, UsageError
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.server import Server

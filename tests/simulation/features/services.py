@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 import ciphermq
-from ciphermq.client.receiving import call_groups
+from ciphermq.client.receiving.calls import call_groups
 from ciphermq.errors import CipherMQError, NotFound
 from simulation.applications import Application
 from simulation.features import Feature

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 import ciphermq
-from ciphermq.client.receiving.settler import Settler
+from ciphermq.client.receiving.calls.settler import Settler
 from simulation.applications import Application
 from simulation.features import Feature
 from simulation.ledger import Ledger

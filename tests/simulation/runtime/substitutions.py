@@ -24,7 +24,7 @@ from cryptography import x509
 
 from ciphermq._common import chance, clock, disk, system, threads
 from ciphermq.client import sqlite
-from ciphermq.client.receiving import watchdog
+from ciphermq.client.receiving.calls import watchdog
 from ciphermq.crypto.keystore import signatures
 from ciphermq.service.calls.borrowed_loop import BorrowedLoop
 from ciphermq.transport import keepalive_thread, sockets

@@ -152,8 +152,8 @@ def status(
     """
     import msgspec
 
-    from ciphermq.client.outbox import lost_messages
     from ciphermq.client.outbox.base import store_of
+    from ciphermq.client.outbox.recovery import lost_messages
     from ciphermq.client.outbox.status import read_backlogs, read_key_backlogs
 
     with _open(database) as outbox:
@@ -434,9 +434,9 @@ def cancel(
     This recalls nothing from the broker, which gets even a delayed message at once. The command
     says how many of the messages were sent already.
     """
-    from ciphermq.client.outbox import lost_messages
     from ciphermq.client.outbox.base import store_of
-    from ciphermq.client.outbox.cancelling import Cancellation
+    from ciphermq.client.outbox.recovery import lost_messages
+    from ciphermq.client.outbox.recovery.cancelling import Cancellation
 
     if everything == bool(message_ids) or (everything and to is None):
         raise UsageError("give the ids of messages, or --all with --to")
@@ -505,8 +505,8 @@ def cancel_foreign(
     that relay's identity. This needs no broker.
     """
     from ciphermq.cli.common.connecting import load_identity
-    from ciphermq.client.outbox import foreign_rows
     from ciphermq.client.outbox.base import store_of
+    from ciphermq.client.outbox.relay import foreign_rows
 
     identity = load_identity(access)
     with _open(database) as outbox:
@@ -547,8 +547,8 @@ def forget_failed(
 
     Messages that can be retried stay, unless you give --retryable.
     """
-    from ciphermq.client.outbox import forgetting
     from ciphermq.client.outbox.base import store_of
+    from ciphermq.client.outbox.recovery import forgetting
 
     until_ms = 1 << 62 if until is None else int(until.timestamp() * 1000)
     with _open(database) as outbox:

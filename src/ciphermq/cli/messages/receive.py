@@ -202,7 +202,7 @@ def receive(
 def _check(plan: ReceivePlan) -> None:
     """Refuse contradictory options before anything is opened."""
     from ciphermq.cli.common.options import check_apart
-    from ciphermq.client.receiving.acceptance import Acceptance
+    from ciphermq.client.receiving.opening.acceptance import Acceptance
     from ciphermq.errors import UsageError
 
     check_apart("--inbox", plan.inbox, plan.to)

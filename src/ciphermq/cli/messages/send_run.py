@@ -29,7 +29,7 @@ from ciphermq.protocol.message import OutgoingMessage
 if TYPE_CHECKING:
     from ciphermq.cli.messages.input import Input
     from ciphermq.client import Client, Identity, Outbox, Sender
-    from ciphermq.client.outbox.relay import Relay
+    from ciphermq.client.outbox.relay.relay import Relay
     from ciphermq.client.sending.bulk import Chunk
 
 

@@ -12,10 +12,11 @@ from ciphermq._common import arguments, clock
 from ciphermq._common.quantities import Seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import forgetting, lost_messages, outcomes
+from ciphermq.client.outbox import outcomes
 from ciphermq.client.outbox.capacity import IF_SENT, IF_WAITING
-from ciphermq.client.outbox.lost_messages import ResentMessages
 from ciphermq.client.outbox.outcomes import FailedMessages, MessageState
+from ciphermq.client.outbox.recovery import forgetting, lost_messages
+from ciphermq.client.outbox.recovery.lost_messages import ResentMessages
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.status import OutboxStatus, read_status
 from ciphermq.client.outbox.store import AddedRows, OutboxStore, RelayDatabase

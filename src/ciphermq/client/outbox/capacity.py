@@ -11,7 +11,8 @@ from typing import Final
 
 from ciphermq.client.database.index_hints import in_index
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import key_order, recovered
+from ciphermq.client.outbox.order import key_order
+from ciphermq.client.outbox.retained import recovered
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.pki import dates
 from ciphermq.errors import OutboxFull

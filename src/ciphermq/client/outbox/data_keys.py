@@ -14,7 +14,7 @@ from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity import files, outbox_holds
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.scheduled_keys import ScheduledKeys
-from ciphermq.client.outbox import failed_payloads, kept_payloads
+from ciphermq.client.outbox.retained import failed_payloads, kept_payloads
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.crypto.sealing.rows import RowKey

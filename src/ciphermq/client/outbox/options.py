@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 
 from ciphermq._common import arguments, limits
 from ciphermq._common.quantities import Seconds
-from ciphermq.client.outbox import key_holds, key_order
-from ciphermq.client.outbox.key_holds import OnReject
-from ciphermq.client.outbox.key_order import OrderKey
+from ciphermq.client.outbox.order import key_holds, key_order
+from ciphermq.client.outbox.order.key_holds import OnReject
+from ciphermq.client.outbox.order.key_order import OrderKey
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.sending.outgoing import due_ms, expiry_ms
 from ciphermq.client.sending.sealing import Route

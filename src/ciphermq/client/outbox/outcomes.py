@@ -17,20 +17,13 @@ from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.index_hints import and_among
 from ciphermq.client.database.operations import Operation, Rows, Sql, for_any, for_rows, together
-from ciphermq.client.outbox import (
-    failed_payloads,
-    kept_payloads,
-    key_holds,
-    key_order,
-    marks,
-    recovered,
-    rejected_messages,
-    revoked_readers,
-)
+from ciphermq.client.outbox import marks, rejected_messages, revoked_readers
+from ciphermq.client.outbox.order import key_holds, key_order
 from ciphermq.client.outbox.resending import (
     Destination,
     destinations,
 )
+from ciphermq.client.outbox.retained import failed_payloads, kept_payloads, recovered
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.receipts import VerifiedReceipt
 from ciphermq.errors import BatchExpired, CipherMQError, NoReceipt, ReceiptInvalid, UsageError

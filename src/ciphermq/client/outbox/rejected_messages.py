@@ -18,8 +18,10 @@ import msgspec
 
 from ciphermq.client.database.index_hints import and_among
 from ciphermq.client.database.operations import Operation, Rows, Sql, for_any, for_rows, together
-from ciphermq.client.outbox import failed_payloads, kept_payloads, key_holds, key_order, marks
-from ciphermq.client.outbox.key_order import Entry
+from ciphermq.client.outbox import marks
+from ciphermq.client.outbox.order import key_holds, key_order
+from ciphermq.client.outbox.order.key_order import Entry
+from ciphermq.client.outbox.retained import failed_payloads, kept_payloads
 from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.bitmap import Bitmap
 

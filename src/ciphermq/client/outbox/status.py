@@ -7,7 +7,8 @@ from contextlib import suppress
 import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import key_holds, key_order, rejected_messages, revoked_readers, stalls
+from ciphermq.client.outbox import rejected_messages, revoked_readers, stalls
+from ciphermq.client.outbox.order import key_holds, key_order
 from ciphermq.errors import BatchError
 from ciphermq.protocol import bitmap, body, ids
 

@@ -17,11 +17,12 @@ from ciphermq.client.database.operations import Operation
 from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.offline_renewal import check_or_renew
-from ciphermq.client.outbox import key_holds, key_order, marks
+from ciphermq.client.outbox import marks
 from ciphermq.client.outbox.capacity import OutboxCapacity
 from ciphermq.client.outbox.data_keys import AddingKey, hold_sealing_keys
-from ciphermq.client.outbox.key_order import HELD
 from ciphermq.client.outbox.options import LARGEST_ROW, Addition, SendOptions, single_body
+from ciphermq.client.outbox.order import key_holds, key_order
+from ciphermq.client.outbox.order.key_order import HELD
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.sending.sealing import Route
 from ciphermq.client.sending.splitting import bodies

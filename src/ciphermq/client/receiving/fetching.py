@@ -8,14 +8,14 @@ from pathlib import Path
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.context import ClientContext
-from ciphermq.client.receiving.acceptance import Acceptance
 from ciphermq.client.receiving.acks import Answer
 from ciphermq.client.receiving.buffer import ReceiveBuffer
-from ciphermq.client.receiving.deliveries import ConsumerDeliveries
+from ciphermq.client.receiving.consuming.deliveries import ConsumerDeliveries
 from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.opening.acceptance import Acceptance
+from ciphermq.client.receiving.opening.unseal import Unsealer
 from ciphermq.client.receiving.payload_receiver import ArrivalQueue
 from ciphermq.client.receiving.runs import UnsealedBatch
-from ciphermq.client.receiving.unseal import Unsealer
 
 
 async def fetch(

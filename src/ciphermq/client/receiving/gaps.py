@@ -28,8 +28,8 @@ from ciphermq._common import chance, clock, limits
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.acks import DeliveryInfo, sightings_of
+from ciphermq.client.receiving.consuming.queue_evidence import QueueEvidence, QueueLook
 from ciphermq.client.receiving.inbox_base import InboxBase
-from ciphermq.client.receiving.queue_evidence import QueueEvidence, QueueLook
 from ciphermq.client.receiving.remote_inbox import BackgroundCommits, RemoteInbox
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.seen_numbers import Missing, SeenStreams, Sighting, still_missing

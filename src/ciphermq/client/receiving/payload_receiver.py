@@ -31,10 +31,10 @@ from ciphermq.client.payloads.headers import (
     manifest_in,
 )
 from ciphermq.client.receiving.acks import DeliveryHolder
-from ciphermq.client.receiving.deliveries import BrokerDelivery
+from ciphermq.client.receiving.consuming.deliveries import BrokerDelivery
+from ciphermq.client.receiving.opening.unseal import Unsealer
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.subscription import Subscription
-from ciphermq.client.receiving.unseal import Unsealer
 from ciphermq.errors import (
     AccessRefused,
     BatchError,

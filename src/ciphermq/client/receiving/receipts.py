@@ -21,8 +21,8 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.connection.withheld_acks import AckGate
 from ciphermq.client.context import ClientContext
-from ciphermq.client.receiving import deliveries
 from ciphermq.client.receiving.acks import DeliveryInfo
+from ciphermq.client.receiving.consuming import deliveries
 from ciphermq.client.receiving.inbox_base import queue_of
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream

@@ -16,22 +16,22 @@ from ciphermq._common import clock
 from ciphermq._common.quantities import Seconds
 from ciphermq.client.affinity import Affinity
 from ciphermq.client.context import ClientContext
-from ciphermq.client.receiving import watchdog
-from ciphermq.client.receiving.acceptance import Acceptance
 from ciphermq.client.receiving.acks import Answer
 from ciphermq.client.receiving.buffer import ReceiveBuffer
+from ciphermq.client.receiving.calls import watchdog
+from ciphermq.client.receiving.calls.handler_tasks import YIELD_TIME, run_in_tasks
+from ciphermq.client.receiving.calls.handling import KeyFunction, check_run
+from ciphermq.client.receiving.calls.keyed import scheduler_for
+from ciphermq.client.receiving.calls.settler import Settler
 from ciphermq.client.receiving.gaps import GapOptions, GapWatch
-from ciphermq.client.receiving.handler_tasks import YIELD_TIME, run_in_tasks
-from ciphermq.client.receiving.handling import KeyFunction, check_run
 from ciphermq.client.receiving.inbox_base import InboxBase
-from ciphermq.client.receiving.keyed import scheduler_for
 from ciphermq.client.receiving.messages import Batch, Message
+from ciphermq.client.receiving.opening.acceptance import Acceptance
+from ciphermq.client.receiving.opening.unseal import Unsealer
 from ciphermq.client.receiving.payload_receiver import ArrivalQueue
 from ciphermq.client.receiving.receive_loop import ReceiveLoop
 from ciphermq.client.receiving.runs import UnsealedBatch
-from ciphermq.client.receiving.settler import Settler
 from ciphermq.client.receiving.subscription import Subscription
-from ciphermq.client.receiving.unseal import Unsealer
 from ciphermq.errors import CipherMQError, UsageError
 
 T = TypeVar("T")

@@ -10,12 +10,16 @@ from weakref import WeakMethod
 from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.context import ClientContext
-from ciphermq.client.receiving.acceptance import EVERYTHING, Acceptance
-from ciphermq.client.receiving.consumer import QueueSubscription
-from ciphermq.client.receiving.deliveries import BrokerDelivery, renewal_of
+from ciphermq.client.receiving.consuming.consumer import QueueSubscription
+from ciphermq.client.receiving.consuming.deliveries import BrokerDelivery, renewal_of
+from ciphermq.client.receiving.consuming.siblings import (
+    Siblings,
+    SiblingSubscription,
+    SubscribedRoute,
+)
+from ciphermq.client.receiving.opening.acceptance import EVERYTHING, Acceptance
+from ciphermq.client.receiving.opening.unseal import Unsealer
 from ciphermq.client.receiving.runs import UnsealedBatch
-from ciphermq.client.receiving.siblings import Siblings, SiblingSubscription, SubscribedRoute
-from ciphermq.client.receiving.unseal import Unsealer
 from ciphermq.errors import (
     CipherMQError,
     TokenAway,

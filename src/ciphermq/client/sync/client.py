@@ -14,10 +14,10 @@ from ciphermq.client import connecting
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.inbox.sqlite_inbox import Inbox
 from ciphermq.client.outbox.base import OutboxBase
-from ciphermq.client.receiving.acceptance import Routes, Senders
 from ciphermq.client.receiving.fetching import messages_of
 from ciphermq.client.receiving.gaps import GAP_TIMEOUT, GapOptions, MessageGap
 from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.opening.acceptance import Routes, Senders
 from ciphermq.client.receiving.options import receiver_options
 from ciphermq.client.sending.bulk import Progress
 from ciphermq.client.sync.administration import BlockingAdministration

@@ -6,8 +6,8 @@ import threading
 from collections.abc import Callable
 
 from ciphermq._common import django_connections
+from ciphermq.client.receiving.calls.scheduler import HandlerCall, HandlerScheduler
 from ciphermq.client.receiving.messages import Message
-from ciphermq.client.receiving.scheduler import HandlerCall, HandlerScheduler
 
 _POLL = 0.1
 """Seconds between checks whether a thread that is waited for has timed out."""

@@ -11,16 +11,16 @@ from ciphermq._common import clock
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.client.receiving.acks import Answer, DeliveryHolder
 from ciphermq.client.receiving.buffer import ReceiveBuffer
+from ciphermq.client.receiving.calls.handling import KeyFunction, check_run
+from ciphermq.client.receiving.calls.keyed import scheduler_for
+from ciphermq.client.receiving.calls.scheduler import HandlerCall
+from ciphermq.client.receiving.calls.settler import Settler
 from ciphermq.client.receiving.gaps import GapOptions, GapWatch
-from ciphermq.client.receiving.handling import KeyFunction, check_run
 from ciphermq.client.receiving.inbox_base import InboxBase
-from ciphermq.client.receiving.keyed import scheduler_for
 from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.payload_receiver import ArrivalQueue
 from ciphermq.client.receiving.receive_loop import ReceiveLoop
 from ciphermq.client.receiving.runs import UnsealedBatch
-from ciphermq.client.receiving.scheduler import HandlerCall
-from ciphermq.client.receiving.settler import Settler
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.sync.handler_threads import HandlerThreads
 from ciphermq.client.sync.loop import Loop

@@ -13,7 +13,7 @@ from typing import Any, Self, TypeVar
 from ciphermq._common import arguments
 from ciphermq._common.quantities import Seconds
 from ciphermq._common.signals import stopping_on_signals
-from ciphermq.client.outbox import relay as relaying
+from ciphermq.client.outbox.relay import relay as relaying
 from ciphermq.client.payloads.reader import Readable
 from ciphermq.client.sending import sender as sending
 from ciphermq.client.sending.bulk import Chunk, Progress

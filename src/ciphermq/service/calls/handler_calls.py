@@ -20,14 +20,15 @@ from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client import tracing
-from ciphermq.client.receiving import handling, settlements
-from ciphermq.client.receiving.call_groups import CallGroup
-from ciphermq.client.receiving.handling import HandlerFailure
+from ciphermq.client.receiving import settlements
+from ciphermq.client.receiving.calls import handling
+from ciphermq.client.receiving.calls.call_groups import CallGroup
+from ciphermq.client.receiving.calls.handling import HandlerFailure
+from ciphermq.client.receiving.calls.settler import Settler
 from ciphermq.client.receiving.inbox_base import InboxBase, refusal
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.remote_inbox import RemoteInbox
 from ciphermq.client.receiving.settlements import Disposition, Settlement
-from ciphermq.client.receiving.settler import Settler
 from ciphermq.errors import (
     AlreadyDone,
     BatchTooLarge,

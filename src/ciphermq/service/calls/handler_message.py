@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client import tracing
-from ciphermq.client.receiving.handling import names_of
+from ciphermq.client.receiving.calls.handling import names_of
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.settlements import Disposition, Settlement
 from ciphermq.client.replies import new_reply_id

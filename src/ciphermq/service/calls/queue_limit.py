@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from ciphermq._common import clock
-from ciphermq.client.receiving.queue_evidence import QueueEvidence
+from ciphermq.client.receiving.consuming.queue_evidence import QueueEvidence
 from ciphermq.errors import UsageError
 from ciphermq.service.calls.borrowed_loop import BorrowedLoop
 

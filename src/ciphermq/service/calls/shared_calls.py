@@ -13,9 +13,10 @@ from functools import cached_property
 
 from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.receiving import call_groups, handling, settlements
-from ciphermq.client.receiving.call_groups import CallGroup
-from ciphermq.client.receiving.handler_tasks import in_context
+from ciphermq.client.receiving import settlements
+from ciphermq.client.receiving.calls import call_groups, handling
+from ciphermq.client.receiving.calls.call_groups import CallGroup
+from ciphermq.client.receiving.calls.handler_tasks import in_context
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.settlements import Settlement
 from ciphermq.errors import Requeue

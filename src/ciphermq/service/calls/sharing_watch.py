@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.receiving import call_groups
+from ciphermq.client.receiving.calls import call_groups
 
 _IN_A_ROW: Final = 5
 """Fewer prove nothing: a setting's first change ends a transaction, and first calls are slow."""

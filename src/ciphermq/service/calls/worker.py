@@ -11,7 +11,7 @@ from ciphermq._common import clock, django_connections
 from ciphermq._common.threads import in_daemon_thread
 from ciphermq.client import sync
 from ciphermq.client.client import Client
-from ciphermq.client.receiving.call_groups import CallGroup
+from ciphermq.client.receiving.calls.call_groups import CallGroup
 from ciphermq.client.receiving.gaps import MessageGap
 from ciphermq.client.receiving.receiver import Receiver
 from ciphermq.errors import AccessRefused, Refused, Unfinished

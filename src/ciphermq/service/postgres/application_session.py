@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from ciphermq._common import django_connections
 from ciphermq.client.database import failures
 from ciphermq.client.database.operations import Operation, Rows, query
-from ciphermq.client.outbox.postgres_tables import TABLES
+from ciphermq.client.outbox.postgres.postgres_tables import TABLES
 from ciphermq.errors import CipherMQError, UsageError
 from ciphermq.service.borrowed import APPLICATION
 

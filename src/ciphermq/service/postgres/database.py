@@ -27,8 +27,8 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.client.inbox.postgres_inbox import PostgresInbox
 from ciphermq.client.outbox import rejected_messages
 from ciphermq.client.outbox.options import SendOptions
-from ciphermq.client.outbox.postgres_store import PostgresOutboxStore
-from ciphermq.client.outbox.postgres_tables import TABLES
+from ciphermq.client.outbox.postgres.postgres_store import PostgresOutboxStore
+from ciphermq.client.outbox.postgres.postgres_tables import TABLES
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.store import OutboxStore
 from ciphermq.client.receiving.inbox_base import TransactionWork

@@ -21,8 +21,8 @@ from ciphermq.client.inbox.sqlite_store import DurableStore
 from ciphermq.client.outbox import rejected_messages
 from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.resending import Receipts
-from ciphermq.client.outbox.sqlite_store import SqliteOutboxStore
-from ciphermq.client.outbox.sqlite_tables import SCHEMA, perform_on
+from ciphermq.client.outbox.sqlite.sqlite_store import SqliteOutboxStore
+from ciphermq.client.outbox.sqlite.sqlite_tables import SCHEMA, perform_on
 from ciphermq.client.outbox.store import OutboxStore, adding_key
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.sqlite import SqliteStore, begin_as_a_write_would

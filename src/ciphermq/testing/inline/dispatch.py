@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from ciphermq._common import arguments, clock, limits
 from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.receiving import settlements
-from ciphermq.client.receiving.acceptance import Acceptance
+from ciphermq.client.receiving.opening.acceptance import Acceptance
 from ciphermq.client.receiving.settlements import Disposition, Settlement
 from ciphermq.errors import Requeue, SenderNotAllowed, UsageError
 from ciphermq.protocol import ids

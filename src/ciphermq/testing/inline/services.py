@@ -13,7 +13,7 @@ from ciphermq._common import arguments
 from ciphermq.client.database import failures
 from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.outcomes import MessageState
-from ciphermq.client.receiving.handling import check_result
+from ciphermq.client.receiving.calls.handling import check_result
 from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.message import OutgoingMessage

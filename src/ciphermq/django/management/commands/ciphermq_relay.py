@@ -13,8 +13,8 @@ from django.core.management.base import BaseCommand, CommandError
 from django.utils.module_loading import autodiscover_modules
 
 from ciphermq.client.outbox.base import store_of
-from ciphermq.client.outbox.postgres_outbox import PostgresOutbox
-from ciphermq.client.outbox.postgres_store import OUTBOXES, PostgresOutboxStore
+from ciphermq.client.outbox.postgres.postgres_outbox import PostgresOutbox
+from ciphermq.client.outbox.postgres.postgres_store import OUTBOXES, PostgresOutboxStore
 from ciphermq.client.relay_program import run_relay
 from ciphermq.errors import CipherMQError
 

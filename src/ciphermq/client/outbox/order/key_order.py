@@ -1,0 +1,370 @@
+"""Order by key: a key's next message leaves the Outbox only when the one before has ended.
+
+A message with a key is added as a held row of `ciphermq_outbox_waiting`. No relay sends such a row,
+and one of an earlier release keeps its data key like any other's. The message also has an entry in
+`ciphermq_outbox_order`::
+
+    digest   stands for its queue and its key
+    state    0: new. `place` is its row's `seq`
+             1: open. `place` is its position among all entries, which a relay has given it
+             2: ended. It stays as long as its payload is kept, for `Outbox.resend`
+
+An application's transaction only inserts, so it waits for no other. All other changes happen
+under the relay's lock. A relay gives the places, because a transaction can commit a
+low `seq` after a higher one of the same key has left.
+
+No entry records whether its message has ended, since a process of an earlier release can end one
+without knowing this table. A message is pending while it has a waiting row, or a failed entry that
+is not cancelled. A key's head is its first open entry that is pending, and only a head is released.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, TypeVar
+from uuid import UUID
+
+from ciphermq._common import arguments
+from ciphermq.client.database.index_hints import and_among, first_rows, in_index
+from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, together
+from ciphermq.client.outbox import marks
+from ciphermq.client.outbox.retained import failed_payloads, kept_payloads
+from ciphermq.client.sending.sealing import Route
+from ciphermq.errors import StoreError, UsageError
+from ciphermq.protocol import ids
+
+# ruff: noqa: S608 - only constants and numbers are put into statements
+
+T = TypeVar("T")
+
+OrderKey = str | bytes | int | UUID
+
+Entry = tuple[bytes, int]
+"""A message's id and its route."""
+
+TABLE: Final = "ciphermq_outbox_order"
+
+FIND_TABLE: Final = failed_payloads.find_table(TABLE)
+FIND_USABLE_TABLE: Final = failed_payloads.find_table(TABLE, usable=True)
+"""`sqlite_tables` replaces these statements with SQLite's."""
+
+NOT_MIGRATED: Final = (
+    f"`key` needs the table {TABLE}, which is missing or on which this role has no rights: call "
+    "the outbox's `create_tables()` or put `schema_sql(since=1)` into a migration, and grant "
+    "SELECT, INSERT, UPDATE and DELETE on it"
+)
+
+HELD: Final = 2
+"""A held row has this as its `receipts`, and its negative as its `again_ms`. So the row is in none
+of the indexes in which a relay looks for work."""
+
+STAGED: Final = 3
+"""The `receipts` of a held row while `resend` may have more of its key to put back. Every release
+with keys takes it for pending and doesn't release it, so the key waits, even if `resend` is killed.
+Only a new row is staged: a relay that has read a row checks just whether it is `HELD` since."""
+
+_NEW: Final = in_index("state = 0")
+_OPEN: Final = in_index("state = 1")
+"""Both states are also in the index by route, of which PostgreSQL would read all."""
+
+HAS_NEW: Final = f"(SELECT place FROM {TABLE} WHERE {_NEW} ORDER BY place LIMIT 1) IS NOT NULL"
+
+PAGE: Final = 512
+"""Entries in one statement."""
+
+_WAITING: Final = "ciphermq_outbox_waiting"
+_THESE: Final = (
+    "(id, route) IN (SELECT * FROM unnest($1::bytea[], $2::bigint[]) AS t (its_id, its_route))"
+    + and_among("id", "$1::bytea[]")
+)
+
+
+def _rows_of(entry: str, table: str) -> str:
+    return f"FROM {table} r WHERE r.id = {entry}.id AND r.route = {entry}.route"
+
+
+def is_pending(entry: str) -> str:
+    """The condition that the message of the entry with this alias has not ended."""
+    # With EXISTS, PostgreSQL may read a whole table into a hash.
+    return (
+        f"((SELECT count(*) {_rows_of(entry, _WAITING)}) > 0 OR (SELECT count(*)"
+        f" {_rows_of(entry, 'ciphermq_outbox_failed')} AND r.code <> 'cancelled') > 0)"
+    )
+
+
+def of_head(value: str) -> str:
+    """A value of the head ``h`` of the key of ``o``."""
+    return (
+        f"(SELECT {value} FROM {TABLE} h WHERE h.digest = o.digest AND {_OPEN}"
+        f" AND {is_pending('h')} ORDER BY h.place LIMIT 1)"
+    )
+
+
+# With `min(r.seq)`, PostgreSQL may search the primary key.
+_HEAD_ROW: Final = of_head(f"(SELECT min(r.seq + 0) {_rows_of('h', _WAITING)})")
+_KEPT_ROWS: Final = f"(SELECT count(*) {_rows_of('o', kept_payloads.TABLE)})"
+
+
+def has_table() -> Operation[bool]:
+    """Whether the table can be used."""
+    return bool((yield Sql(FIND_USABLE_TABLE)))
+
+
+# --- adding -------------------------------------------------------------------------------------
+
+
+def checked(key: object, *, exchange: str, receipts: bool, expires: bool) -> bytes:
+    """A key's bytes. Raises `UsageError` for a message whose order could not be kept."""
+    if exchange:
+        raise UsageError(
+            "`key` needs a receipt for each message, and nobody owes one through an `exchange`: "
+            "give a service's `topic`, or only `to`, instead"
+        )
+    if not receipts:
+        raise UsageError("`key` needs `receipts=True`: a key's next message waits for a receipt")
+    if expires:
+        raise UsageError(
+            "a message with a `key` can't have a `ttl`: an expired message may still be in a "
+            "handler, so its key could not go on. Put the deadline into the payload instead"
+        )
+    # One program may have an id as a number or a UUID, and another as text.
+    if isinstance(key, int | UUID) and not isinstance(key, bool):
+        key = str(key if isinstance(key, UUID) else int(key))
+    if isinstance(key, str):
+        return key.encode(errors="surrogatepass")
+    if not isinstance(key, bytes):
+        raise arguments.wrong("key", "text, bytes, a whole number or a UUID", key)
+    return key
+
+
+def _digest(route: Route, key: bytes) -> bytes:
+    # By queue, since several routes can lead to one.
+    names = f"CipherMQ/2 order key\0{route.routing_key or route.to[0]}\0"
+    return hashlib.sha256(names.encode() + key).digest()[:16]
+
+
+def enter(entry: Entry, seq: int, route: Route, key: bytes) -> Operation[None]:
+    """Store the entry of a held row that was just added."""
+    yield Sql(
+        f"INSERT INTO {TABLE} (id, route, digest, place, state)"
+        " VALUES ($1::bytea, $2::bigint, $3::bytea, $4::bigint, 0)",
+        *(*entry, _digest(route, key), seq),
+    )
+
+
+def count(route: int, least_id: bytes = b"") -> Operation[int]:
+    """How many messages of a route have a key, and have not ended, from `least_id` on."""
+    counting = f"SELECT count(*) FROM {TABLE} WHERE route = $1::bigint AND {in_index('state < 2')}"
+    if least_id:
+        rows = yield Sql(f"{counting} AND id >= $2::bytea", route, least_id)
+    else:  # the index alone can answer
+        rows = yield Sql(counting, route)
+    return int(rows[0][0])
+
+
+def last_pending(route: Route, key: bytes) -> Operation[bytes | None]:
+    """The id of a key's last message that has not ended.
+
+    New entries have no index by key, so only the latest are searched. There are more of them only
+    while no relay keeps up.
+    """
+    ((new, opened),) = yield Sql(
+        f"SELECT (SELECT id FROM (SELECT id, digest FROM {TABLE} WHERE {_NEW}"
+        f"  ORDER BY place DESC LIMIT {PAGE}) latest WHERE digest = $1::bytea LIMIT 1),"
+        f" (SELECT id FROM {TABLE} WHERE digest = $1::bytea AND {_OPEN}"
+        "  ORDER BY place DESC LIMIT 1)",
+        _digest(route, key),
+    )
+    return bytes(new or opened or b"") or None
+
+
+# --- releasing ----------------------------------------------------------------------------------
+
+
+def has_new() -> Operation[bool]:
+    """Whether `admit` has work."""
+    return (yield from has_table()) and bool((yield Sql(f"SELECT 1 WHERE {HAS_NEW}")))
+
+
+def admit(*, keeps: bool) -> Operation[bool]:
+    """Open the oldest new entries, and release the heads among them. Returns whether more may be
+    new. `keeps`: whether the table of kept payloads can be used."""
+    entries = (
+        "SELECT id, route, digest,"
+        " (SELECT position FROM ciphermq_outbox_source WHERE source = $1::text), place"
+        f" FROM {TABLE} WHERE {_NEW}"
+    )
+    new = yield Sql(first_rows(entries, "place", PAGE), marks.LAST_PLACE)
+    if new:
+        last = new[0][3] or 0
+        yield from together(
+            for_rows(
+                f"UPDATE {TABLE} SET state = 1, place = its_place FROM unnest($1::bytea[],"
+                " $2::bigint[], $3::bigint[]) AS t (its_id, its_route, its_place)"
+                " WHERE id = its_id AND route = its_route" + and_among("id", "$1::bytea[]"),
+                [(*row[:2], place) for place, row in enumerate(new, last + 1)],
+            ),
+            *marks.store(marks.LAST_PLACE, last + len(new)),
+        )
+        yield from advance(list({row[2]: row[0] for row in new}.values()), keeps=keeps)
+    return len(new) == PAGE
+
+
+def advance(bases: Sequence[bytes], *, keeps: bool) -> Operation[None]:
+    """Close the entries with these ids whose messages have ended, and release their keys' heads."""
+    kept = _KEPT_ROWS if keeps else "0"
+    for some in pages(bases):
+        rows = yield Sql(
+            f"SELECT id, route, {is_pending('o')}, {kept}, {_HEAD_ROW} FROM {TABLE} o"
+            " WHERE id = ANY ($1::bytea[])",
+            some,
+        )
+        ended: tuple[list[Entry], list[Entry]] = [], []
+        for base, route, pending, is_kept, _ in rows:
+            if not pending:
+                ended[bool(is_kept)].append((base, route))
+        yield from together(
+            for_rows(f"DELETE FROM {TABLE} WHERE {_THESE}", ended[False]),
+            for_rows(f"UPDATE {TABLE} SET state = 2 WHERE {_THESE}", ended[True]),
+            for_any(
+                f"UPDATE {_WAITING} SET receipts = 1, again_ms = 0"
+                f" WHERE seq = ANY ($1::bigint[]) AND receipts = {HELD}",
+                sorted({row[-1] for row in rows} - {None}),
+            ),
+        )
+
+
+def routes_of_held(seqs: list[int]) -> Operation[set[int]]:
+    """The routes of those among these rows that are held."""
+    those = f"seq = ANY ($1::bigint[]) AND receipts = {HELD}"
+    return {row[0] for row in (yield Sql(f"SELECT route FROM {_WAITING} WHERE {those}", seqs))}
+
+
+def ended_unnoticed(after: bytes) -> Operation[tuple[list[bytes], bytes]]:
+    """Check a page of the open entries behind a digest. Returns the ids of those whose messages
+    have ended, and the last digest unless this was the last page. The rest of that key can wait:
+    only its first entries hold it up."""
+    entries = f"SELECT digest, place, id, route FROM {TABLE} WHERE {_OPEN} AND digest > $1::bytea"
+    page = first_rows(entries, "digest, place", PAGE)
+    rows = yield Sql(
+        f"SELECT digest, id, {is_pending('o')} FROM ({page}) o ORDER BY digest, place",
+        after,
+    )
+    ended = [base for _, base, pending in rows if not pending]
+    return ended, rows[-1][0] if len(rows) == PAGE else b""
+
+
+# --- an operator's changes ----------------------------------------------------------------------
+
+
+def digests(bases: Iterable[bytes]) -> Operation[dict[Entry, bytes]]:
+    """The entries with these ids, and their digests. It takes no statement unless one has a key."""
+    found: dict[Entry, bytes] = {}
+    if (keyed := list(filter(ids.is_keyed, bases))) and (yield from has_table()):
+        for some in pages(keyed):
+            rows = yield Sql(
+                f"SELECT id, route, digest FROM {TABLE} WHERE id = ANY ($1::bytea[])", some
+            )
+            found |= {(base, route): digest for base, route, digest in rows}
+    return found
+
+
+def check_rights(bases: Iterable[bytes]) -> Operation[None]:
+    """Raise `StoreError` if this role would send these messages again without their order."""
+    if any(map(ids.is_keyed, bases)) and (yield Sql(FIND_TABLE)) and not (yield from has_table()):
+        raise StoreError(NOT_MIGRATED)
+
+
+def behind(base: bytes, routes: Sequence[int] = ()) -> Operation[list[bytes]]:
+    """The ids of the messages that wait behind this one in its key, the last first. With
+    `routes`, only its copies on those count."""
+    yield from check_rights([base])
+    if not (yield from digests([base])):
+        return []
+    found = []
+    for state in (0, 1):  # new entries are behind all open ones
+        found += yield Sql(
+            f"SELECT h.id, o.route FROM {TABLE} o JOIN {TABLE} h ON h.digest = o.digest"
+            f" AND h.state = {state} AND (-h.state, h.place) > (-o.state, o.place)"
+            " WHERE o.id = $1::bytea AND o.state < 2 ORDER BY h.place DESC",
+            base,
+        )
+    return [later for later, route in found if not routes or route in routes]
+
+
+def given_up(bases: Iterable[bytes]) -> Operation[None]:
+    """Let the keys of these messages go on, as far as they are cancelled or forgotten."""
+    if entries := (yield from digests(bases)):
+        # `advance` gets one entry of each key: each search for a head steps over all ended ones.
+        last = {digest: entry for entry, digest in entries.items()}
+        keeps = yield from kept_payloads.has_table()
+        kept = _KEPT_ROWS if keeps else "0"
+        for some in pages([entry for entry, digest in entries.items() if last[digest] != entry]):
+            ended = f"WHERE {_THESE} AND NOT {is_pending('o')}"
+            yield from together(for_rows(f"DELETE FROM {TABLE} AS o {ended} AND {kept} = 0", some))
+            yield from together(for_rows(f"UPDATE {TABLE} AS o SET state = 2 {ended}", some))
+        yield from advance([base for base, _ in last.values()], keeps=keeps)
+
+
+def _hold(condition: str, receipts: int = HELD) -> str:
+    return (
+        f"UPDATE {_WAITING} SET receipts = {receipts}, again_ms = -{HELD}"
+        f" WHERE {condition} AND receipts <> {STAGED}"
+    )
+
+
+def put_back(rows: Sequence[Entry], *, staged: bool = False) -> Operation[None]:
+    """These rows wait again: return those that have a key to their places in it. If they are
+    `staged`, their keys wait for `unstage`."""
+    yield from check_rights(base for base, _ in rows)
+    found = yield from digests(base for base, _ in rows)
+    if not (entries := [each for each in rows if each in found]):
+        return
+    # Each key's present head may have to wait for them.
+    one_of_each = list({found[each]: each for each in entries}.values())
+    for some in pages(one_of_each):
+        heads = yield Sql(
+            f"SELECT id, route, {_HEAD_ROW} FROM {TABLE} o WHERE id = ANY ($1::bytea[])",
+            [base for base, _ in some],
+        )
+        seqs = [seq for base, route, seq in heads if seq is not None and (base, route) in some]
+        yield from together(for_any(_hold("seq = ANY ($1::bigint[])"), seqs))
+    for some in pages(entries):
+        yield from together(
+            # SQLite's index by id is partial, and `_THESE` alone would read all rows.
+            for_rows(_hold(f"id IS NOT NULL AND {_THESE}", STAGED if staged else HELD), some),
+            for_rows(f"UPDATE {TABLE} SET state = 1 WHERE {_THESE}", some),
+        )
+    keeps = yield from kept_payloads.has_table()
+    yield from advance([base for base, _ in one_of_each], keeps=keeps)
+
+
+def find_staged(routes: Sequence[int]) -> Operation[list[Entry]]:
+    """The staged rows of these routes, the oldest first. This reads all waiting rows."""
+    those = f"route = ANY ($1::bigint[]) AND receipts = {STAGED}"
+    rows = yield Sql(f"SELECT id, route FROM {_WAITING} WHERE {those} ORDER BY seq", list(routes))
+    return [(base, route) for base, route in rows]
+
+
+def unstage(rows: Sequence[Entry]) -> Operation[None]:
+    """Make held rows of a page of staged ones, and release the heads among them."""
+    those = f"id IS NOT NULL AND {_THESE} AND receipts = {STAGED}"
+    yield from together(for_rows(f"UPDATE {_WAITING} SET receipts = {HELD} WHERE {those}", rows))
+    keeps = yield from kept_payloads.has_table()
+    yield from advance([base for base, _ in rows], keeps=keeps)
+
+
+def prune(before_ms: int) -> Operation[None]:
+    """Delete the ended entries whose kept payloads are about to be deleted."""
+    if (yield from has_table()):
+        yield Sql(
+            f"DELETE FROM {TABLE} WHERE state = 2 AND (id, route) IN"
+            f" (SELECT id, route FROM {kept_payloads.TABLE} WHERE at_ms < $1::bigint)",
+            before_ms,
+        )
+
+
+def pages(items: Sequence[T]) -> Iterator[list[T]]:
+    """`items`, in lists that suit one statement."""
+    return (list(items[at : at + PAGE]) for at in range(0, len(items), PAGE))

@@ -1,0 +1,346 @@
+"""The Outbox in PostgreSQL, as an application uses it. `sqlite_outbox` explains an Outbox."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
+from pathlib import Path
+from typing import Self
+
+from ciphermq._common import limits
+from ciphermq._common.clock import from_source
+from ciphermq._common.quantities import Seconds
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.outbox.base import OutboxBase
+from ciphermq.client.outbox.options import SendOptions
+from ciphermq.client.outbox.order.key_holds import OnReject
+from ciphermq.client.outbox.order.key_order import OrderKey
+from ciphermq.client.outbox.postgres.postgres_store import PostgresOutboxStore
+from ciphermq.client.outbox.postgres.postgres_tables import TABLES
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.outbox.store import (
+    receipts_policy,
+)
+from ciphermq.client.sending.outgoing import outgoing_message
+from ciphermq.errors import UsageError
+from ciphermq.protocol.message import OutgoingMessage, Payload
+
+
+class PostgresOutbox(OutboxBase):
+    """Stores messages in PostgreSQL, encrypted, in the application's own transactions.
+
+    `Client.relay` or `Client.drain` sends them. Any number of relays may run, of which one is
+    active. Threads and tasks may share an Outbox, and making one reads no file and opens no
+    connection. Leaving its `with` block closes it.
+
+    Args:
+        database: Where the tables are, for the Outbox's own connection: a URL, libpq's `key=value`
+            text, a SQLAlchemy engine, or Django's connection. `add` doesn't use it.
+        identity: The sender's `Identity`, its directory or its name, as for `connect`. Rows are
+            encrypted under it, and relays must connect with it.
+        receipts: True, or a `Receipts` with other settings: keep each message until its receiver
+            returns a receipt, and send it again if none comes.
+        timeout: How long a statement on the Outbox's own connection may take.
+        clock: Returns the time in seconds since 1970.
+        prepare: Let a psycopg connection prepare the statement of `add`, which saves PostgreSQL the
+            planning. The statement then stays in the session, which a pooler must support. Other
+            libraries follow their own settings.
+
+    Raises:
+        UsageError: `database` is malformed, or `identity` is missing.
+    """
+
+    _store: PostgresOutboxStore
+
+    def __init__(
+        self,
+        database: object,
+        *,
+        identity: Identity | str | Path,
+        receipts: bool | Receipts = False,
+        timeout: Seconds = limits.STORE_TIMEOUT,
+        clock: Callable[[], float] = time.time,
+        prepare: bool = False,
+    ) -> None:
+        if not identity:
+            raise UsageError("an Outbox in PostgreSQL encrypts its rows: give it an `identity`")
+        policy = receipts_policy(receipts, identity)
+        store = PostgresOutboxStore(
+            database, identity, policy, timeout=timeout, now=from_source(clock), prepare=prepare
+        )
+        super().__init__(store)
+
+    @property
+    def sender(self) -> str:
+        """Internal: the name of its identity, which this opens."""
+        return self._store.keys.identity.name
+
+    @property
+    def has_receipts(self) -> bool:
+        """Internal: whether its messages ask for receipts."""
+        return self._store.receipts is not None
+
+    @staticmethod
+    def schema_sql(since: int = 0) -> str:
+        """Write the statements that create or upgrade the tables, for a migration.
+
+        Args:
+            since: The version that the tables have; 0 if there are none yet.
+
+        Returns:
+            One statement, which every driver can run.
+
+        Raises:
+            UsageError: There is no such version.
+        """
+        return TABLES.sql(since)
+
+    def create_tables(self) -> None:
+        """Create or upgrade the tables, unless that was done. Several processes may do so at once.
+
+        Raises:
+            StoreError: The database is down, or a right is missing.
+        """
+        self._store.create_tables()
+
+    def close(self) -> None:
+        """Close the Outbox's own connection. A relay has another.
+
+        A later call connects again, and opens an identity that was given by name or directory anew.
+        """
+        self._store.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    # --- adding -----------------------------------------------------------------------------
+
+    def add(
+        self,
+        connection: object,
+        payload: Payload,
+        *,
+        to: str | Iterable[str],
+        queue: str | None = None,
+        exchange: str = "",
+        routing_key: str = "",
+        headers: Mapping[str, str] | None = None,
+        content_type: str | None = None,
+        ttl: Seconds | None = None,
+        delay: Seconds | None = None,
+        at: datetime | None = None,
+        key: OrderKey | None = None,
+        on_reject: OnReject = "continue",
+    ) -> str:
+        """Store one message to be sent, in the open transaction of a blocking connection.
+
+        Args:
+            connection: A psycopg connection, SQLAlchemy's `Session` or `Connection`, or Django's
+                connection.
+            payload: Bytes, another buffer, or text, which is sent as UTF-8.
+            to: The client or group that can open the messages, or up to 32 of them. Without
+                `queue`, `exchange` and `routing_key`, the messages go to the inbox queue of each.
+            queue: The queue to send to instead.
+            exchange: The exchange to send through instead.
+            routing_key: The routing key for `exchange`.
+            headers: Application headers, sealed like the payload.
+            content_type: The payload's media type, sealed like the payload.
+            ttl: The time to live, counted from now. None: no expiry.
+            delay: How long the broker waits before it delivers, at most 365 days.
+            at: When the broker delivers, instead of `delay`. A time without a time zone is local
+                time.
+            key: Messages with the same key, receiver and queue take effect in order: each leaves
+                the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
+            on_reject: What its `key` does if the receiver rejects the message: `"continue"` with
+                the next one, or `"hold"` until a redrive has made it done or it is cancelled.
+
+        Returns:
+            The `Message.id` that its receivers will see.
+
+        Raises:
+            UsageError: An argument is invalid, or the connection is in autocommit mode and has no
+                open transaction.
+            BatchTooLarge: A message has more than 1 MiB with its headers, or the names don't fit a
+                batch's header.
+            OutboxFull: Too many messages for this destination lack a receipt.
+            StoreError: The database is down, or a table or a right is missing.
+            IdentityError: The identity can't be opened, or its certificate is not valid.
+        """
+        message = outgoing_message(payload, headers, content_type)
+        options = SendOptions(
+            to, queue, exchange, routing_key, ttl, delay, at, key, on_reject=on_reject
+        )
+        return self._store.add(connection, message, options)
+
+    def add_many(
+        self,
+        connection: object,
+        messages: Iterable[Payload | OutgoingMessage],
+        *,
+        to: str | Iterable[str],
+        queue: str | None = None,
+        exchange: str = "",
+        routing_key: str = "",
+        ttl: Seconds | None = None,
+        delay: Seconds | None = None,
+        at: datetime | None = None,
+        source: str | None = None,
+        position: int = 0,
+        message_ids: list[str] | None = None,
+    ) -> int:
+        """Store many messages to be sent, in the open transaction of a blocking connection.
+
+        Args:
+            connection: A psycopg connection, SQLAlchemy's `Session` or `Connection`, or Django's
+                connection.
+            messages: Payloads, or `OutgoingMessage` objects.
+            to: The client or group that can open the messages, or up to 32 of them. Without
+                `queue`, `exchange` and `routing_key`, the messages go to the inbox queue of each.
+            queue: The queue to send to instead.
+            exchange: The exchange to send through instead.
+            routing_key: The routing key for `exchange`.
+            ttl: The time to live, counted from now. None: no expiry.
+            delay: How long the broker waits before it delivers, at most 365 days.
+            at: When the broker delivers, instead of `delay`. A time without a time zone is local
+                time.
+            source: A name for where the messages were read from.
+            position: How far `source` has been read. It is stored in the same transaction, so that
+                `position` tells where to continue after a crash.
+            message_ids: A list to which the messages' ids are appended.
+
+        Returns:
+            The number of stored messages.
+
+        Raises:
+            UsageError: An argument is invalid, or the connection is in autocommit mode and has no
+                open transaction.
+            BatchTooLarge: A message has more than 1 MiB with its headers, or the names don't fit a
+                batch's header.
+            OutboxFull: Too many messages for this destination lack a receipt.
+            StoreError: The database is down, or a table or a right is missing.
+            IdentityError: The identity can't be opened, or its certificate is not valid.
+        """
+        source, position = self._checked_source(source, position, message_ids)
+        options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at)
+        added = self._store.add_many(connection, messages, options, source, position)
+        return self._counted(added, message_ids)
+
+    async def add_async(
+        self,
+        connection: object,
+        payload: Payload,
+        *,
+        to: str | Iterable[str],
+        queue: str | None = None,
+        exchange: str = "",
+        routing_key: str = "",
+        headers: Mapping[str, str] | None = None,
+        content_type: str | None = None,
+        ttl: Seconds | None = None,
+        delay: Seconds | None = None,
+        at: datetime | None = None,
+        key: OrderKey | None = None,
+        on_reject: OnReject = "continue",
+    ) -> str:
+        """Store one message to be sent, in the open transaction of an asynchronous connection.
+
+        Args:
+            connection: An asyncpg connection, psycopg's `AsyncConnection`, or SQLAlchemy's
+                `AsyncSession` or `AsyncConnection`.
+            payload: Bytes, another buffer, or text, which is sent as UTF-8.
+            to: The client or group that can open the messages, or up to 32 of them. Without
+                `queue`, `exchange` and `routing_key`, the messages go to the inbox queue of each.
+            queue: The queue to send to instead.
+            exchange: The exchange to send through instead.
+            routing_key: The routing key for `exchange`.
+            headers: Application headers, sealed like the payload.
+            content_type: The payload's media type, sealed like the payload.
+            ttl: The time to live, counted from now. None: no expiry.
+            delay: How long the broker waits before it delivers, at most 365 days.
+            at: When the broker delivers, instead of `delay`. A time without a time zone is local
+                time.
+            key: Messages with the same key, receiver and queue take effect in order: each leaves
+                the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
+            on_reject: What its `key` does if the receiver rejects the message: `"continue"` with
+                the next one, or `"hold"` until a redrive has made it done or it is cancelled.
+
+        Returns:
+            The `Message.id` that its receivers will see.
+
+        Raises:
+            UsageError: An argument is invalid, or the connection is in autocommit mode and has no
+                open transaction.
+            BatchTooLarge: A message has more than 1 MiB with its headers, or the names don't fit a
+                batch's header.
+            OutboxFull: Too many messages for this destination lack a receipt.
+            StoreError: The database is down, or a table or a right is missing.
+            IdentityError: The identity can't be opened, or its certificate is not valid.
+
+        Cancellation:
+            Messages may have been stored: roll the transaction back.
+        """
+        message = outgoing_message(payload, headers, content_type)
+        options = SendOptions(
+            to, queue, exchange, routing_key, ttl, delay, at, key, on_reject=on_reject
+        )
+        return await self._store.add_async(connection, message, options)
+
+    async def add_many_async(
+        self,
+        connection: object,
+        messages: Iterable[Payload | OutgoingMessage],
+        *,
+        to: str | Iterable[str],
+        queue: str | None = None,
+        exchange: str = "",
+        routing_key: str = "",
+        ttl: Seconds | None = None,
+        delay: Seconds | None = None,
+        at: datetime | None = None,
+        source: str | None = None,
+        position: int = 0,
+        message_ids: list[str] | None = None,
+    ) -> int:
+        """Store many messages to be sent, in the open transaction of an asynchronous connection.
+
+        Args:
+            connection: An asyncpg connection, psycopg's `AsyncConnection`, or SQLAlchemy's
+                `AsyncSession` or `AsyncConnection`.
+            messages: Payloads, or `OutgoingMessage` objects.
+            to: The client or group that can open the messages, or up to 32 of them. Without
+                `queue`, `exchange` and `routing_key`, the messages go to the inbox queue of each.
+            queue: The queue to send to instead.
+            exchange: The exchange to send through instead.
+            routing_key: The routing key for `exchange`.
+            ttl: The time to live, counted from now. None: no expiry.
+            delay: How long the broker waits before it delivers, at most 365 days.
+            at: When the broker delivers, instead of `delay`. A time without a time zone is local
+                time.
+            source: A name for where the messages were read from.
+            position: How far `source` has been read. It is stored in the same transaction, so that
+                `position` tells where to continue after a crash.
+            message_ids: A list to which the messages' ids are appended.
+
+        Returns:
+            The number of stored messages.
+
+        Raises:
+            UsageError: An argument is invalid, or the connection is in autocommit mode and has no
+                open transaction.
+            BatchTooLarge: A message has more than 1 MiB with its headers, or the names don't fit a
+                batch's header.
+            OutboxFull: Too many messages for this destination lack a receipt.
+            StoreError: The database is down, or a table or a right is missing.
+            IdentityError: The identity can't be opened, or its certificate is not valid.
+
+        Cancellation:
+            Messages may have been stored: roll the transaction back.
+        """
+        source, position = self._checked_source(source, position, message_ids)
+        options = SendOptions(to, queue, exchange, routing_key, ttl, delay, at)
+        added = await self._store.add_many_async(connection, messages, options, source, position)
+        return self._counted(added, message_ids)

@@ -1,0 +1,96 @@
+"""Advances an Outbox's sequences that are behind their tables.
+
+Logical replication, and tools that copy only rows, leave each sequence at 1. A new row would then
+collide with a waiting one, or overtake it. Only a role with UPDATE on a sequence can advance it,
+and inserting needs no such right. So other roles get an error that has the statement.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.outbox.postgres.postgres_waking import RelayWaker
+from ciphermq.client.outbox.retained import failed_payloads, kept_payloads
+from ciphermq.client.outbox.store import INSERT_ROW
+from ciphermq.errors import StoreError
+
+# ruff: noqa: S608 - only constants are put into statements
+
+_WAITING: Final = "ciphermq_outbox_waiting"
+_INSERT: Final = f"{INSERT_ROW} ON CONFLICT DO NOTHING RETURNING seq"
+_INSERT_IF_KNOWN: Final = (
+    f"{INSERT_ROW} WHERE EXISTS (SELECT FROM ciphermq_outbox_key WHERE id = $7::bytea)"
+    " AND EXISTS (SELECT FROM ciphermq_outbox_route WHERE id = $1::bigint)"
+    " ON CONFLICT DO NOTHING RETURNING seq"
+)
+_DELETE: Final = f"DELETE FROM {_WAITING} WHERE seq = $1::bigint"
+_MOST_INSERTS: Final = 3
+"""Two transactions that advance a sequence at once can set it back a little."""
+
+
+def advance_all() -> Operation[None]:
+    """Advance the sequences whose numbers order or name rows, as far as this role may."""
+    tables = [_WAITING, "ciphermq_outbox_sealed", "ciphermq_outbox_failed"]
+    if (yield from failed_payloads.has_table()):
+        tables.append(failed_payloads.TABLE)
+    if (yield from kept_payloads.has_table()):
+        tables.append(kept_payloads.TABLE)
+    yield Sql(" UNION ALL ".join(map(_advancing, tables)))
+
+
+def _advancing(table: str) -> str:
+    # The snapshot is older than `nextval`, so a sequence that is in order is above all its rows.
+    return (
+        f"SELECT setval(name, highest) FROM (SELECT pg_get_serial_sequence('{table}', 'seq')"
+        f" AS name, max(seq) AS highest FROM {table}) t WHERE CASE WHEN highest IS NOT NULL"
+        " AND has_sequence_privilege(name, 'UPDATE') THEN nextval(name) <= highest END"
+    )
+
+
+def left_behind(table: str) -> StoreError:
+    """The error for a sequence that this role can't advance."""
+    return StoreError(
+        f"the sequence of {table} is behind the table's rows, as after a move by logical "
+        "replication, and this role may not advance it: as the table's owner, run "
+        f"SELECT setval(pg_get_serial_sequence('{table}', 'seq'), max(seq)) FROM {table}"
+    )
+
+
+class WaitingOrder:
+    """Inserts one process's rows behind all that wait. Threads may share it.
+
+    Reading the table's end in each transaction would make serialisable ones fail. So a process
+    reads it for its first row, and whenever a row's `seq` is not above that of its last one.
+    """
+
+    def __init__(self) -> None:
+        self._last_seq: int | None = None
+        self._waker = RelayWaker()
+
+    def insert(self, row: tuple[object, ...], store_names: Sql) -> Operation[int]:
+        """Insert a row, and return its `seq`. `store_names` stores its route and its key unless
+        they are there."""
+        wake = yield from self._waker.expression()
+        last = self._last_seq
+        inserted = yield Sql(f"{_INSERT_IF_KNOWN}, {wake}", *row)
+        if not inserted:
+            yield store_names
+            inserted = [] if last is None else (yield Sql(f"{_INSERT}, {wake}", *row))
+        if inserted and last is not None and inserted[0][0] > last:
+            self._last_seq = inserted[0][0]
+            return int(inserted[0][0])
+        self._last_seq = None
+        for _ in range(_MOST_INSERTS):
+            if inserted:
+                yield Sql(_DELETE, inserted[0][0])
+            inserted = yield Sql(
+                f"{_INSERT}, (SELECT coalesce(max(seq), 0) FROM {_WAITING}), {wake}", *row
+            )
+            if inserted and inserted[0][0] > inserted[0][1]:
+                self._last_seq = inserted[0][0]
+                return int(inserted[0][0])
+            yield Sql(_advancing(_WAITING))
+        if inserted:  # the application may go on with its transaction
+            yield Sql(_DELETE, inserted[0][0])
+        raise left_behind(_WAITING)

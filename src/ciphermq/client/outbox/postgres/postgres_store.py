@@ -1,0 +1,168 @@
+"""The store of an Outbox in PostgreSQL."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Final, TypeVar
+from weakref import WeakSet
+
+from ciphermq._common import arguments, limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.quantities import Seconds
+from ciphermq.client.database.application import ApplicationSide
+from ciphermq.client.database.connection import OwnConnection
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.outbox.capacity import OutboxCapacity
+from ciphermq.client.outbox.data_keys import AddingKey
+from ciphermq.client.outbox.options import SendOptions, single_body
+from ciphermq.client.outbox.order import key_order
+from ciphermq.client.outbox.postgres.ownership import OutboxOwner
+from ciphermq.client.outbox.postgres.postgres_sequences import WaitingOrder
+from ciphermq.client.outbox.postgres.postgres_tables import TABLES, PostgresRelayDatabase
+from ciphermq.client.outbox.postgres.postgres_waking import RelayWaker
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.outbox.store import (
+    AddedRows,
+    OutboxStore,
+    RelayDatabase,
+    adding_key,
+)
+from ciphermq.client.sending.sealing import Route
+from ciphermq.crypto.sealing.rows import RowKey
+from ciphermq.errors import UsageError
+from ciphermq.protocol import ids
+from ciphermq.protocol.message import OutgoingMessage, Payload
+
+T = TypeVar("T")
+
+OUTBOXES: Final[WeakSet[PostgresOutboxStore]] = WeakSet()
+"""The Outboxes of this process, among which ``manage.py ciphermq_relay`` finds the project's."""
+
+
+OWN_TRANSACTION: Final = object()
+"""In place of a connection: `add` commits the message on the store's own connection."""
+
+
+class PostgresOutboxStore(OutboxStore[object]):
+    """Threads and tasks may share it. Making one reads no file and opens no connection."""
+
+    keys: AddingKey
+
+    def __init__(
+        self,
+        database: object,
+        identity: Identity | str | Path,
+        receipts: Receipts | None,
+        *,
+        timeout: Seconds = limits.STORE_TIMEOUT,
+        now: Callable[[], float] | None = None,
+        prepare: bool = False,
+    ) -> None:
+        """`PostgresOutbox` explains the arguments."""
+        super().__init__(adding_key(identity), receipts, now)
+        self.identity = identity
+        self.database = database
+        self._timeout = arguments.seconds("timeout", timeout)
+        self._tables = TABLES.owned_by(OutboxOwner(identity))
+        self._application = ApplicationSide(self._tables, prepare=prepare)
+        self._own = self._connection()
+        self._order = WaitingOrder()
+        self._waker = RelayWaker()
+        self._has_order_table = False
+        OUTBOXES.add(self)
+
+    def create_tables(self) -> None:
+        """Create or upgrade the tables, unless that was done."""
+        self._own.create_tables()
+
+    def close(self) -> None:
+        """Close the own connection, and forget the identity. A later call opens both again."""
+        self._own.close()
+        self.keys = adding_key(self.identity)
+        self._capacity = OutboxCapacity()
+        self._held_key = b""
+
+    async def add_async(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
+        """Do what `add` does, on an asynchronous connection."""
+        addition = options.checked(self.receipts, self.now_ms())
+        adding = self._add_bodies([single_body(message)], addition, await self.keys.get_async())
+        added = await self._application.run_async(db, adding)
+        return ids.message_id(added[0][0], 0)
+
+    async def add_many_async(
+        self,
+        db: object,
+        messages: Iterable[Payload | OutgoingMessage],
+        options: SendOptions,
+        source: str | None,
+        position: int,
+    ) -> AddedRows:
+        """Do what `add_many` does, on an asynchronous connection."""
+        addition = options.checked(self.receipts, self.now_ms())
+        key = await self.keys.get_async()
+        adding = self._add_messages(messages, addition, key, source, position)
+        return await self._application.run_async(db, adding)
+
+    def _perform(self, db: object, operation: Operation[T]) -> T:
+        if db is OWN_TRANSACTION:
+            return self._own.run(operation)
+        return self._application.run(db, operation)
+
+    def _connection(self) -> OwnConnection:
+        return OwnConnection(self.database, self._tables, timeout=self._timeout)
+
+    def disconnect(self) -> None:
+        """Close the own connection, which adding doesn't need. A later call opens it again."""
+        self._own.close()
+
+    def place(self) -> str:
+        return self._own.place
+
+    def read(self, operation: Operation[T]) -> T:
+        return self._own.read(operation)
+
+    async def read_async(self, operation: Operation[T]) -> T:
+        return await self._own.read_async(operation)
+
+    def write(self, operation: Operation[T]) -> T:
+        return self._own.run(self._waking_relay(operation))
+
+    def _waking_relay(self, operation: Operation[T]) -> Operation[T]:
+        """An operator's change, such as a retry or a cancellation, can leave rows to be sent."""
+        result = yield from operation
+        wake = yield from self._waker.expression()
+        yield Sql(f"SELECT {wake}")
+        return result
+
+    def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
+        yield from ()  # `_insert` stores the route and the key
+        names = ",".join(route.to), route.exchange, route.routing_key
+        if any("\0" in name for name in names):
+            raise UsageError("PostgreSQL can't store a route with a NUL character in its names")
+        # Computed, so that transactions that don't see each other agree on it.
+        digest = hashlib.sha256("\0".join(names).encode()).digest()
+        return int.from_bytes(digest[:8], "big") >> 1
+
+    def _insert(self, row: tuple[object, ...], route: Route, key: RowKey) -> Operation[int]:
+        store_names = Sql(
+            "WITH new_key AS (INSERT INTO ciphermq_outbox_key (id, sealed, made_ms)"
+            " SELECT $1::bytea, $2::bytea, $3::bigint"
+            " WHERE NOT EXISTS (SELECT 1 FROM ciphermq_outbox_key WHERE id = $1::bytea))"
+            " INSERT INTO ciphermq_outbox_route (id, receivers, exchange, routing_key)"
+            " SELECT $4::bigint, $5::text, $6::text, $7::text"
+            " WHERE NOT EXISTS (SELECT 1 FROM ciphermq_outbox_route WHERE id = $4::bigint)",
+            *(key.id, key.sealed, now_ms()),
+            *(row[0], ",".join(route.to), route.exchange, route.routing_key),
+        )
+        return (yield from self._order.insert(row, store_names))
+
+    def _require_order_table(self) -> Operation[None]:
+        self._has_order_table = self._has_order_table or (yield from key_order.has_table())
+        if not self._has_order_table:
+            raise TABLES.error(key_order.NOT_MIGRATED)
+
+    def relay_database(self, *, standby: bool) -> RelayDatabase:
+        return PostgresRelayDatabase(self._connection())

@@ -1,0 +1,385 @@
+"""An Outbox's tables in PostgreSQL, and the lease that makes one relay the active one.
+
+Applications' transactions only insert, and into no unique index but those of a sequence or a random
+id. So none waits for another or for the relay, and a route or a key that two of them store is there
+twice.
+
+The lease is a row, because a pooler in transaction mode keeps no session's lock. Its time only
+decides when another relay may take over. What keeps two relays apart is the fence: each transaction
+of a relay begins by raising the row's counter from the value that the relay has left there. That
+also fails after a failover or a restore which has lost the relay's last commits. And it fails on
+any other server or table than that of the lease: a standby or a backup that lacks a row which the
+relay has read can give that row's `seq` to another message.
+
+A relay sends only what it has committed itself. That commit waits for the disk and the synchronous
+standby, and it follows the application's in the log. So the application's commit is durable by
+then, even if it was asynchronous or its wait was cancelled.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final, TypeVar
+
+from ciphermq._common import chance, clock
+from ciphermq.client.database.connection import OwnConnection
+from ciphermq.client.database.operations import Operation, Sql, query, together
+from ciphermq.client.database.schema import TableSet
+from ciphermq.client.outbox import marks, polling, rejected_messages
+from ciphermq.client.outbox.order import key_order
+from ciphermq.client.outbox.postgres import postgres_sequences
+from ciphermq.client.outbox.postgres.old_snapshots import SnapshotCheck
+from ciphermq.client.outbox.postgres.postgres_waking import CHANNEL, SleepLock
+from ciphermq.client.outbox.retained import failed_payloads, kept_payloads
+from ciphermq.client.sending.sealing import Route
+from ciphermq.errors import StoreError
+
+# ruff: noqa: S608 - only constants are put into statements
+
+OUTBOX_LEASE: Final = 15.0  # limit
+"""How long after the active relay's last sign of life another takes over, in PostgreSQL. A relay
+that ends in order hands over at once."""
+
+T = TypeVar("T")
+
+_FIRST: Final = """
+    CREATE TABLE ciphermq_outbox_route (
+        id bigint NOT NULL,
+        receivers text NOT NULL,
+        exchange text NOT NULL,
+        routing_key text NOT NULL,
+        seq bigint GENERATED ALWAYS AS IDENTITY,
+        PRIMARY KEY (id, seq)
+    );
+    CREATE TABLE ciphermq_outbox_key (
+        id bytea NOT NULL,
+        sealed bytea NOT NULL,
+        made_ms bigint NOT NULL,
+        seq bigint GENERATED ALWAYS AS IDENTITY,
+        PRIMARY KEY (id, seq)
+    );
+    CREATE TABLE ciphermq_outbox_waiting (
+        seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+        route bigint NOT NULL,
+        expires_ms bigint NOT NULL,
+        due_ms bigint NOT NULL,
+        first_number bigint NOT NULL DEFAULT 0,
+        sent_ms bigint NOT NULL DEFAULT 0,
+        again_ms bigint NOT NULL DEFAULT 0,
+        count integer NOT NULL,
+        settled integer NOT NULL DEFAULT 0,
+        attempts integer NOT NULL DEFAULT 0,
+        receipts integer NOT NULL,
+        id bytea NOT NULL,
+        data_key bytea NOT NULL,
+        unsettled bytea NOT NULL,
+        body bytea NOT NULL
+    );
+    ALTER TABLE ciphermq_outbox_waiting ALTER body SET STORAGE EXTERNAL;
+    CREATE INDEX ciphermq_outbox_waiting_owed ON ciphermq_outbox_waiting (route, seq)
+        WHERE receipts = 1;
+    CREATE INDEX ciphermq_outbox_waiting_to_send ON ciphermq_outbox_waiting (route, seq)
+        WHERE again_ms = 0;
+    CREATE INDEX ciphermq_outbox_waiting_sent ON ciphermq_outbox_waiting (route, sent_ms)
+        WHERE again_ms > 0;
+    CREATE INDEX ciphermq_outbox_waiting_expiring ON ciphermq_outbox_waiting (route, expires_ms)
+        WHERE expires_ms > 0;
+    CREATE INDEX ciphermq_outbox_waiting_by_id ON ciphermq_outbox_waiting (id);
+    CREATE TABLE ciphermq_outbox_sealed (
+        seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+        route bigint NOT NULL,
+        due_ms bigint NOT NULL,
+        sealed_ms bigint NOT NULL,
+        first_number bigint NOT NULL,
+        next_number bigint NOT NULL,
+        count integer NOT NULL,
+        kept text NOT NULL,
+        sealed bytea NOT NULL
+    );
+    ALTER TABLE ciphermq_outbox_sealed ALTER sealed SET STORAGE EXTERNAL;
+    CREATE TABLE ciphermq_outbox_failed (
+        seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+        route bigint NOT NULL,
+        at_ms bigint NOT NULL,
+        count integer NOT NULL,
+        code text NOT NULL,
+        detail text NOT NULL,
+        id bytea,
+        bits bytea NOT NULL DEFAULT ''
+    );
+    CREATE INDEX ciphermq_outbox_failed_by_id ON ciphermq_outbox_failed (id);
+    CREATE TABLE ciphermq_outbox_stream (
+        route bigint PRIMARY KEY,
+        stream bytea NOT NULL,
+        since bigint NOT NULL,
+        next_number bigint NOT NULL,
+        dropped text NOT NULL DEFAULT ''
+    );
+    CREATE TABLE ciphermq_outbox_outcome (
+        seq bigint GENERATED ALWAYS AS IDENTITY,
+        at_ms bigint NOT NULL,
+        done integer NOT NULL,
+        id bytea NOT NULL,
+        bits bytea NOT NULL,
+        receipt bytea NOT NULL,
+        PRIMARY KEY (id, seq)
+    );
+    CREATE INDEX ciphermq_outbox_outcome_by_time ON ciphermq_outbox_outcome (at_ms);
+    CREATE TABLE ciphermq_outbox_receipt (
+        id bytea PRIMARY KEY,
+        at_ms bigint NOT NULL,
+        data bytea NOT NULL
+    );
+    CREATE INDEX ciphermq_outbox_receipt_by_time ON ciphermq_outbox_receipt (at_ms);
+    CREATE TABLE ciphermq_outbox_source (source text PRIMARY KEY, position bigint NOT NULL);
+    CREATE TABLE ciphermq_outbox_sender (name text PRIMARY KEY);
+    CREATE TABLE ciphermq_outbox_relay (
+        one boolean PRIMARY KEY DEFAULT true CHECK (one),
+        token text NOT NULL DEFAULT '',
+        store text NOT NULL DEFAULT '',
+        holder text NOT NULL DEFAULT '',
+        fence bigint NOT NULL DEFAULT 0,
+        until_ms bigint NOT NULL DEFAULT 0
+    );
+    INSERT INTO ciphermq_outbox_relay DEFAULT VALUES;
+"""
+_RETAINED: Final = f"""DO $retained$ BEGIN
+IF NOT EXISTS ({failed_payloads.find_table(failed_payloads.TABLE)}) THEN
+EXECUTE 'CREATE TABLE ' || (SELECT relnamespace::regnamespace::text FROM pg_catalog.pg_class
+    WHERE oid = 'ciphermq_outbox_waiting'::regclass) || '.ciphermq_outbox_retained (
+    seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    route bigint NOT NULL,
+    expires_ms bigint NOT NULL,
+    due_ms bigint NOT NULL,
+    first_number bigint NOT NULL,
+    count integer NOT NULL,
+    attempts integer NOT NULL,
+    receipts integer NOT NULL,
+    id bytea NOT NULL,
+    data_key bytea NOT NULL,
+    body bytea NOT NULL,
+    UNIQUE (id, route)
+)'; END IF; END $retained$"""
+"""``CREATE TABLE IF NOT EXISTS`` would need the right to create even when it does nothing, and
+would use the first schema of the search path, where the other tables may not be."""
+
+_KEPT: Final = f"""DO $kept$ DECLARE beside regnamespace = (SELECT relnamespace
+    FROM pg_catalog.pg_class WHERE oid = 'ciphermq_outbox_waiting'::regclass); BEGIN
+IF has_schema_privilege(beside, 'CREATE')
+    AND NOT EXISTS ({failed_payloads.find_table(kept_payloads.TABLE)}) THEN
+EXECUTE 'CREATE TABLE ' || beside || '.ciphermq_outbox_kept (
+    seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    added bigint NOT NULL,
+    at_ms bigint NOT NULL,
+    route bigint NOT NULL,
+    expires_ms bigint NOT NULL,
+    due_ms bigint NOT NULL,
+    first_number bigint NOT NULL,
+    count integer NOT NULL,
+    receipts integer NOT NULL,
+    id bytea NOT NULL,
+    data_key bytea NOT NULL,
+    body bytea NOT NULL,
+    UNIQUE (id, route)
+)';
+EXECUTE 'ALTER TABLE ' || beside || '.ciphermq_outbox_kept ALTER body SET STORAGE EXTERNAL';
+EXECUTE 'CREATE INDEX ciphermq_outbox_kept_by_time ON ' || beside
+    || '.ciphermq_outbox_kept (at_ms)';
+EXECUTE 'CREATE INDEX ciphermq_outbox_kept_by_key ON ' || beside
+    || '.ciphermq_outbox_kept (data_key, seq)';
+EXECUTE 'CREATE TABLE ' || beside
+    || '.ciphermq_outbox_kept_key (id bytea PRIMARY KEY, sealed bytea NOT NULL)';
+END IF; END $kept$"""
+"""A service calls `create_tables` at each start, also as a role that may create nothing. Only
+`keep_payloads` and rejected messages need these tables, so such a role goes on without them."""
+
+_ORDER: Final = f"""DO $order$ DECLARE beside regnamespace = (SELECT relnamespace
+    FROM pg_catalog.pg_class WHERE oid = 'ciphermq_outbox_waiting'::regclass); BEGIN
+IF has_schema_privilege(beside, 'CREATE')
+    AND NOT EXISTS ({failed_payloads.find_table(key_order.TABLE)}) THEN
+EXECUTE 'CREATE TABLE ' || beside || '.ciphermq_outbox_order (
+    route bigint NOT NULL,
+    place bigint NOT NULL,
+    state integer NOT NULL,
+    id bytea NOT NULL,
+    digest bytea NOT NULL,
+    PRIMARY KEY (id, route)
+)';
+EXECUTE 'CREATE INDEX ciphermq_outbox_order_new ON ' || beside
+    || '.ciphermq_outbox_order (place) WHERE state = 0';
+EXECUTE 'CREATE INDEX ciphermq_outbox_order_by_route ON ' || beside
+    || '.ciphermq_outbox_order (route) WHERE state < 2';
+EXECUTE 'CREATE INDEX ciphermq_outbox_order_open ON ' || beside
+    || '.ciphermq_outbox_order (digest, place) WHERE state = 1';
+END IF; END $order$"""
+"""Only messages with a key need this table."""
+
+_REJECTED: Final = f"""DO $rejected$ DECLARE beside regnamespace = (SELECT relnamespace
+    FROM pg_catalog.pg_class WHERE oid = 'ciphermq_outbox_waiting'::regclass); BEGIN
+IF has_schema_privilege(beside, 'CREATE')
+    AND NOT EXISTS ({failed_payloads.find_table(rejected_messages.TABLE)}) THEN
+EXECUTE 'CREATE TABLE ' || beside || '.ciphermq_outbox_rejected (
+    route bigint NOT NULL,
+    rejected_ms bigint NOT NULL,
+    at_ms bigint NOT NULL,
+    id bytea NOT NULL,
+    receipt bytea NOT NULL,
+    PRIMARY KEY (id, route, receipt)
+)';
+EXECUTE 'CREATE INDEX ciphermq_outbox_rejected_by_time ON ' || beside
+    || '.ciphermq_outbox_rejected (at_ms)';
+END IF; END $rejected$"""
+
+
+class _OutboxTableSet(TableSet):
+    """Adds the tables of `failed_payloads`, `kept_payloads`, `key_order` and `rejected_messages`,
+    without a version: an older release refuses a higher one."""
+
+    def _statements(self, since: int) -> Iterator[str]:
+        yield from super()._statements(since)
+        yield _RETAINED
+        yield _KEPT
+        yield _ORDER
+        yield _REJECTED
+
+
+TABLES: Final = _OutboxTableSet("outbox", (_FIRST,), failure=StoreError)
+"""`relay_operations` explains the columns. Each table has a primary key, which logical
+replication needs. Ciphertext doesn't compress, so PostgreSQL need not try."""
+
+_NOW_MS: Final = "(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
+_SERVER: Final = (
+    "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint"
+    " + pg_relation_filenode('ciphermq_outbox_waiting')::bigint"
+)
+"""Changes with a restart, with a failover, and with a dump that is restored in place."""
+
+
+def _longest_pause() -> float:
+    return min(polling.OUTBOX_SLEEP, OUTBOX_LEASE / 8)
+
+
+class PostgresRelayDatabase:
+    """An `base.RelayDatabase`."""
+
+    def __init__(self, connection: OwnConnection) -> None:
+        self.place = connection.place
+        self.active = False
+        self.deposed = False
+        self._connection = connection
+        self._holder = chance.ids.randbytes(16).hex()
+        self._fence = self._server = 0
+        self._channel = ""
+        self._sleep_lock = SleepLock(connection)
+        self._renewed_at = 0.0
+        self._snapshots = SnapshotCheck(connection)
+
+    def open(self) -> None:
+        """Nothing to do: the first operation connects, and checks the tables."""
+
+    def acquire(self) -> bool:
+        self._connection.reserve()
+        self.active = self.deposed = False
+        if self._sleep_lock.is_held:
+            self._connection.read(self._sleep_lock.release())
+        # The last condition: after a failover, a time far ahead is that of another clock. The row
+        # is inserted if a tool has emptied the tables, as Django's tests do.
+        rows = self._connection.run(
+            query(
+                "INSERT INTO ciphermq_outbox_relay AS r (holder, until_ms)"
+                f" VALUES ($1::text, {_NOW_MS} + $2::bigint) ON CONFLICT (one) DO UPDATE"
+                " SET holder = excluded.holder, fence = r.fence + 1, until_ms = excluded.until_ms"
+                f" WHERE r.holder = excluded.holder OR r.until_ms < {_NOW_MS}"
+                f" OR r.until_ms > excluded.until_ms + $2::bigint"
+                f" RETURNING fence, {_SERVER}, {CHANNEL}",
+                self._holder,
+                round(OUTBOX_LEASE * 1000),
+            )
+        )
+        if rows:
+            self._connection.run(postgres_sequences.advance_all())
+            self.active = True
+            self._fence, self._server, self._channel = rows[0]
+            self._renewed_at = clock.source.monotonic()
+        return self.active
+
+    def listen(self, wake: Callable[[], None]) -> None:
+        self._sleep_lock.listen(self._channel, wake)
+
+    async def prepare_sleep(self, has_rows: str) -> float:
+        with suppress(StoreError):  # the next poll meets the same failure
+            if await self._sleep_lock.acquire(has_rows):
+                return _longest_pause()
+        return 0
+
+    @contextmanager
+    def watching(self, condition: str, wake: Callable[[], None]) -> Iterator[float]:
+        with self._connection.watching(f"SELECT WHERE {condition}", polling.OUTBOX_POLL, wake):
+            yield _longest_pause()
+
+    def renew(self) -> None:
+        self._snapshots.run_if_due()
+        if clock.source.monotonic() - self._renewed_at > OUTBOX_LEASE / 4:
+            self.write(together())
+
+    def may_be_restored(self) -> Operation[bool]:
+        # A copy of the database on the same server keeps its tables' file numbers.
+        ((database,),) = yield Sql(
+            "SELECT oid::bigint FROM pg_catalog.pg_database WHERE datname = current_database()"
+        )
+        if (yield from marks.read(marks.SERVER)) == self._server + database:
+            return False
+        yield from marks.store(marks.SERVER, self._server + database)
+        return True
+
+    def check_route(self, number: int, route: Route) -> None:
+        """Nothing to do: a route's number is a digest of its names."""
+
+    def read(self, operation: Operation[T]) -> T:
+        self.deposed = False
+        return self._connection.read(operation)
+
+    def write(self, operation: Operation[T]) -> T:
+        self.deposed = False
+        try:
+            result = self._connection.run(self._fenced(operation))
+        except StoreError:
+            self.active = False  # the commit may have happened
+            raise
+        self._fence += 1
+        self._renewed_at = clock.source.monotonic()
+        return result
+
+    def _fenced(self, operation: Operation[T]) -> Operation[T]:
+        held = yield Sql(
+            f"UPDATE ciphermq_outbox_relay SET fence = fence + 1, until_ms = {_NOW_MS} + $3::bigint"
+            f" WHERE holder = $1::text AND fence = $2::bigint AND {_SERVER} = $4::bigint"
+            " RETURNING 1",
+            *(self._holder, self._fence, round(OUTBOX_LEASE * 1000), self._server),
+        )
+        if not held:
+            self.deposed = True
+            raise StoreError(
+                f"another relay has taken over the outbox in {self.place}, or the database has "
+                "restarted, failed over, been restored or lost this relay's last commits"
+            )
+        return (yield from operation)
+
+    def wipe_log(self) -> bool:
+        """Nothing to do: the log has no plaintext."""
+        return True
+
+    def close(self) -> None:
+        try:
+            if self.active:
+                self.active = False
+                self._connection.run(
+                    query(
+                        "UPDATE ciphermq_outbox_relay SET holder = '', until_ms = 0"
+                        " WHERE holder = $1::text",
+                        self._holder,
+                    )
+                )
+        finally:
+            self._connection.close()

@@ -1,0 +1,123 @@
+"""Chooses the copies that ``ciphermq outbox cancel`` gives up.
+
+With receipts, each inbox and each subscriber has a row of its own, under the message's one id. The
+receivers of any other row share it, and it is authenticated with their names: none can be removed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.outbox import outcomes, rejected_messages
+from ciphermq.client.outbox.order import key_order
+from ciphermq.client.outbox.store import OutboxStore
+from ciphermq.errors import UsageError
+from ciphermq.protocol import bitmap, ids
+from ciphermq.protocol.bitmap import Bitmap
+
+# ruff: noqa: S608 - only constants are put into statements
+
+_COPIES: Final = (
+    f"SELECT id, route, unsettled, receipts = {key_order.HELD}, seq FROM ciphermq_outbox_waiting"
+    " WHERE {0} UNION ALL SELECT id, route, bits, 1 = 0, 0 FROM ciphermq_outbox_failed"
+    " WHERE {0} AND id IS NOT NULL AND code NOT IN ('cancelled', 'batch-expired')"
+)
+
+
+class Cancellation:
+    """Cancels the copies of one receiver or of all, in short transactions, and counts them."""
+
+    def __init__(self, store: OutboxStore[Any], to: str | None) -> None:
+        """Raises `UsageError` if the Outbox has never had a message for `to`."""
+        self.messages = 0
+        self.already_sent = 0
+        self._by_route: Counter[int] = Counter()
+        self._store = store
+        self._write = store.bulk_writer()
+        self._to = to
+        self._receivers = store.read(_receivers())
+        self._routes = [route for route, names in self._receivers.items() if to in names]
+        self._own = {route for route in self._routes if len(self._receivers[route]) == 1}
+        if to is not None and not self._routes:
+            known = (name for names in self._receivers.values() for name in names)
+            raise outcomes.no_message_for(to, known)
+
+    def by_receiver(self) -> dict[str, int]:
+        """How many messages each receiver has lost."""
+        lost: Counter[str] = Counter()
+        for route, names in self._store.read(_receivers()).items():
+            lost.update(dict.fromkeys(names, self._by_route[route]))
+        return {name: count for name, count in sorted(lost.items()) if count}
+
+    def cancel(self, message_ids: Iterable[str], *, with_held: bool) -> int:
+        """Cancel these messages, and return how many of them were there.
+
+        Raises `UsageError`, before any change, if the receiver shares one with another.
+        """
+        named = outcomes.by_row(message_ids)
+        held: dict[bytes, Bitmap] = {}
+        for first in named if with_held else ():
+            behind = self._store.read(key_order.behind(first, self._routes))
+            held |= {base: 1 for base in behind if base not in named}
+        found = self._store.read(_copies_by_id([*named, *held]))
+        for base, route, *_ in found:
+            if route in self._routes and route not in self._own:
+                index = next(iter(bitmap.indices(named.get(base, 1))))
+                raise UsageError(
+                    f"nothing was cancelled: {', '.join(self._receivers[route])} share one copy of "
+                    f"{ids.message_id(base, index)}. Without --to, all of them lose it"
+                )
+        self._cancel(held)
+        ordered = {base: named[base] for base in _held_first(found) if base in named}
+        return self._cancel(ordered | named)
+
+    def cancel_all(self) -> tuple[set[str], bool]:
+        """Cancel all copies that are the receiver's own. Returns the other receivers of those that
+        stay because they are shared, and whether some stay because they have no ids."""
+        found = self._store.read(_copies_by_route(self._routes))
+        own = [row for row in found if row[0] is not None and row[1] in self._own]
+        asked = dict.fromkeys(_held_first(own), 0)
+        for base, _, bits, *_ in own:
+            asked[base] |= int.from_bytes(bits, "little") or 1  # a hold has no bits
+        self._cancel(asked)
+        others = {name for row in found for name in self._receivers[row[1]] if name != self._to}
+        return others, any(row[0] is None for row in found)
+
+    def _cancel(self, asked: Mapping[bytes, Bitmap]) -> int:
+        before = self.messages
+        routes = None if self._to is None else self._own
+        for some in key_order.pages(list(asked.items())):
+            done = self._write(outcomes.cancel(dict(some), self._store.now_ms(), routes))
+            self.messages += done.messages
+            self.already_sent += done.already_sent
+            self._by_route += done.by_route
+        return self.messages - before
+
+
+def _held_first(copies: Iterable[tuple[Any, ...]]) -> list[bytes]:
+    """The ids, each key's last first: a cancelled head would release the message behind it."""
+    return [row[0] for row in sorted(copies, key=lambda row: row[3:], reverse=True)]
+
+
+def _receivers() -> Operation[dict[int, list[str]]]:
+    rows = yield Sql("SELECT id, receivers FROM ciphermq_outbox_route")
+    return {route: names.split(",") for route, names in rows}
+
+
+def _copies_by_id(bases: Sequence[bytes]) -> Operation[list[tuple[Any, ...]]]:
+    found = []
+    for some in key_order.pages(bases):
+        found += yield Sql(_COPIES.format("id = ANY ($1::bytea[])"), some)
+    return found + _as_copies((yield from rejected_messages.find(bases)))
+
+
+def _copies_by_route(routes: list[int]) -> Operation[list[tuple[Any, ...]]]:
+    found = yield Sql(_COPIES.format("route = ANY ($1::bigint[])"), routes)
+    return found + _as_copies((yield from rejected_messages.of_routes(routes)))
+
+
+def _as_copies(rejections: list[rejected_messages.Rejection]) -> list[tuple[Any, ...]]:
+    return [(each.base, each.route, each.stored_bits, False, 0) for each in rejections]

@@ -1,0 +1,291 @@
+"""Finds the messages that a restored receiver may have lost, and has them sent again.
+
+The stored receipts say which messages the receiver has called done, and `kept_payloads` has their
+rows. Both may be many, so each statement reads or writes only some.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.outbox import marks
+from ciphermq.client.outbox.order import key_holds, key_order
+from ciphermq.client.outbox.outcomes import LOCK, no_message_for, numbers
+from ciphermq.client.outbox.retained import kept_payloads
+from ciphermq.errors import ReceiptInvalid
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.receipt import parse as parse_receipt
+
+# ruff: noqa: S608 - only constants are put into statements
+
+_READ_TOGETHER: Final = 2000
+_RESENT_TOGETHER: Final = 100
+"""Rows in one transaction, for which the relay waits, and in SQLite the application too."""
+_END_OF_TIME: Final = 1 << 62
+
+_Done = defaultdict[tuple[bytes, str], Bitmap]
+"""Messages by their row's id and their queue."""
+
+Perform = Callable[[Operation[Any]], Any]
+
+
+class ResentMessages(msgspec.Struct, frozen=True):
+    """What `Outbox.resend` has done with the messages that a receiver had called done.
+
+    Attributes:
+        messages: How many wait to be sent again.
+        expired: How many were left out, because their time to live is over.
+        missing: How many can't be sent again, because their payloads were not kept.
+        owed: How many others go again too, because they were sent and have no receipt yet.
+        kept_since_ms: Receipts from before this time are deleted, after `Receipts.keep`. If `since`
+            is earlier, their messages are neither sent nor counted. In milliseconds since 1970.
+        resumed_since_ms: The earlier `since` of an interrupted call, if that was used instead.
+    """
+
+    messages: int
+    expired: int
+    missing: int
+    owed: int = 0
+    kept_since_ms: int = 0
+    resumed_since_ms: int | None = None
+
+
+class _KeptRow(NamedTuple):
+    """Sorts by age: an id begins with its time."""
+
+    added_at: bytes
+    added: int
+    seq: int
+    base: bytes
+    route: int
+    bits: Bitmap
+
+
+def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -> ResentMessages:
+    """See `Outbox.resend`. Each call of `write` is one transaction."""
+    done: _Done = defaultdict(int)
+    # First, so that no "done" from before the restore is stored behind those that are read below.
+    latest_ms, owed, send_again = write(_begin(to, since_ms, now_ms))
+    if (resumed_ms := read(_unfinished_before(to, since_ms))) is not None:
+        since_ms = resumed_ms
+    next_ms = since_ms
+    while next_ms <= latest_ms:
+        next_ms = read(_add_done(done, to, next_ms))
+    total = sum(bits.bit_count() for bits in done.values())
+    rows: list[_KeptRow] = []
+    expired = 0
+    if read(kept_payloads.has_table()):
+        bases = list({base: None for base, _ in done})
+        for at in range(0, len(bases), _READ_TOGETHER):
+            expired += read(_add_kept(rows, bases[at : at + _READ_TOGETHER], done, to, now_ms))
+    rows.sort()
+    resent = 0
+    for some, staged in _transactions(rows, read(key_order.digests([row.base for row in rows]))):
+        count, waited = write(_restore(some, to, since_ms, now_ms, staged=staged))
+        resent, owed = resent + count, max(0, owed - waited)
+    write(_finish(to, since_ms))
+    if send_again is not None:
+        # In this order, the call that finishes last finds all staged rows, and `incomplete` covers
+        # every unfinished call that has staged one of them.
+        found = read(key_order.find_staged(read(_routes_to(to))))
+        incomplete = read(_incomplete_routes())
+        for entries in key_order.pages([each for each in found if each[1] not in incomplete]):
+            write(_unstage(entries))
+        write(_locked(send_again))
+    kept_since_ms = read(marks.read(marks.PRUNED)) or 0
+    missing = total - resent - expired
+    return ResentMessages(resent, expired, missing, owed, kept_since_ms, resumed_ms)
+
+
+def _transactions(
+    rows: Sequence[_KeptRow], digests: Mapping[key_order.Entry, bytes]
+) -> Iterator[tuple[list[_KeptRow], bool]]:
+    """Divide rows among transactions, and say whether they are to be staged. A key's rows share one
+    transaction or are staged, or the key could go on without some."""
+    by_key: defaultdict[object, list[_KeptRow]] = defaultdict(list)
+    for row in rows:
+        by_key[digests.get((row.base, row.route), row.seq)].append(row)
+    some: list[_KeptRow] = []
+    for group in by_key.values():
+        if len(group) > _RESENT_TOGETHER:
+            for at in range(0, len(group), _RESENT_TOGETHER):
+                yield group[at : at + _RESENT_TOGETHER], True
+        else:
+            some += group
+        if len(some) >= _RESENT_TOGETHER:
+            yield some, False
+            some = []
+    if some:
+        yield some, False
+
+
+def _locked(write: Sql) -> Operation[None]:
+    yield Sql(LOCK)
+    yield write
+
+
+def _begin(to: str, since_ms: int, now_ms: int) -> Operation[tuple[int, int, Sql | None]]:
+    """Store the time with the first write, since the search for lost messages may be long."""
+    found = yield from _distrust_earlier_receipts(to, now_ms)
+    yield from _note_unfinished(to, since_ms)
+    return found
+
+
+def _note_unfinished(to: str, since_ms: int) -> Operation[None]:
+    if (yield from _unfinished_before(to, since_ms)) is None:
+        yield from marks.store(marks.RESENDING_SINCE + to, since_ms)
+
+
+def _unfinished_before(to: str, since_ms: int) -> Operation[int | None]:
+    """The `since_ms` of an unfinished call, if it is before this one."""
+    stored_ms = yield from marks.read(marks.RESENDING_SINCE + to)
+    return stored_ms if stored_ms is not None and stored_ms < since_ms else None
+
+
+def unfinished() -> Operation[set[str]]:
+    """The receivers for which a `resend` has not yet put back all of the lost messages."""
+    rows = yield Sql(
+        "SELECT source FROM ciphermq_outbox_source WHERE source LIKE $1::text",
+        f"{marks.RESENDING_SINCE}%",
+    )
+    return {name.removeprefix(marks.RESENDING_SINCE) for (name,) in rows}
+
+
+def _finish(to: str, since_ms: int) -> Operation[None]:
+    """Note that all rows since this time are back."""
+    yield Sql(LOCK)
+    stored_ms = yield from marks.read(marks.RESENDING_SINCE + to)
+    if stored_ms is not None and stored_ms >= since_ms:
+        yield from marks.delete(marks.RESENDING_SINCE + to)
+
+
+def _incomplete_routes() -> Operation[set[int]]:
+    """The routes in which another call has more to put back: one that began meanwhile, or one for
+    another reader of a shared queue."""
+    routes: set[int] = set()
+    for name in (yield from unfinished()):
+        routes.update((yield from _routes_to(name)))
+    return routes
+
+
+def _unstage(entries: Sequence[key_order.Entry]) -> Operation[None]:
+    yield Sql(LOCK)
+    yield from key_order.unstage(entries)
+
+
+def _routes_to(to: str) -> Operation[list[int]]:
+    found = yield Sql("SELECT id, receivers FROM ciphermq_outbox_route")
+    if not (routes := [number for number, names in found if to in names.split(",")]):
+        raise no_message_for(to, (name for _, names in found for name in names.split(",")))
+    return routes
+
+
+def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int, Sql | None]]:
+    """Let only a receipt for a later batch settle a message of `to`, and have those sent again that
+    await one. Returns a time after all batches and receipts so far, how many await one, and the
+    write that sends those with a key again, once their keys' lost messages are before them.
+
+    That time comes from the tables, so it is by the relay's clock, like a receipt's `reached_ms`.
+    """
+    yield Sql(LOCK)
+    routes = yield from _routes_to(to)
+    owed = f"route IN ({numbers(routes)}) AND receipts > 0"
+    (times,) = yield Sql(
+        "SELECT max(sent_ms), (SELECT max(at_ms) FROM ciphermq_outbox_outcome),"
+        " (SELECT max(at_ms) FROM ciphermq_outbox_failed)"  # a late receipt settles those too
+        # The `sent_ms` of a delayed message is when it is due.
+        f" FROM ciphermq_outbox_waiting WHERE {owed} AND due_ms <= $1::bigint",
+        now_ms,
+    )
+    latest_ms: int = 1 + max(each or 0 for each in times)
+    yield from marks.store(marks.RESENT + to, latest_ms)
+    yield from marks.store(marks.RESENT_AT.format(to), max(latest_ms, now_ms))
+    again = f"UPDATE ciphermq_outbox_waiting AS w SET again_ms = 0 WHERE {owed} AND again_ms > 0"
+    later = None
+    if (yield from key_order.has_table()):
+        has_key = f"EXISTS (SELECT 1 FROM {key_order.TABLE} o WHERE o.id = w.id)"
+        later = Sql(f"{again} AND {has_key} AND (sent_ms < {latest_ms:d} OR due_ms > {now_ms:d})")
+        again += f" AND NOT {has_key}"
+    yield Sql(again)
+    ((count,),) = yield Sql(
+        "SELECT sum(count - settled)::bigint FROM ciphermq_outbox_waiting"
+        f" WHERE {owed} AND attempts > 0"
+    )
+    return latest_ms, count or 0, later
+
+
+def _add_done(done: _Done, to: str, since_ms: int) -> Operation[int]:
+    """Add the next messages that `to` has called done. Returns the time at which to go on."""
+    ends = yield Sql(
+        "SELECT at_ms FROM ciphermq_outbox_outcome WHERE at_ms >= $1::bigint"
+        f" ORDER BY at_ms LIMIT 1 OFFSET {_READ_TOGETHER}",
+        since_ms,
+    )
+    until_ms: int = ends[0][0] if ends else _END_OF_TIME
+    those = (
+        "FROM ciphermq_outbox_outcome WHERE at_ms BETWEEN $1::bigint AND $2::bigint AND done = 1"
+    )
+    outcomes = yield Sql(f"SELECT id, bits, receipt {those}", since_ms, until_ms)
+    receipts = yield Sql(
+        f"SELECT id, data FROM ciphermq_outbox_receipt WHERE id IN (SELECT receipt {those})",
+        *(since_ms, until_ms),
+    )
+    queues = {}
+    for receipt_id, data in receipts:
+        with suppress(ReceiptInvalid):
+            if (said := parse_receipt(data).record).receiver == to:
+                queues[receipt_id] = said.queue
+    for base, bits, receipt_id in outcomes:
+        if receipt_id in queues:
+            done[base, queues[receipt_id]] |= int.from_bytes(bits, "little")
+    return until_ms + 1
+
+
+def _add_kept(
+    rows: list[_KeptRow], bases: list[bytes], done: _Done, to: str, now_ms: int
+) -> Operation[int]:
+    """Add the rows with these ids that went to `to`. Returns how many messages have expired."""
+    found = yield Sql(
+        "SELECT DISTINCT k.seq, added, k.id, route, expires_ms, receivers, routing_key"
+        f" FROM {kept_payloads.TABLE} k JOIN ciphermq_outbox_route r ON r.id = k.route"
+        " WHERE k.id = ANY ($1::bytea[])",
+        bases,
+    )
+    expired = 0
+    for seq, added, base, route, expires_ms, receivers, queue in found:
+        bits = done.get((base, queue or to), 0) if to in receivers.split(",") else 0
+        if 0 < expires_ms <= now_ms:
+            expired += bits.bit_count()
+        elif bits:
+            rows.append(_KeptRow(base[:6], added, seq, base, route, bits))
+    return expired
+
+
+def _restore(
+    rows: Sequence[_KeptRow], to: str, since_ms: int, now_ms: int, *, staged: bool
+) -> Operation[tuple[int, int]]:
+    """Make these rows wait. Returns how many of their messages do, and how many did before."""
+    yield Sql(LOCK)
+    yield from _note_unfinished(to, since_ms)  # another call may have finished meanwhile
+    yield from kept_payloads.restore_keys(now_ms)
+    found = yield Sql(
+        "SELECT id, route, unsettled FROM ciphermq_outbox_waiting WHERE id = ANY ($1::bytea[])",
+        [row.base for row in rows],
+    )
+    # After an earlier `resend`, these wait already.
+    waiting: defaultdict[tuple[bytes, int], Bitmap] = defaultdict(int)
+    for base, route, unsettled in found:
+        waiting[base, route] |= int.from_bytes(unsettled, "little")
+    new = {row.seq: bits for row in rows if (bits := row.bits & ~waiting[row.base, row.route])}
+    deleted = new.keys() - (yield from kept_payloads.restore(new))
+    yield from key_holds.restore({row.seq: row.base for row in rows})
+    entries = [(row.base, row.route) for row in rows if row.seq in new or not staged]
+    yield from key_order.put_back(entries, staged=staged)
+    count = sum(row.bits.bit_count() for row in rows if row.seq not in deleted)
+    return count, sum((row.bits & waiting[row.base, row.route]).bit_count() for row in rows)

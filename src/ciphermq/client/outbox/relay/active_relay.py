@@ -1,0 +1,653 @@
+"""What a relay knows and does while it is the active one: it seals rows, commits and sends them.
+
+All of this state was read from the tables under one lease, and is dropped with that lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import insort
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final, NamedTuple, ParamSpec, Protocol, TypeVar
+
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.database.operations import query
+from ciphermq.client.outbox.data_keys import hold_sealing_keys
+from ciphermq.client.outbox.outcomes import EXPIRED_AFTER_SENDING
+from ciphermq.client.outbox.polling import PollSchedule
+from ciphermq.client.outbox.relay.overdue import reset_future_times
+from ciphermq.client.outbox.relay.paused_routes import PausedRoutes
+from ciphermq.client.outbox.relay.relay_operations import (
+    BatchToStore,
+    FailedBatch,
+    FailedRows,
+    OutboxTables,
+    RelayState,
+    RouteStream,
+    SealedRow,
+)
+from ciphermq.client.outbox.relay.relay_receipts import ReceiptTracker, RelayClient
+from ciphermq.client.outbox.relay.row_reader import WaitingMessages
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.outbox.retained import kept_payloads
+from ciphermq.client.outbox.revoked_readers import RevokedReaders
+from ciphermq.client.outbox.stalls import StallWatch
+from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
+from ciphermq.client.sending.sealing import Route, Sealer
+from ciphermq.client.sending.window import InFlightBatch
+from ciphermq.crypto.sealing.seal import ReceiverKey
+from ciphermq.errors import (
+    AfterRefusal,
+    BadRequest,
+    BatchError,
+    BatchExpired,
+    CipherMQError,
+    ConflictingDuplicate,
+    ConnectionLost,
+    Refused,
+    ResourceLimit,
+    RowForged,
+    StoreError,
+    Unroutable,
+    WaitTimeout,
+)
+from ciphermq.protocol.numbering import Numbering, Run
+from ciphermq.protocol.v1_format import is_v1
+
+OUTBOX_UPKEEP: Final = 3600.0  # limit
+"""How often a relay looks for rows under a former key, and for batches to seal again."""
+
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_log = get_logger("client")
+
+_UNSEALABLE: Final = (BatchError, RowForged)
+"""Errors of rows that can never be sealed. No refusal is among them: until then the broker was only
+asked for keys and the receipts' queue, and its answer must not cost a message."""
+
+_HOPELESS: Final = (BadRequest, ConflictingDuplicate, ResourceLimit, *_UNSEALABLE)
+"""Errors that no retry can fix: the batch is too old, expired, or has the id of another."""
+
+_ROUNDS_WITHOUT_RETRIES: Final = 16
+_EXPIRE_INTERVAL: Final = 1.0
+_EXPIRED: Final = "the time to live of these messages expired before they were sent"
+_EXPIRED_HELD: Final = (
+    "the time to live of these messages expired while they were held; any that were sent before "
+    "may have been handled"
+)
+
+_BATCHES_PER_COMMIT: Final = 8
+"""Every commit costs one disk sync, whatever its size."""
+
+
+class InThread(Protocol):
+    """Calls a function in the thread of the relay's database."""
+
+    async def __call__(self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T: ...
+
+
+class RelayParts(NamedTuple):
+    """What a relay has for its whole life."""
+
+    publisher: OrderedPublisher
+    sealer: Sealer
+    client: RelayClient
+    tables: OutboxTables
+    policy: Receipts | None
+    window: int
+    hold: float
+    """How long a route is paused after an error."""
+    retries_forever: bool
+    in_thread: InThread
+    wake: Callable[[], None]
+    """Starts the next round without a pause."""
+    confirmed: Callable[[int], None]
+    """Is told the number of messages in each confirmed batch."""
+
+
+class ActiveRelay:
+    """Goes on where the last active relay has stopped."""
+
+    def __init__(self, parts: RelayParts, state: RelayState) -> None:
+        self.error: CipherMQError | None = None
+        """The error that ends the relay."""
+        self.closing = False
+        """Whether nothing more is to be sent."""
+        self.in_flight: dict[SealedRow, InFlightBatch] = {}
+        self.paused = PausedRoutes(parts.hold)
+        self.polls = PollSchedule()
+        policy = parts.policy or Receipts()
+        self.tracker = ReceiptTracker(
+            parts.client, parts.tables, parts.in_thread, policy, state, parts.wake
+        )
+        self._parts = parts
+        self._stalls = StallWatch(self._why_unconfirmed)
+        self._readers = RevokedReaders(
+            parts.client.context, parts.sealer, state.left_out, state.certificates
+        )
+        self._rows = parts.tables
+        self._in_thread = parts.in_thread
+        self._loop = asyncio.get_running_loop()
+        self._streams: dict[int, PublishStream] = {}
+        self._unsent: defaultdict[int, list[SealedRow]] = defaultdict(list)
+        """Sealed batches that are not in flight, by route."""
+        self._confirmed: list[SealedRow] = []
+        self._failed: list[FailedBatch] = []
+        self._upkeep: tuple[float, object] = 0.0, None
+        """When the next one is due, and the identity's keys at the last."""
+        self._outdated_kept: deque[tuple[bytes, int]] = deque()
+        """Former data keys with kept rows, each with the last `seq` that was encrypted anew."""
+        self._latest_ms = now_ms()
+        self._times_checked = False
+        self._rounds_behind = 0
+        self._expire_at = 0.0
+        self._written_at: float | None = None
+        """The time of the last commit, until the database's log is wiped."""
+        for row in state.sealed:
+            self._unsent[row.route].append(row)
+        if parts.policy is not None or state.awaits_receipts:
+            self.tracker.start()
+
+    @property
+    def refusal(self) -> Refused | None:
+        """See `Relay.refusal`."""
+        refusals = map(self._parts.publisher.refusal, self._streams.values())
+        return next((refusal for refusal in refusals if refusal is not None), None)
+
+    def timeout_error(self, reason: str) -> CipherMQError:
+        """The error for a wait that has ended with `reason`, with its likely cause."""
+        if self.paused.errors:
+            return WaitTimeout(f"{reason}: {next(iter(self.paused.errors.values()))}")
+        connected = self._parts.client.context.connection.current is not None
+        if self.tracker.started and not self.in_flight and connected:
+            return WaitTimeout(f"{reason}: receipts are missing")
+        refused = filter(self._parts.publisher.refusal, self._streams.values())
+        return self._parts.publisher.timeout_error(reason, next(refused, None))
+
+    # --- ending ---------------------------------------------------------------------------------
+
+    def awaits_confirms(self) -> bool:
+        """Abandon the batches that the broker refuses for now, and tell whether others are left."""
+        self._abandon(self._refused())
+        return bool(self.in_flight)
+
+    async def finish(self) -> None:
+        """Abandon the batches in flight, and commit the confirms and receipts that have come."""
+        self._abandon(list(self.in_flight.values()))
+        await self.save_results()
+
+    async def close(self) -> None:
+        """Stop sending and reading receipts, without a commit."""
+        in_flight, self.in_flight = self.in_flight, {}
+        self._abandon(list(in_flight.values()))
+        await self.tracker.close()
+
+    # --- a round --------------------------------------------------------------------------------
+
+    async def work(self, *, awaited: bool) -> bool:
+        """Do what can be done now. Returns whether there was anything to send or to save.
+
+        `awaited`: somebody waits for the tables to be empty, so results are saved at once.
+        """
+        looks = not self.polls.lingers(self._loop.time())
+        if looks and not self.closing:
+            if await self.tracker.notice_loss():
+                self.paused.until.clear()
+                await self._review()
+                while self.tracker.is_reviewing:  # no route's new messages may go first
+                    await self._review()
+            if self.tracker.awaited_by_keys:
+                await self.save_results()
+            await self._report_stall()
+            await self._expire_held()
+            await self._admit_retries()
+        worked = await self._send_sealed()
+        if looks and not self.closing:
+            if self.tracker.may_have_missed_loss:
+                # The publisher would send a new batch as it connects, ahead of the lost ones.
+                await self._in_thread(self._rows.database.renew)
+            else:
+                worked = await self._seal_waiting() or worked
+                worked |= self._rows.keys.has_work
+        if self._expects_commit() and not (awaited or self.closing or self._failed):
+            return worked
+        return worked or await self.save_results()
+
+    def _expects_commit(self) -> bool:
+        now, polls = self._loop.time(), self.polls
+        return polls.is_busy(now) or (polls.expects_receipt(now) and not self.tracker.has_arrivals)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether a round would find nothing to do, until a row is added or a review is due."""
+        has_work = self.in_flight or self._confirmed or self._unsent or self.paused.until
+        return not has_work and self.polls.is_idle(self._loop.time())
+
+    async def _admit_retries(self) -> None:
+        """Let a few overdue and paused routes send again. Their rows are the oldest and go first,
+        so while routes wait for their turn, they would pile up ahead of every new message."""
+        if self._rows.is_behind and self._rounds_behind < _ROUNDS_WITHOUT_RETRIES:
+            self._rounds_behind += 1
+            return
+        self._rounds_behind = 0
+        if self.tracker.is_review_due:
+            await self._review()
+        self.paused.resume(self._loop.time())
+
+    async def _review(self) -> None:
+        if self.tracker.has_arrivals:  # their messages must not count as overdue
+            await self.save_results()
+        for route, count, error in await self.tracker.review(self._is_held):
+            self._fail(route, error, pause=False, messages=count)
+
+    async def keep_up(self) -> bool:
+        """Make sure that no message depends on a key that may be deleted, or on a time from a wrong
+        clock. Returns whether the relay must begin again for that."""
+        self._latest_ms = max(self._latest_ms, now := now_ms())
+        if self._latest_ms - now > limits.CLOCK_SKEW * 1000:
+            return True  # the clock was set back
+        if not self._times_checked and self._parts.client.confirmed_now_ms():
+            await self._in_thread(self._rows.database.write, reset_future_times(now))
+            self._times_checked = True
+        identity = self._parts.client.context.identity
+        due, keys = self._upkeep[0], (identity.signer, identity.current_key)
+        if self._loop.time() < due and keys == self._upkeep[1]:
+            return False
+        reader = self._rows.reader
+        reader.skipped = {}  # they are logged again, unless they were cancelled
+        self.paused.errors.clear()
+        confirmed_ms = self._parts.client.confirmed_now_ms()
+        self._outdated_kept.clear()
+        with _rewriting():
+            for key_id, table in await self._in_thread(reader.outdated_keys, confirmed_ms):
+                if table == kept_payloads.TABLE:
+                    self._outdated_kept.append((key_id, 0))
+                    continue
+                seq: int | None = 0
+                while seq is not None:
+                    seq = await self._in_thread(reader.rewrite, key_id, seq, table)
+        await self._hold_keys()
+        await self._in_thread(self._rows.keys.warn_if_unusable)
+        self._upkeep = self._loop.time() + OUTBOX_UPKEEP, keys
+        unsent = (row for rows in self._unsent.values() for row in rows)
+        return any(row.is_stale for row in (*self.in_flight, *unsent))
+
+    async def rewrite_kept(self) -> bool:
+        """Encrypt a few kept rows under a present key. Returns whether there were any.
+
+        These are the messages of a week, so sending can't wait for all of them.
+        """
+        if not self._outdated_kept:
+            return False
+        key_id, after = self._outdated_kept.popleft()
+        with _rewriting():
+            rewrite = self._rows.reader.rewrite
+            if (
+                seq := await self._in_thread(rewrite, key_id, after, kept_payloads.TABLE)
+            ) is not None:
+                self._outdated_kept.appendleft((key_id, seq))
+        if not self._outdated_kept:
+            await self._hold_keys()
+        return True
+
+    async def _hold_keys(self) -> None:
+        database, identity = self._rows.database, self._parts.client.context.identity
+        if await self._in_thread(self._rows.reader.is_encrypted):
+            await self._in_thread(
+                database.read, hold_sealing_keys(identity, lambda: database.place)
+            )
+
+    async def _expire_held(self) -> None:
+        """End the time to live of rows that don't get as far as being sealed."""
+        if self._loop.time() < self._expire_at:
+            return
+        self._expire_at = self._loop.time() + _EXPIRE_INTERVAL
+        held = {*self.paused.until, *filter(self._is_held, {row.route for row in self.in_flight})}
+        if held and self._parts.client.confirmed_now_ms():
+            await self.save_results()  # what has arrived must not expire
+            error = BatchExpired(_EXPIRED_HELD)
+            if count := await self._in_thread(self._rows.expire, held, error):
+                self._written_at = self._loop.time()
+                self._fail(None, error, pause=False, messages=count)
+
+    async def wipe_log_after(self, seconds: float) -> None:
+        """Wipe the log once nothing has been written for that long: it takes two syncs."""
+        if self._written_at is not None and self._written_at + seconds <= self._loop.time():
+            wiped = await self._in_thread(self._rows.database.wipe_log)
+            self._written_at = None if wiped else self._loop.time()
+
+    async def save_results(self) -> bool:
+        """Commit confirms, refusals and receipts. Returns whether there were any."""
+        if not (self._confirmed or self._failed or self.tracker.has_arrivals):
+            return False
+        await self._commit()
+        return True
+
+    async def _commit(
+        self, sealed: Sequence[BatchToStore] = (), lost: Sequence[FailedRows] = ()
+    ) -> list[SealedRow]:
+        """Commit these batches, with the confirms, refusals and receipts that have come.
+
+        Returns the new rows.
+        """
+        confirmed, failed = self._confirmed.copy(), self._failed.copy()
+        with self.tracker.saving() as receipts, self._readers.saving() as readers:
+            rows = await self._in_thread(
+                self._rows.move,
+                sealed=sealed,
+                confirmed=confirmed,
+                failed=failed,
+                lost=lost,
+                receipts=receipts,
+                readers=readers,
+            )
+        del self._confirmed[: len(confirmed)], self._failed[: len(failed)]
+        self._written_at = self._loop.time()
+        return rows
+
+    async def _send_sealed(self) -> bool:
+        """Send the sealed batches that the window has capacity for. Returns whether there were
+        any."""
+        sent = False
+        for route, rows in list(self._unsent.items()):
+            while rows and self._capacity(route) > 0 and not self.closing:
+                first = rows[0]
+                data = await self._in_thread(self._rows.load, first.seq)
+                # The missing queue may never come, and a cancelled batch would wait for it.
+                refusal = self.paused.errors.get(route)
+                is_obsolete = isinstance(refusal, Unroutable) and await self._in_thread(
+                    self._rows.is_obsolete, first
+                )
+                # An earlier batch may have been refused meanwhile, and goes first.
+                if rows[0] is not first or route in self.paused:
+                    continue
+                if refusal is not None and is_obsolete:
+                    self._failed.append(FailedBatch(rows.pop(0), refusal))
+                elif is_v1(data):  # the broker would take it in this client's name, unsigned
+                    error = RowForged("a sealed batch was replaced in the database")
+                    self._failed.append(FailedBatch(rows.pop(0), error))
+                    self._fail(route, error, pause=False)
+                else:
+                    self._send(rows.pop(0), data)
+                    sent = True
+            if not rows:
+                del self._unsent[route]
+        return sent
+
+    async def _seal_waiting(self) -> bool:
+        """Seal the next messages, commit and send them. Returns whether there were any."""
+        busy = (*(row.route for row in self.in_flight), *self.paused.until)
+        capacity = {route: self._capacity(route) for route in busy}
+        # A batch that must be sent again goes before later ones.
+        capacity |= {route: 0 for route, rows in self._unsent.items() if rows}
+        waiting = await self._in_thread(
+            self._rows.waiting, capacity, self._parts.window, _BATCHES_PER_COMMIT
+        )
+        sealed: list[BatchToStore] = []
+        lost: list[FailedRows] = []
+        streams: dict[int, tuple[RouteStream, bool]] = {}
+        stopped: set[int] = set()
+        for each in waiting:
+            if each.route in self.paused or each.route in stopped:
+                continue
+            if self._is_error_early(each, sealed):
+                continue
+            try:
+                if (batch := await self._seal(each, streams)) is not None:
+                    sealed.append(batch)
+                if batch is None or len(batch.waiting.rows) < len(each.rows):
+                    stopped.add(each.route)
+            except _UNSEALABLE as error:
+                lost.append(FailedRows([row.seq for row in each.rows], error))
+                sent = isinstance(error, BatchExpired) and any(row.attempts for row in each.rows)
+                logged = BatchExpired(EXPIRED_AFTER_SENDING) if sent else error
+                self._fail(each.route, logged, pause=False)
+            except CipherMQError as error:
+                if isinstance(error, StoreError) and not self._rows.database.active:
+                    raise
+                self._fail(each.route, error)
+        if not sealed and not lost:
+            return False
+        rows = await self._commit(sealed, lost)
+        for row, sealing in zip(rows, sealed, strict=True):
+            if row.route in self.paused or self._unsent.get(row.route):
+                self._unsent[row.route].append(row)  # an earlier one was refused meanwhile
+            else:
+                self._send(row, sealing.data)
+        count, caught_up = sum(len(each.rows) for each in waiting), self._has_caught_up(waiting)
+        self.polls.sealed(
+            count,
+            self._loop.time(),
+            caught_up=caught_up and not (stopped or lost),
+            receipts=all(each.rows[0].receipts for each in waiting),
+        )
+        return True
+
+    def _has_caught_up(self, taken: list[WaitingMessages]) -> bool:
+        """Whether no rows wait behind these, as far as the relay knows."""
+        is_full = any(self._capacity(row.route) <= 0 for row in self.in_flight)
+        ended = {each.route: each.is_last for each in taken}
+        return all(ended.values()) and not (is_full or self._rows.is_behind)
+
+    def _is_error_early(self, waiting: WaitingMessages, sealed: list[BatchToStore]) -> bool:
+        """Whether these rows would pause their route before the rows ahead of them are through."""
+        if waiting.error is None or isinstance(waiting.error, _UNSEALABLE):
+            return False
+        ahead = any(batch.waiting.route == waiting.route for batch in sealed)
+        return ahead or self._stream(waiting.route).unconfirmed > 0
+
+    async def _seal(
+        self,
+        waiting: WaitingMessages,
+        streams: dict[int, tuple[RouteStream, bool]],
+    ) -> BatchToStore | None:
+        """Seal a batch; None if it must wait. `streams` has the routes' streams as the batches of
+        this commit leave them, and whether some of their numbers await a confirm."""
+        if waiting.error is not None:
+            raise waiting.error
+        if 0 < waiting.expires_ms <= self._parts.client.confirmed_now_ms():
+            raise BatchExpired(_EXPIRED)  # before the key is fetched: there may be none
+        if waiting.rows[0].receipts:
+            await self.tracker.prepare()
+        number, stream = waiting.route, None
+        numbered = takes_numbers(self._parts.sealer, waiting)
+        if numbered or waiting.encrypted:
+            if number not in streams:
+                confirmed = self._confirmed.copy()
+                streams[number] = await self._in_thread(self._rows.stream, number, confirmed)
+            stream, unconfirmed = streams[number]
+            # Only a batch that names the earlier ones as confirmed lets a receiver notice their
+            # loss, and no later one may come for long.
+            if numbered and unconfirmed and waiting.is_last:
+                return None
+        route = self._rows.routes[number]
+        keys, token = await self._readers.keys(route), self.tracker.token
+        try:
+            batch = await seal_rows(self._parts.sealer, waiting, route, stream, token, keys)
+        except BatchExpired:
+            if self._parts.client.confirmed_now_ms():
+                raise
+            return None  # without a connection, the sealer has only this machine's clock
+        if batch.stream is not None:
+            streams[number] = batch.stream, numbered or streams[number][1]
+        if len(keys) < len(route.to):
+            return batch._replace(left_out=self._readers.missing(route, keys))
+        return batch
+
+    # --- sent -----------------------------------------------------------------------------------
+
+    def _capacity(self, route: int) -> int:
+        """How many batches of a route may be sent now."""
+        if route in self.paused:
+            return 0
+        return self._parts.window - self._stream(route).unconfirmed
+
+    def _stream(self, route: int) -> PublishStream:
+        stream = self._streams.get(route)
+        if stream is None:
+            stream = self._streams[route] = PublishStream(self._parts.window)
+        return stream
+
+    def _send(self, row: SealedRow, data: bytes) -> None:
+        self.in_flight[row] = self._parts.publisher.send(
+            self._stream(row.route),
+            data,
+            lambda error: self._done(row, error),
+            due_ms=row.due_ms,
+        )
+
+    def _done(self, row: SealedRow, error: BaseException | None) -> None:
+        """A batch is confirmed, refused or abandoned."""
+        if self.in_flight.pop(row, None) is None:
+            return  # this relay has stopped being the active one
+        self._parts.wake()
+        if error is None:
+            self._confirmed.append(row)
+            self.paused.confirmed(row.route)
+            self._stalls.confirmed(row.route)
+            self._parts.confirmed(row.count)
+        elif isinstance(error, _HOPELESS):
+            self._failed.append(FailedBatch(row, error))
+            self._fail(row.route, error, pause=False)
+        elif isinstance(error, ConnectionLost):
+            if not self.closing:  # its client was closed, and the relay needs one
+                self.error = self.error or error
+        elif isinstance(error, CipherMQError):
+            # It is sent again later, before the unsent ones of its route.
+            insort(self._unsent[row.route], row)
+            if not isinstance(error, AfterRefusal):
+                self._fail(row.route, error)
+                self._take_back_after(row)
+
+    def _take_back_after(self, row: SealedRow) -> None:
+        """A batch was refused, and waits: the later ones of its route must not overtake it."""
+        stream = self._stream(row.route)
+        for later, batch in list(self.in_flight.items()):
+            if later.seq > row.seq and batch.stream is stream:
+                self._parts.publisher.abandon(batch, AfterRefusal("an earlier batch was refused"))
+
+    def _refused(self) -> list[InFlightBatch]:
+        """Batches that the broker refuses for now, and that are not in flight again."""
+        refused = set(filter(self._parts.publisher.refusal, self._streams.values()))
+        return [
+            batch for batch in self.in_flight.values() if not batch.sent and batch.stream in refused
+        ]
+
+    def _abandon(self, batches: list[InFlightBatch]) -> None:
+        for batch in batches:
+            self._parts.publisher.abandon(batch, ConnectionLost("the relay was closed"))
+
+    # --- failing --------------------------------------------------------------------------------
+
+    async def _report_stall(self) -> None:
+        if self._loop.time() < self._stalls.check_at:
+            return
+        database = self._rows.database
+        waiting: set[int | None] = {*self.paused.until, *(row.route for row in self.in_flight)}
+        if self._parts.client.context.connection.current is None:  # then rows are not sealed
+            has_rows = query(f"SELECT 1 WHERE {self._rows.keys.has_rows}")
+            if await self._in_thread(database.read, has_rows):
+                waiting.add(None)
+        if (change := self._stalls.check(waiting, self._loop.time())) is not None:
+            await self._in_thread(database.write, change)
+
+    def _why_unconfirmed(self, route: int | None) -> str:
+        if route is None:
+            return self._parts.client.context.connection.describe()
+        if route in self.paused and route in self.paused.errors:
+            return str(self.paused.errors[route])
+        return str(self._parts.publisher.timeout_error("a batch waits", self._stream(route)))
+
+    def _is_held(self, route: int) -> bool:
+        """Whether a route's batches don't reach their queue now."""
+        return bool(self._unsent.get(route) or self._parts.publisher.refusal(self._stream(route)))
+
+    def _fail(
+        self, route: int | None, error: CipherMQError, *, pause: bool = True, **more: int
+    ) -> None:
+        """A batch of a route can't be sent: end with `error`, or continue if the relay retries
+        forever."""
+        if not self._parts.retries_forever:
+            self.error = self.error or error
+        if pause and route is not None and not self.paused.pause(route, error, self._loop.time()):
+            return  # it was logged within the last hour
+        self._parts.wake()  # other routes may wait behind this one
+        known = None if route is None else self._rows.routes.get(route)
+        _log.warning(
+            "the outbox holds messages and retries them"
+            if pause
+            else "the outbox moved messages to `failed`",
+            receivers=list(known.to) if known else [],
+            code=error.code,
+            reason=str(error),
+            **more,
+        )
+
+
+@contextmanager
+def _rewriting() -> Iterator[None]:
+    """Rows that can't be encrypted anew now are tried again at the next upkeep."""
+    try:
+        yield
+    except StoreError:
+        raise
+    except CipherMQError as error:
+        _log.warning("the outbox's rows stay under a former key", reason=str(error))
+
+
+def takes_numbers(sealer: Sealer, waiting: WaitingMessages) -> bool:
+    """Whether these rows get numbers now. An honest broker drops or holds messages that expire or
+    are delayed, so those get none."""
+    first = waiting.rows[0]
+    wanted = first.receipts or sealer.numbers
+    return wanted and not (first.attempts or waiting.expires_ms or waiting.due_ms)
+
+
+async def seal_rows(
+    sealer: Sealer,
+    waiting: WaitingMessages,
+    route: Route,
+    stream: RouteStream | None,
+    token: str,
+    keys: list[ReceiverKey] | None = None,
+) -> BatchToStore:
+    """Seal rows as the next batch of `stream`, which is None if they need neither ids nor numbers.
+
+    `token` names the queue for receipts. `keys`: those of the readers, by default all of the route.
+    The result may have only the first row.
+    """
+    keys, rows = keys or await sealer.keys(route.to), waiting.rows
+    if stream is None:
+        sealed = await sealer.seal(waiting.body(), route, keys, waiting.expires_ms)
+        return BatchToStore(waiting, sealed.data, (), 0, None)
+    if numbered := takes_numbers(sealer, waiting):
+        stream = stream._replace(next=max(stream.next, stream.least))
+    following, runs = stream.next, []
+    for row in rows:
+        runs.append(Run(row.id, row.count, following if numbered else row.first, row.skip))
+        following += row.count * numbered
+    if not waiting.encrypted:  # its messages get the batch's ids
+        runs = [Run(b"", waiting.messages, stream.next)]
+    _, receipts, again = rows[0].kind
+    numbering = Numbering(
+        stream.id, tuple(runs), stream.confirmed, token if receipts else "", again
+    )
+    sealed = await sealer.seal(waiting.body(), route, keys, waiting.expires_ms, numbering=numbering)
+    if sealed.numbered:
+        firsts = tuple(run.first for run in runs)
+        return BatchToStore(
+            waiting, sealed.data, firsts, stream.next, stream._replace(next=following)
+        )
+    if waiting.encrypted:
+        # The first message has no space for the header. Its row keeps its ids as a batch's own.
+        waiting = waiting._replace(rows=rows[:1])
+        sealed = await sealer.seal(
+            waiting.body(), route, keys, waiting.expires_ms, batch_id=rows[0].id
+        )
+    return BatchToStore(waiting, sealed.data, (0,), stream.next, None)

@@ -1,0 +1,115 @@
+"""Rows that another identity has added: one of another name, or one of another deployment.
+
+A database outlives a test's broker or a deleted ``./ciphermq``. A relay skips such rows, since two
+senders' messages have no order. It never fails them, because the wrong identity may be its own.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ciphermq._common.clock import now_ms
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.outbox import outcomes, rejected_messages
+from ciphermq.client.outbox.order import key_order
+from ciphermq.client.outbox.retained import failed_payloads, kept_payloads
+from ciphermq.client.outbox.store import OutboxStore
+from ciphermq.errors import CipherMQError, UntrustedSender
+from ciphermq.protocol import bitmap, envelope
+
+# ruff: noqa: S608 - only constants are put into statements
+
+
+def is_foreign(sealed_key: bytes, identity: Identity) -> bool:
+    """Whether a data key claims to be another identity's. Its signature is not checked: whoever
+    can forge the claim can also delete the rows."""
+    try:
+        parsed = envelope.parse(sealed_key)
+        header = parsed.header
+        if header.sender != identity.name:
+            return True
+        if not identity.keys.is_stored(header.receivers[0].key_id):
+            identity.verifier.check_signer(parsed.chain, header.created_ms, now_ms())
+    except CipherMQError as error:
+        return type(error) is UntrustedSender  # its subclasses are about our own CA's certificates
+    return False
+
+
+def not_among(parameter: int) -> str:
+    """The condition that a row has none of the data keys in the array with this number."""
+    return f"(data_key IS NULL OR NOT (data_key = ANY (${parameter:d}::bytea[])))"
+
+
+def keys_in(identity: Identity, table: str = "ciphermq_outbox_waiting") -> Operation[list[bytes]]:
+    """The foreign data keys of a table's rows."""
+    rows = yield Sql(
+        f"SELECT id, sealed FROM ciphermq_outbox_key WHERE id IN (SELECT data_key FROM {table})"
+    )
+    return [key_id for key_id, sealed in rows if is_foreign(sealed, identity)]
+
+
+def routes_of(seqs: list[int], identity: Identity) -> Operation[set[int]]:
+    """The routes of the foreign ones among these rows."""
+    rows = yield Sql(
+        "SELECT DISTINCT route, sealed FROM ciphermq_outbox_waiting w JOIN ciphermq_outbox_key k"
+        " ON k.id = data_key WHERE w.seq = ANY ($1::bigint[])",
+        seqs,
+    )
+    return {route for route, sealed in rows if is_foreign(sealed, identity)}
+
+
+def mark_unsent(key_id: bytes) -> Operation[None]:
+    """A silent destination's oldest sent row is its probe, and a skipped row would be none."""
+    yield Sql(
+        "UPDATE ciphermq_outbox_waiting SET sent_ms = 0, again_ms = 0"
+        " WHERE data_key = $1::bytea AND again_ms >= 0 AND sent_ms > 0",
+        key_id,
+    )
+
+
+def find(identity: Identity) -> Operation[dict[str, dict[bytes, int]]]:
+    """The ids of the foreign rows that wait, have failed or were rejected, each with its number of
+    messages, by the name that their data key claims."""
+    tables = ["ciphermq_outbox_waiting"]
+    if (yield from failed_payloads.has_table()):
+        tables.append("ciphermq_outbox_retained")
+    if (yield from rejected_messages.can_read()):
+        is_rejected = f"(id, route) IN (SELECT id, route FROM {rejected_messages.TABLE})"
+        tables.append(f"(SELECT * FROM {kept_payloads.TABLE} WHERE {is_rejected}) AS rejected")
+    found: dict[str, dict[bytes, int]] = {}
+    for table in tables:
+        keys = yield from keys_in(identity, table)
+        sealed_keys = yield Sql(
+            "SELECT id, sealed FROM ciphermq_outbox_key WHERE id = ANY ($1::bytea[])", keys
+        )
+        owners = {key_id: envelope.parse(sealed).header.sender for key_id, sealed in sealed_keys}
+        rows = yield Sql(
+            f"SELECT data_key, id, count FROM {table} WHERE data_key = ANY ($1::bytea[])",
+            list(owners),
+        )
+        for key_id, base_id, count in rows:
+            found.setdefault(owners[key_id], {})[base_id] = count
+    return found
+
+
+def cancel(store: OutboxStore[Any], rows: dict[bytes, int]) -> int:
+    """Cancel one owner's rows from `find`. Returns how many messages."""
+    cancelled = 0
+    write = store.bulk_writer()
+    for some in key_order.pages(list(rows)):
+        asked = {base: bitmap.full(rows[base]) for base in some}
+        cancelled += write(outcomes.cancel(asked, now_ms())).messages
+    return cancelled
+
+
+def hold_others(keys: list[bytes]) -> Operation[bool]:
+    """Whether a row under one of these data keys has the order key of a row under another."""
+    if not (keys and (yield from key_order.has_table())):
+        return False
+    digests = (
+        f"SELECT digest FROM {key_order.TABLE} o JOIN ciphermq_outbox_waiting w"
+        " ON w.id = o.id AND w.route = o.route WHERE"
+    )
+    shared = f"{digests} data_key = ANY ($1::bytea[]) INTERSECT {digests} {not_among(1)}"
+    return bool((yield Sql(f"{shared} AND receipts >= {key_order.HELD}", keys)))

@@ -1,0 +1,153 @@
+"""Finds the rows whose receipts are overdue, and has them sent again or fail.
+
+These are operations for both databases. `resending` explains the rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from ciphermq._common import limits
+from ciphermq.client.database.index_hints import as_filter, first_rows, in_index
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.outbox import marks, rejected_messages
+from ciphermq.client.outbox.order import key_order
+from ciphermq.client.outbox.outcomes import EXPIRED_AFTER_SENDING, fail_where, numbers
+from ciphermq.client.outbox.resending import Evidence, Receipts, all_attempts_ms
+from ciphermq.client.outbox.retained import kept_payloads
+from ciphermq.errors import BatchExpired, CipherMQError, NoReceipt
+
+# ruff: noqa: S608 - only numbers are put into statements
+
+KEY_PROBES: Final = 8  # limit
+"""Further messages that a relay sends again in each `resend_after` to a silent destination that has
+messages with keys. A receiver that is down gets no more copies than these."""
+
+_OWED: Final = in_index("receipts = 1")
+_IS_SENT: Final = as_filter("again_ms > 0")
+
+
+def routes_to_review(evidence: Mapping[int, Evidence], now_ms: int) -> Operation[list[int]]:
+    """The routes in which `review` would change something. It takes one statement for all."""
+    values = ", ".join(
+        f"({numbers((route, max(1, each.reached_ms), each.silent))})"
+        for route, each in evidence.items()
+    )
+    rows, past = "FROM ciphermq_outbox_waiting WHERE route = its_route", f"BETWEEN 1 AND {now_ms:d}"
+    is_due = as_filter(f"again_ms <= {now_ms:d}")
+    is_not_overtaken = as_filter(f"sent_ms BETWEEN reached_ms AND {now_ms:d}")
+    found = yield Sql(
+        f"WITH RECURSIVE heard (its_route, reached_ms, silent) AS (VALUES {values})"
+        f" SELECT its_route FROM heard WHERE (SELECT min(sent_ms) {rows} AND again_ms > 0"
+        f"  AND sent_ms < reached_ms AND {is_due}) IS NOT NULL"
+        f" OR (SELECT min(expires_ms) {rows} AND expires_ms > 0 AND {_IS_SENT}) {past}"
+        f" OR silent = 1 AND (SELECT again_ms {rows} AND {_OWED}"
+        f"  AND {is_not_overtaken} ORDER BY seq LIMIT 1) {past}"
+    )
+    return [row[0] for row in found]
+
+
+def review(
+    route: int, evidence: Evidence, policy: Receipts, now_ms: int
+) -> Operation[list[tuple[int, CipherMQError]]]:
+    """Mark a route's overdue rows to be sent again, as `resending` explains, and fail those that
+    are at their end. Returns how many messages have failed, and why."""
+    sent = f"route = {route:d} AND again_ms > 0"
+    reached_ms = max(1, evidence.reached_ms)  # rows of a lost store count as sent at 0
+    lost = f"{sent} AND sent_ms < {reached_ms:d} AND again_ms <= {now_ms:d}"
+    expired: CipherMQError = BatchExpired(EXPIRED_AFTER_SENDING)
+    exhausted = NoReceipt(f"no receipt came after {policy.max_attempts} attempts")
+    endings = [
+        (
+            f"route = {route:d} AND {_IS_SENT} AND expires_ms > 0 AND expires_ms <= {now_ms:d}",
+            expired,
+        ),
+    ]
+    if (most := policy.max_attempts) is not None:
+        endings.append((f"{lost} AND attempts >= {most:d}", exhausted))
+    if evidence.silent:
+        waiting = f"sent_ms >= {reached_ms:d} AND sent_ms <="
+        is_not_overtaken = as_filter(f"{waiting} {now_ms:d}")
+        rows = yield Sql(
+            "SELECT seq, attempts, again_ms FROM ciphermq_outbox_waiting"
+            f" WHERE route = {route:d} AND {_OWED} AND {is_not_overtaken}"
+            " ORDER BY seq LIMIT 1"
+        )
+        for seq, attempts, again_ms in rows:
+            if 0 < again_ms <= now_ms and (most is None or attempts < most):
+                yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE seq = {seq:d}")
+            elif 0 < again_ms <= now_ms:
+                silence = NoReceipt(
+                    f"no receipt came while the oldest message was sent {attempts} times"
+                )
+                as_long = f"{sent} AND {waiting} {now_ms - all_attempts_ms(policy):d}"
+                endings += (f"seq = {seq:d}", exhausted), (as_long, silence)
+    failures = []
+    for condition, error in endings:
+        if count := (yield from fail_where(condition, error, now_ms)):
+            failures.append((count, error))
+    yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE {lost}")
+    return failures
+
+
+def further_probes(silent: Sequence[int], policy: Receipts, now_ms: int) -> Operation[list[int]]:
+    """The overdue rows that were sent longest ago, of those silent routes that have keys."""
+    routes = yield Sql(
+        "SELECT DISTINCT id FROM ciphermq_outbox_route r WHERE id = ANY ($1::bigint[]) AND"
+        # With `route = r.id`, PostgreSQL may search the table through other backlogs.
+        f" id = (SELECT route FROM {key_order.TABLE} WHERE state < 2 AND route >= r.id"
+        " ORDER BY route LIMIT 1)",
+        list(silent),
+    )
+    seqs = []
+    for (route,) in routes:
+        due = (
+            "SELECT seq, sent_ms FROM ciphermq_outbox_waiting"
+            " WHERE route = $1::bigint AND again_ms > 0"
+            f" AND {as_filter('again_ms <= $2::bigint AND attempts < $3::bigint')}"
+        )
+        rows = yield Sql(
+            first_rows(due, "sent_ms", KEY_PROBES),
+            *(route, now_ms, policy.max_attempts or 1 << 31),
+        )
+        seqs += [row[0] for row in rows]
+    return seqs
+
+
+def send_again(seqs: list[int]) -> Operation[None]:
+    """Mark these rows to be sent again, if they still await a receipt."""
+    those = f"seq = ANY ($1::bigint[]) AND {_IS_SENT}"
+    yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE {those}", seqs)
+
+
+def use_store(store_id: str, *, lost: bool) -> Operation[None]:
+    """Note the broker's store. `lost`: what was sent to the former one goes again at once."""
+    yield Sql("UPDATE ciphermq_outbox_relay SET store = $1::text", store_id)
+    if lost:
+        yield Sql("UPDATE ciphermq_outbox_waiting SET sent_ms = 0, again_ms = 1 WHERE again_ms > 0")
+
+
+def reset_future_times(now_ms: int) -> Operation[None]:
+    """Correct the times that were written while a clock was ahead. Such a row would wait for that
+    date before it is sent again, and its receiver may have refused it as too new."""
+    future_ms = now_ms + limits.CLOCK_SKEW * 1000
+    yield Sql(
+        "UPDATE ciphermq_outbox_waiting SET sent_ms = 0, again_ms = 1"
+        f" WHERE again_ms > 0 AND sent_ms > {future_ms:d} AND sent_ms > due_ms"
+    )
+    yield Sql(
+        f"UPDATE ciphermq_outbox_source SET position = {now_ms:d}"
+        f" WHERE position > {future_ms:d} AND (source LIKE $1::text OR source LIKE $2::text)",
+        f"{marks.RESENT}%",
+        marks.RECOVERED.format("%"),
+    )
+    tables = ["failed", "outcome", "receipt"]
+    if (yield from kept_payloads.has_table()):
+        tables.append("kept")
+    if (yield from rejected_messages.has_tables()):
+        tables.append("rejected")
+    for table in tables:
+        yield Sql(
+            f"UPDATE ciphermq_outbox_{table} SET at_ms = {now_ms:d} WHERE at_ms > {future_ms:d}"
+        )

@@ -1,0 +1,501 @@
+"""The relay: sends the messages of an Outbox in order, until the broker has confirmed them.
+
+::
+
+    waiting rows ─ seal ─► one commit: sealed rows in, waiting rows out ─► send ─► confirmed ─► out
+
+Several batches share a commit. Confirmed batches are deleted with the next one: after a crash
+before that they are sent again, and the broker deduplicates them.
+
+Of several relays one is active. Each of its commits fails if another has taken over, and it sends
+only what is committed. So a relay that has frozen can at worst repeat the bytes that its successor
+sends, too. A relay that loses its place, or the outcome of a commit, drops its `ActiveRelay` and
+begins again from the tables.
+
+The database work has its own thread and its own connection, since it waits for locks and disks: an
+application that holds a transaction open in the event loop must be able to end it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from typing import Final, ParamSpec, Self, TypeVar
+
+from ciphermq._common import arguments, threads
+from ciphermq._common.clock import now_ms
+from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.signals import stopping_on_signals
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.outbox import polling
+from ciphermq.client.outbox.base import OutboxBase, store_of
+from ciphermq.client.outbox.relay.active_relay import ActiveRelay, RelayParts
+from ciphermq.client.outbox.relay.relay_operations import (
+    OutboxTables,
+)
+from ciphermq.client.outbox.relay.relay_receipts import RelayClient
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.outbox.sqlite.sqlite_tables import SqliteRelayDatabase
+from ciphermq.client.sending.publisher import OrderedPublisher
+from ciphermq.client.sending.sealing import Sealer
+from ciphermq.errors import (
+    CipherMQError,
+    Refused,
+    StoreError,
+    UsageError,
+    WaitTimeout,
+)
+
+OUTBOX_HOLD: Final = 10.0  # limit
+"""How long a relay that retries forever waits before it tries a refused receiver, key or exchange
+again.
+
+A person has to correct the cause.
+"""
+
+OUTBOX_WIPE: Final = 1.0  # limit
+"""How long a relay is idle before it removes sent messages from the Outbox's log."""
+
+OUTBOX_STANDBY: Final = 1.0  # limit
+"""How often a relay tries to become the active one, or to reach PostgreSQL again."""
+
+OUTBOX_GIVE_UP: Final = 60.0  # limit
+"""How long `Relay.run` retries after an error that needs a person, before it raises the error."""
+
+_RELEASE_TIMEOUT: Final = 5.0
+"""How long a cancelled close still waits for the database's thread, which may hang."""
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_log = get_logger("client")
+
+
+class Relay:
+    """Seals the messages of an Outbox, and sends them in order until they are confirmed.
+
+    `Client.relay` makes a relay, which works in the background while its block runs. At the end of
+    the block it waits up to the client's `close_timeout` for the batches in flight, and the rest
+    stays in the Outbox. An error that has ended the relay is raised there.
+
+    Attributes:
+        confirmed: The number of messages that the broker has confirmed since the relay began. One
+            that is sent again counts again.
+
+    Raises:
+        StoreError: On entering the block, if the Outbox can't be used, or is in SQLite and has a
+            relay already.
+        UsageError: On entering the block, if the Outbox has unconfirmed batches that another client
+            has sealed.
+    """
+
+    def __init__(
+        self,
+        publisher: OrderedPublisher,
+        sealer: Sealer,
+        client: RelayClient,
+        outbox: OutboxBase,
+        *,
+        standby: bool,
+        patient: bool,
+        window: int,
+        close_timeout: Seconds,
+        progress: Callable[[int], object] | None,
+    ) -> None:
+        self.confirmed = 0
+        """How many messages the broker has confirmed since this relay began."""
+        store = self._outbox = store_of(outbox)
+        self._context = client.context
+        self._database = store.relay_database(standby=standby)
+        policy = store.receipts
+        encrypted = store.keys is not None
+        # Another process may add rows that ask for receipts, whatever this Outbox object says.
+        self._rows = OutboxTables(
+            self._database, client.context.identity, policy or Receipts(), encrypted=encrypted
+        )
+        self._active: ActiveRelay | None = None
+        self._ignored = 0
+        self._close_timeout = to_seconds(close_timeout)
+        self._progress = progress
+        self._loop = asyncio.get_running_loop()
+        self._thread = threads.Threads(1, "ciphermq outbox")
+        self._changed = asyncio.Event()
+        self._looks_again = False
+        self._has_lingered = False
+        """Whether the last round began too early to look for rows."""
+        self._round = 0
+        self._waiters: list[tuple[int, asyncio.Future[CipherMQError | None]]] = []
+        """Calls of `drained`: each waits for a round, from that number on, that ends with empty
+        tables, and gets the error of a skipped row."""
+        self._task: asyncio.Task[None] | None = None
+        self._store_error: StoreError | None = None
+        """The database's failure, until a round succeeds."""
+        self._stopped = asyncio.Event()
+        self._closing = False
+        self._parts = RelayParts(
+            publisher=publisher,
+            sealer=sealer,
+            client=client,
+            tables=self._rows,
+            policy=policy,
+            window=window,
+            hold=OUTBOX_HOLD,
+            retries_forever=patient,
+            in_thread=self._in_thread,
+            wake=self._changed.set,
+            confirmed=self._count_confirmed,
+        )
+
+    # --- for its users ------------------------------------------------------------------------
+
+    @property
+    def active(self) -> bool:
+        """Whether this is the relay that sends. Otherwise it waits for the active one to end."""
+        return self._active is not None
+
+    @property
+    def ignored_receipts(self) -> int:
+        """The number of receipts that were forged, or not their signer's to give."""
+        return self._ignored + (self._active.tracker.ignored if self._active else 0)
+
+    @property
+    def refusal(self) -> Refused | None:
+        """The broker's temporary refusal that holds messages back, such as `QueueFull`.
+
+        It is None if there is no such refusal, or no connection.
+        """
+        return self._active.refusal if self._active else None
+
+    async def run(self, *, http: str | None = None) -> None:
+        """Relay until SIGTERM, Ctrl-C or `stop`, and then hand over to another relay.
+
+        Call it instead of entering the relay's block. It waits while the database or the broker is
+        unavailable. It handles the signals only in the main thread.
+
+        Args:
+            http: `HOST:PORT` at which to serve `/health/live`, `/health/ready` and `/metrics`.
+
+        Raises:
+            StoreError: The Outbox can't be used, and waiting doesn't help: a table or a right is
+                missing, for example.
+            CertificateError: This client's certificate has expired or is revoked.
+            CipherMQError: The broker keeps refusing this client, or another error has ended the
+                relay.
+            UsageError: `http` is malformed or in use, or the relay has been started before.
+
+        Cancellation:
+            Ends the relay as `stop` does.
+        """
+        if self._task is not None:
+            raise UsageError("this relay has been started before: make another for `run`")
+        async with AsyncExitStack() as stack:
+            stack.enter_context(stopping_on_signals(self.stop))
+            if http is not None:
+                from ciphermq.client.outbox.relay.monitoring import monitoring
+
+                monitor = await stack.enter_async_context(monitoring(self._outbox, http))
+                monitor.relay = self
+            task = await self._start(waits=True)
+            stack.push_async_exit(self)
+            await self._supervise(task)
+
+    def stop(self) -> None:
+        """Make `run` return. Any thread and any signal handler may call this."""
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._stopped.set)
+
+    async def drained(self, limit: Seconds | None = None) -> None:
+        """Wait until every stored message is confirmed, or is in `Outbox.failed`.
+
+        With receipts, it waits for these instead of confirmations.
+
+        Args:
+            limit: How long to wait. None: forever.
+
+        Raises:
+            WaitTimeout: `limit` has passed.
+            Refused: `limit` has passed because of this refusal, or a relay that is not `patient`
+                was refused.
+            IdentityError: Only messages are left that another identity has added.
+            CipherMQError: Another error stopped a message of a relay that is not `patient`.
+            UsageError: The relay's block has not been entered.
+
+        Cancellation:
+            Ends only the wait. The relay goes on.
+        """
+        if self._task is None:
+            raise UsageError("the relay has not started: use it as `async with`")
+        limit = arguments.optional_seconds("limit", limit)
+        empty: asyncio.Future[CipherMQError | None] = self._loop.create_future()
+        # The next round, because the current one may have looked before the last message was added.
+        self._waiters.append((self._round + 1, empty))
+        self._changed.set()
+        await asyncio.wait((empty, self._task), timeout=limit, return_when=asyncio.FIRST_COMPLETED)
+        if self._task.done():
+            self._task.result()
+        elif not empty.done():
+            empty.cancel()
+            reason = (
+                f"not all of the outbox {self._database.place} was confirmed within {limit:g} s"
+            )
+            if self._active is None:
+                raise WaitTimeout(f"{reason}: another relay is active, or the database is down")
+            raise self._active.timeout_error(reason)
+        elif (skipped := empty.result()) is not None:
+            raise skipped
+
+    async def __aenter__(self) -> Self:
+        await self._start(waits=False)
+        return self
+
+    async def _start(self, *, waits: bool) -> asyncio.Task[None]:
+        """`waits`: whether a database that is unavailable is left to the task, which retries."""
+        try:
+            await self._in_thread(self._database.open)
+            try:
+                await self._begin()
+            except StoreError as error:
+                if not (waits and (error.temporary or self._database.deposed)):
+                    raise
+        except BaseException:
+            await self._close_store()
+            raise
+        self._task = self._loop.create_task(self._run(), name="ciphermq relay")
+        self._task.add_done_callback(self._ended)
+        return self._task
+
+    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        """Seal no more messages, wait a while for confirmations, and save them. The rest stays in
+        the Outbox, and so does what the broker refuses for now."""
+        failure = None
+        self._closing = True
+        if self._active is not None:
+            self._active.closing = True
+        self._changed.set()
+        try:
+            if self._task is not None:
+                try:
+                    await asyncio.wait((self._task,), timeout=self._close_timeout)
+                finally:
+                    self._task.cancel()
+                    (failure,) = await asyncio.gather(self._task, return_exceptions=True)
+            if self._active is not None and self._database.active:
+                await self._active.finish()
+                await self._in_thread(self._database.wipe_log)
+        except StoreError:
+            if not self._database.deposed:
+                raise
+        finally:
+            await self._close_store()
+        if error is None and isinstance(failure, Exception):
+            raise failure
+
+    async def _close_store(self) -> None:
+        try:
+            await self._end()
+        finally:
+            closed = self._loop.run_in_executor(self._thread, self._rows.close)
+            self._thread.shutdown(wait=False)
+            try:
+                await asyncio.shield(closed)
+            except asyncio.CancelledError:
+                # The caller may start the next relay at once, which needs the lock.
+                await asyncio.wait((closed,), timeout=_RELEASE_TIMEOUT)
+                raise
+
+    def _count_confirmed(self, count: int) -> None:
+        self.confirmed += count
+        if self._progress is not None:
+            self._progress(self.confirmed)
+
+    async def _in_thread(self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        return await self._loop.run_in_executor(self._thread, lambda: call(*args, **kwargs))
+
+    # --- as a program ---------------------------------------------------------------------------
+
+    async def _supervise(self, task: asyncio.Task[None]) -> None:
+        """Wait for `stop` or the task's end. Raise an error that has lasted, and needs a person."""
+        task.add_done_callback(lambda _: self._stopped.set())
+        healthy_at = self._loop.time()
+        while not self._stopped.is_set():
+            self._context.connection.check_open()
+            if (error := self._lasting_error()) is None:
+                healthy_at = self._loop.time()
+            elif self._loop.time() - healthy_at >= OUTBOX_GIVE_UP:
+                raise error
+            await _wait_for(self._stopped, OUTBOX_STANDBY)
+
+    def _lasting_error(self) -> Exception | None:
+        if self._store_error is not None and not self._store_error.temporary:
+            return self._store_error
+        try:
+            self._context.identity.check(now_ms())
+        except CipherMQError as error:
+            return error
+        return self._context.connection.refusal
+
+    def _why_not_ready(self) -> str | None:
+        """Why this relay couldn't send now if it were the active one."""
+        if self._task is None or self._task.done() or self._closing:
+            return "the relay is not running"
+        if self._store_error is not None:
+            return "the database can't be used"
+        try:
+            self._context.identity.check(now_ms())
+        except CipherMQError:
+            return "this client's certificate is not valid"
+        if self._context.connection.current is None:
+            return "the broker is not connected"
+        if not self._parts.client.confirmed_now_ms():
+            return "this machine's clock differs from the broker's"
+        return None
+
+    # --- being the active relay -----------------------------------------------------------------
+
+    async def _begin(self) -> None:
+        """Become the active relay, unless another is, and go on where the last one has stopped."""
+        resumes = self._database.deposed and isinstance(self._database, SqliteRelayDatabase)
+        if (state := await self._in_thread(self._rows.begin)) is not None:
+            self._active = ActiveRelay(self._parts, state)
+            self._active.closing = self._closing
+            self._outbox.set_active_relay(self._wake)
+            self._database.listen(self._notified)
+            log = _log.debug if resumes else _log.info
+            log("this relay is the active one", outbox=self._database.place)
+
+    async def _end(self) -> None:
+        """Forget all that was read from the tables."""
+        active, self._active = self._active, None
+        if active is not None:
+            self._outbox.set_active_relay(None)
+            self._ignored += active.tracker.ignored
+            await active.close()
+
+    # --- the work -----------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        while True:
+            self._changed.clear()
+            self._round += 1
+            if (active := self._active) is not None and active.error is not None:
+                await active.save_results()
+                raise active.error
+            try:
+                worked = await self._work()
+            except StoreError as error:
+                await self._recover(error)
+                continue
+            self._store_error = None
+            if worked:
+                continue
+            if self._closing and not (self._active and self._active.awaits_confirms()):
+                return
+            await self._pause()
+
+    async def _pause(self) -> None:
+        if (active := self._active) is None:
+            await _wait_for(self._changed, OUTBOX_STANDBY)
+        elif self._looks_again:
+            self._looks_again = False
+            await _wait_for(self._changed, polling.OUTBOX_BUSY_POLL)
+        elif longest := await self._prepare_sleep(active):
+            if not active.is_idle or self._waiters:
+                longest = min(longest, active.polls.pause_asleep(self._loop.time()))
+            await _wait_for(self._changed, min(longest, active.tracker.interval))
+        elif active.is_idle and not self._waiters:
+            with self._database.watching(self._rows.keys.has_rows, self._wake) as longest:
+                await _wait_for(self._changed, min(longest, active.tracker.interval))
+        else:
+            await _wait_for(self._changed, active.polls.pause(self._loop.time()))
+
+    async def _prepare_sleep(self, active: ActiveRelay) -> float:
+        is_dense = self._has_lingered or active.polls.is_dense(self._loop.time())
+        if self._closing or self._changed.is_set() or is_dense:
+            return 0
+        return await self._database.prepare_sleep(self._rows.keys.has_rows)
+
+    def _notified(self) -> None:
+        self._looks_again = True  # an older release reports no commit that follows at once
+        self._wake()
+
+    def _wake(self) -> None:
+        """Rows were committed. Any thread may call this."""
+        active = self._active
+        # In both other cases a look follows anyway, so a busy application wakes no event loop.
+        if active and not (self._changed.is_set() or active.polls.lingers(self._loop.time())):
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._changed.set)
+
+    async def _work(self) -> bool:
+        """Do one round. Returns whether the next should follow at once."""
+        if self._active is None and not self._closing:
+            await self._begin()
+        if (active := self._active) is not None:
+            if not self._closing and await active.keep_up():
+                await active.save_results()
+                if active.error is None:
+                    await self._end()
+                return True
+            self._has_lingered = active.polls.lingers(self._loop.time())
+            if await active.work(awaited=bool(self._waiters)):
+                return True
+            if not self._closing and await active.rewrite_kept():
+                return True
+        if not self._closing:
+            await self._check_drained()
+        return False
+
+    async def _recover(self, error: StoreError) -> None:
+        """Go on after a failure of the database, or raise it."""
+        if not self._database.active:
+            await self._end()
+        if self._database.deposed:
+            # In SQLite, the application's own migrations have the same effect as a restore.
+            log = _log.debug if isinstance(self._database, SqliteRelayDatabase) else _log.warning
+            log("this relay stops sending for now", reason=str(error))
+        elif not self._parts.retries_forever or self._closing:
+            raise error
+        else:
+            self._store_error = error
+            _log.error("the outbox can't be used for now", reason=str(error))
+            await _wait_for(self._changed, OUTBOX_STANDBY if error.temporary else OUTBOX_HOLD)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        """Log the reason: a relay that runs forever may have no caller that waits for it."""
+        if (
+            self._parts.retries_forever
+            and not task.cancelled()
+            and (error := task.exception()) is not None
+        ):
+            place = self._database.place
+            _log.error("the relay has ended: nothing is sent", outbox=place, exc_info=error)
+
+    async def _check_drained(self) -> None:
+        """A round had nothing to do: check whether the Outbox is empty.
+
+        The window may also have been full, or a key missing. Only the tables show what is
+        unconfirmed.
+        """
+        if self._active is not None:
+            await self._active.wipe_log_after(OUTBOX_WIPE)
+            if self._active.in_flight:
+                return
+        if not self._waiters:
+            return
+        if await self._in_thread(self._rows.empty):
+            self._wake_waiters(await self._in_thread(self._rows.reader.first_skipped))
+
+    def _wake_waiters(self, skipped: CipherMQError | None) -> None:
+        if self._active is not None and self._active.error is not None:
+            return  # a batch failed in this round, which `drained` raises
+        for number, waiter in self._waiters:
+            if number <= self._round and not waiter.done():
+                waiter.set_result(skipped)
+        self._waiters = [each for each in self._waiters if not each[1].done()]
+
+
+async def _wait_for(event: asyncio.Event, seconds: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()

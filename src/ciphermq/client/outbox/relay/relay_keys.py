@@ -1,0 +1,102 @@
+"""A relay's part in order by key: when it performs the operations of `key_order`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Final
+
+from ciphermq._common import clock
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.database.operations import Operation, query
+from ciphermq.client.outbox.order import key_holds, key_order
+from ciphermq.client.outbox.outcomes import routes_where
+from ciphermq.client.outbox.retained import kept_payloads
+from ciphermq.client.outbox.store import RelayDatabase
+
+OUTBOX_KEY_CHECK: Final = 5.0  # limit
+"""How often a relay checks some keys for messages that a process of an earlier release has ended.
+A relay that has just become active checks all keys without a pause."""
+
+_HAS_ROWS: Final = (
+    "(SELECT route FROM ciphermq_outbox_waiting WHERE again_ms = 0 ORDER BY route LIMIT 1)"
+    " IS NOT NULL"
+)
+
+_log = get_logger("client")
+
+
+class RelayKeys:
+    """Lasts as long as one relay is active. One thread uses it, and each call may block."""
+
+    def __init__(self, database: RelayDatabase) -> None:
+        self.has_table = False
+        self.has_work = False
+        """Whether the next call of `routes_to_send` should come without a pause."""
+        self._database = database
+        self._keeps = False
+        self._check_at = -math.inf
+        self._checked = b""
+        """The digest up to which the present pass has checked."""
+        self._checked_hold = 0
+        """Likewise the `seq` among the holds."""
+        self._unchecked = {"keys", "holds"}
+        """What has not had its first pass."""
+
+    @property
+    def _is_first_pass(self) -> bool:
+        return bool(self._unchecked)
+
+    def find_tables(self) -> Operation[None]:
+        """Look for the tables, which a migration may add at any time."""
+        self.has_table = yield from key_order.has_table()
+        self._keeps = self.has_table and (yield from kept_payloads.has_table())
+
+    @property
+    def has_rows(self) -> str:
+        """The condition that `routes_to_send` would find or release something."""
+        return f"{_HAS_ROWS} OR {key_order.HAS_NEW}" if self.has_table else _HAS_ROWS
+
+    def routes_to_send(self) -> list[int]:
+        """Release the rows whose turn has come, and find the routes with rows to be sealed."""
+        database = self._database
+        if self._is_first_pass or clock.source.monotonic() >= self._check_at:
+            self._check()
+        self.has_work = self._is_first_pass
+        has_new = key_order.HAS_NEW if self.has_table else ""
+        routes = database.read(routes_where("again_ms = 0", or_none=has_new))
+        if None in routes:
+            self.has_work |= database.write(key_order.admit(keeps=self._keeps))
+            routes = database.read(routes_where("again_ms = 0"))
+        return routes
+
+    def answered(self, bases: Sequence[bytes]) -> Operation[None]:
+        """Receipts have named the messages with these ids."""
+        if self.has_table:
+            yield from key_order.advance(bases, keeps=self._keeps)
+
+    def warn_if_unusable(self) -> None:
+        """Log that rows stay held, if another role has added them. This may read all rows."""
+        held = f"SELECT 1 FROM ciphermq_outbox_waiting WHERE receipts >= {key_order.HELD} LIMIT 1"  # noqa: S608
+        if not self.has_table and self._database.read(query(held)):
+            _log.error("the relay can't send messages with a key", reason=key_order.NOT_MIGRATED)
+
+    def _check(self) -> None:
+        database, following = self._database, b""
+        if not self._is_first_pass:
+            database.read(self.find_tables())
+        following_hold = 0
+        if self.has_table:
+            holds, following_hold = database.read(key_holds.find_ended(self._checked_hold))
+            if holds:
+                database.write(key_holds.release_ended(holds))
+            ended, following = database.read(key_order.ended_unnoticed(self._checked))
+            if ended:
+                database.write(key_order.given_up(ended))
+        self._checked = following
+        self._checked_hold = following_hold
+        if not following:
+            self._unchecked.discard("keys")
+        if not following_hold:
+            self._unchecked.discard("holds")
+        self._check_at = clock.source.monotonic() + OUTBOX_KEY_CHECK

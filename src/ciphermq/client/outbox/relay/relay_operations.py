@@ -1,0 +1,546 @@
+"""The relay's operations on an Outbox's tables, the same in SQLite and in PostgreSQL.
+
+::
+
+    waiting  a row for each `add`, with up to a batch of messages
+             id, data_key   NULL in a row of plaintext, which is deleted when it is sealed
+             unsettled      the bitmap of its messages that are neither answered nor failed
+             again_ms       0: to be sealed; -1: its batch awaits a confirm; -2: held for its key;
+                            otherwise it awaits a receipt, and may be sent again from this time on
+             sent_ms        when it last entered its queue, if it awaits a receipt
+    sealed   batches that are not confirmed; `kept` lists their encrypted rows
+    retained the rows of failed messages: see `failed_payloads`
+    kept     the rows of messages that have their receipts: see `kept_payloads`
+    order    the keys of messages: see `key_order`
+    stream   a route's numbers. Those from `since` on are confirmed, up to the first in `sealed`
+             dropped        the ranges among them that were skipped, or whose batches were deleted
+                            without a confirm
+
+Rows leave the state "to be sealed" one by one, and nothing remembers a position: a transaction can
+commit a lower `seq` long after a higher one.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import chain
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+import msgspec
+
+from ciphermq._common import chance, limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.database.index_hints import and_among
+from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, query, together
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.outbox import marks, reader_certificates, rejected_messages, revoked_readers
+from ciphermq.client.outbox.order import key_holds, key_order
+from ciphermq.client.outbox.outcomes import fail_where, numbers
+from ciphermq.client.outbox.relay import foreign_rows
+from ciphermq.client.outbox.relay.relay_keys import RelayKeys
+from ciphermq.client.outbox.relay.row_reader import RowReader, WaitingMessages
+from ciphermq.client.outbox.resending import Receipts, backoff_ms
+from ciphermq.client.outbox.retained import kept_payloads
+from ciphermq.client.outbox.revoked_readers import RevokedKey
+from ciphermq.client.outbox.store import RelayDatabase
+from ciphermq.client.sending.sealing import Route
+from ciphermq.errors import CipherMQError, StoreError, UsageError
+from ciphermq.protocol import spans
+from ciphermq.protocol.numbering import MAX_CONFIRMED, began_ms, new_stream
+from ciphermq.protocol.spans import Spans
+
+# ruff: noqa: S608 - only numbers are put into statements
+
+RESEAL_AFTER: Final = limits.DAY  # limit
+"""How long an encrypted Outbox retries the same sealed bytes. Then it seals their messages again,
+since their receiver may have deleted its former key."""
+
+_FEW_ROUTES: Final = 64
+"""A longer list of routes with messages is used up before it is read again: reading it for each
+commit would take quadratic time."""
+
+_NUMBERS_PER_MS: Final = 1000
+"""No stream uses more numbers than this on average. After a restore, a number that is used twice
+would hide a gap. So a stream then continues at the number that this rate gives for its age. A new
+stream would not do: its batches could not show the loss of the last ones before. Each skip takes
+one of a batch's `MAX_CONFIRMED` ranges, so a relay skips only if there may have been a restore."""
+
+_RANGES: Final = re.compile(r"([0-9]{1,18}, [0-9]{1,18}(, |\Z))*")
+
+_DELETE_SEALED: Final = "DELETE FROM ciphermq_outbox_sealed WHERE seq = ANY ($1::bigint[])"
+_DELETE_ROWS: Final = "DELETE FROM ciphermq_outbox_waiting WHERE seq = ANY ($1::bigint[])"
+_NOTE_SENT: Final = (
+    "UPDATE ciphermq_outbox_waiting SET attempts = attempts + 1, first_number = its_first,"
+    # A `resend` may have held the row since it was read.
+    f" sent_ms = its_ms, again_ms = CASE WHEN receipts >= {key_order.HELD} THEN again_ms"
+    " ELSE its_again END"
+    " FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::bigint[])"
+    " AS t (its_seq, its_first, its_ms, its_again) WHERE seq = its_seq"
+    + and_among("seq", "$1::bigint[]")
+)
+_NOTE_STREAMS: Final = (
+    "INSERT INTO ciphermq_outbox_stream (route, stream, next_number, since) SELECT *, 1"
+    " FROM unnest($1::bigint[], $2::bytea[], $3::bigint[]) AS t (route, stream, next_number)"
+    " WHERE true"  # or SQLite takes ON for part of a join
+    " ON CONFLICT (route) DO UPDATE SET next_number = excluded.next_number"
+)
+_SEALED: Final = "route, count, due_ms, sealed_ms, kept, first_number, next_number, sealed"
+_INSERT_SEALED: Final = (
+    f"INSERT INTO ciphermq_outbox_sealed ({_SEALED}) SELECT * FROM unnest($1::bigint[],"
+    " $2::bigint[], $3::bigint[], $4::bigint[], $5::text[], $6::bigint[], $7::bigint[],"
+    f" $8::bytea[]) AS t ({_SEALED}) RETURNING seq"
+)
+
+_log = get_logger("client")
+
+
+class SealedRow(msgspec.Struct, frozen=True, order=True):
+    """A sealed batch that is not known to be confirmed; sorts in the order of sealing."""
+
+    seq: int
+    route: int
+    count: int
+    due_ms: int = 0
+    sealed_ms: int = 0
+    kept: tuple[int, ...] = ()
+    """Its encrypted rows."""
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether its rows should be sealed again: it is old, or from a clock that was ahead."""
+        age = (now_ms() - self.sealed_ms) / 1000
+        return bool(self.kept) and not -limits.CLOCK_SKEW <= age <= RESEAL_AFTER
+
+
+class RouteStream(NamedTuple):
+    """The numbers of a route's messages."""
+
+    id: bytes
+    next: int
+    confirmed: Spans
+    least: int = 0
+    """New numbers begin no lower than this: see `_NUMBERS_PER_MS`."""
+
+
+class _StoredStream(msgspec.Struct):
+    """What the tables have of a route's numbers."""
+
+    id: bytes
+    since: int = 1
+    dropped: Spans = ()
+    next: int = 1
+    sealed: dict[int, int] = msgspec.field(default_factory=dict)
+    """The first number of each sealed batch that has numbers, by its `seq`."""
+
+
+class BatchToStore(NamedTuple):
+    """A sealed batch to be stored."""
+
+    waiting: WaitingMessages
+    data: bytes
+    firsts: tuple[int, ...]
+    """The first number of each row; 0: it has none."""
+    began: int
+    """The route's next number before this batch."""
+    stream: RouteStream | None
+    """The route's stream after this batch, if the batch names it."""
+    left_out: Mapping[str, RevokedKey] = MappingProxyType({})
+    """The route's readers that it is not sealed for."""
+
+    @property
+    def span(self) -> tuple[int, int]:
+        """The start and the end of the numbers that it has taken; zeros if there are none."""
+        following = self.began if self.stream is None else self.stream.next
+        return (self.began, following) if following > self.began else (0, 0)
+
+    @property
+    def kept(self) -> tuple[int, ...]:
+        """Its encrypted rows."""
+        return tuple(row.seq for row in self.waiting.rows) if self.waiting.encrypted else ()
+
+
+class FailedBatch(NamedTuple):
+    """A batch that can never be sent."""
+
+    row: SealedRow
+    error: CipherMQError
+
+
+class FailedRows(NamedTuple):
+    """Rows that can never be sealed."""
+
+    seqs: Sequence[int]
+    error: CipherMQError
+
+
+class RelayState(NamedTuple):
+    """What a relay finds when it becomes active."""
+
+    sealed: list[SealedRow]
+    """Oldest first."""
+    token: str
+    """Names the Outbox's queue for receipts."""
+    store: str
+    """The id of the broker's store that has the messages which await a receipt."""
+    awaits_receipts: bool
+    left_out: Mapping[str, RevokedKey]
+    """The revoked readers."""
+    certificates: Mapping[str, reader_certificates.ReaderCertificate]
+
+
+class OutboxTables:
+    """An Outbox's tables, for the relay. One thread uses them, and each call may block."""
+
+    def __init__(
+        self, database: RelayDatabase, identity: Identity, policy: Receipts, *, encrypted: bool
+    ) -> None:
+        """`encrypted`: whether a row of plaintext is refused."""
+        self.database = database
+        self.routes: dict[int, Route] = {}
+        """By number: the routes of all rows that were read. Other threads may look one up."""
+        self.reader = RowReader(database, identity, self.routes, encrypted=encrypted)
+        self.keys = RelayKeys(database)
+        self._identity = identity
+        self._name = identity.name
+        self._policy = policy
+        self._next_routes: deque[int] = deque()
+        self._streams: dict[int, _StoredStream] = {}
+        """By route. Only the active relay changes a stream, so it reads each one once."""
+        self._restored_ms = 0
+        """See `marks.RESTORED`."""
+        self._last_sealed = 0
+        """The highest `seq` among the sealed batches that this relay has found."""
+
+    def begin(self) -> RelayState | None:
+        """Become the active relay; None while another is.
+
+        Raises `UsageError` while another client's batches are unconfirmed: the broker accepts a
+        batch only from its sender.
+        """
+        if not self.database.acquire():
+            return None
+        self._streams, self._next_routes = {}, deque()
+        self.reader.forget()
+        self.keys = RelayKeys(self.database)
+        state = self.database.write(self._begin())
+        self.reader.read_routes()
+        return state
+
+    def _begin(self) -> Operation[RelayState]:
+        if self._policy.keep_payloads and not (yield from kept_payloads.has_table()):
+            raise StoreError(f"{self.database.place}: {kept_payloads.NOT_MIGRATED}")
+        if (yield from rejected_messages.needs_migration()):
+            _log.warning("rejected messages are not kept", reason=rejected_messages.NOT_MIGRATED)
+        self._restored_ms = yield from self._last_restore()
+        yield from self.keys.find_tables()
+        names = [row[0] for row in (yield Sql("SELECT name FROM ciphermq_outbox_sender"))]
+        found = yield Sql(
+            "SELECT seq, route, count, due_ms, sealed_ms, kept FROM ciphermq_outbox_sealed"
+            " ORDER BY seq"
+        )
+        if found and names and names != [self._name]:
+            raise UsageError(
+                f"this outbox ({self.database.place}) has batches sealed by {names[0]!r} on "
+                f"their way: relay them as {names[0]!r}, not as {self._name!r}"
+            )
+        if names != [self._name]:
+            # Receivers know a stream by its sender too, and would miss the other sender's numbers.
+            yield Sql("UPDATE ciphermq_outbox_stream SET since = next_number")
+        yield Sql("DELETE FROM ciphermq_outbox_sender")
+        yield Sql("INSERT INTO ciphermq_outbox_sender VALUES ($1::text)", self._name)
+        yield Sql(
+            "UPDATE ciphermq_outbox_relay SET token = $1::text WHERE token = ''",
+            chance.ids.randbytes(12).hex(),
+        )
+        relays = yield Sql("SELECT token, store FROM ciphermq_outbox_relay")
+        try:
+            ((token, store),) = relays
+            sealed = [
+                SealedRow(
+                    seq, route, count, due, at, tuple(map(int, filter(None, kept.split(","))))
+                )
+                for seq, route, count, due, at, kept in found
+            ]
+        except ValueError as error:
+            raise StoreError(
+                f"the outbox {self.database.place} is damaged ({error}): restore it from a backup"
+            ) from error
+        # The later batches of a route go with a stale one, which they must not overtake.
+        stale = {row.route for row in sealed if row.is_stale}
+        if self.keys.has_table:  # a `resend` has put other messages before a row that is held
+            stale |= yield from key_order.routes_of_held([n for row in sealed for n in row.kept])
+        if firsts := [row.kept[0] for row in sealed if row.kept]:
+            # This broker would confirm another deployment's batch, which no receiver can open.
+            stale |= yield from foreign_rows.routes_of(firsts, self._identity)
+        again = [row for row in sealed if row.route in stale and row.kept]
+        for row in again:
+            yield from _drop_sealed(row)
+            those = f"seq IN ({numbers(row.kept)}) AND receipts < {key_order.HELD}"
+            yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE {those}")
+        awaiting = yield Sql(
+            "SELECT 1 FROM ciphermq_outbox_waiting WHERE again_ms > 0"
+            # A rejected message that holds its key awaits the "done" of a redrive.
+            f" UNION ALL SELECT 1 FROM ciphermq_outbox_failed WHERE {key_holds.IS_HOLD} LIMIT 1"
+        )
+        self._last_sealed = max((row.seq for row in sealed), default=0)
+        left_out = yield from revoked_readers.read_left_out()
+        certificates = yield from reader_certificates.read()
+        return RelayState(
+            sorted({*sealed} - {*again}), token, store, bool(awaiting), left_out, certificates
+        )
+
+    def _last_restore(self) -> Operation[int]:
+        is_new = yield from self.database.may_be_restored()
+        at_ms, now = (yield from marks.read(marks.RESTORED)), now_ms()
+        if is_new or not isinstance(at_ms, int) or at_ms > now:
+            yield from marks.store(marks.RESTORED, at_ms := now)
+        return at_ms
+
+    def empty(self) -> bool:
+        """Whether no message is unconfirmed or awaits a receipt, except in skipped rows."""
+        ((left,),) = self.database.read(
+            query(
+                "SELECT EXISTS (SELECT 1 FROM ciphermq_outbox_waiting"
+                f" WHERE {foreign_rows.not_among(1)})"
+                " OR EXISTS (SELECT 1 FROM ciphermq_outbox_sealed)",
+                list(self.reader.skipped),
+            )
+        )
+        return not left
+
+    def load(self, seq: int) -> bytes:
+        """A sealed batch's bytes."""
+        rows = self.database.read(
+            query("SELECT sealed FROM ciphermq_outbox_sealed WHERE seq = $1::bigint", seq)
+        )
+        if not rows:
+            self.database.write(query("SELECT 1"))  # raises if another relay has taken over
+            raise StoreError(f"a sealed batch has vanished from the outbox {self.database.place}")
+        return bytes(rows[0][0])
+
+    def is_obsolete(self, row: SealedRow) -> bool:
+        """Whether all messages of a sealed batch have ended, as by `cancel`."""
+        left = f"SELECT 1 FROM ciphermq_outbox_waiting WHERE seq IN ({numbers(row.kept)}) LIMIT 1"
+        return bool(row.kept) and not self.database.read(query(left))
+
+    def waiting(self, capacity: dict[int, int], window: int, most: int) -> list[WaitingMessages]:
+        """The messages to seal next, `most` batches in all: for each route as many as it has
+        `capacity` for, by default `window`. The route with the oldest message comes first."""
+        self.database.renew()
+        found: list[WaitingMessages] = []
+        if len(self._next_routes) <= _FEW_ROUTES:
+            routes = self.keys.routes_to_send()
+            self._next_routes = deque(each for each in routes if capacity.get(each, window) > 0)
+        while self._next_routes and len(found) < most:
+            route = self._next_routes.popleft()
+            batches = min(capacity.get(route, window), most - len(found))
+            if batches > 0:
+                found += self.reader.next_batches(route, batches)
+        return found
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the last call of `waiting` has left routes for a later round."""
+        return bool(self._next_routes)
+
+    def expire(self, routes: Iterable[int], error: CipherMQError) -> int:
+        """Fail the rows of these routes whose time to live is over. Returns how many messages."""
+        now = now_ms()
+        expired = f"route IN ({numbers(routes)}) AND expires_ms > 0 AND expires_ms <= {now:d}"
+        found = query(f"SELECT 1 FROM ciphermq_outbox_waiting WHERE {expired} LIMIT 1")
+        if not self.database.read(found):
+            return 0
+        return self.database.write(fail_where(expired, error, now))
+
+    def stream(self, route: int, confirmed: Iterable[SealedRow] = ()) -> tuple[RouteStream, bool]:
+        """A route's stream, and whether some of its numbers await a confirm.
+
+        `confirmed`: batches that the next `move` deletes.
+        """
+        if (stored := self._streams.get(route)) is None:
+            stored = self._streams[route] = self.database.read(_read_stream(route))
+        unconfirmed = stored.sealed.keys() - {row.seq for row in confirmed}
+        end = min((stored.sealed[seq] for seq in unconfirmed), default=stored.next)
+        known = spans.without(spans.of([(stored.since, end)]), stored.dropped)
+        least = (self._restored_ms - began_ms(stored.id)) * _NUMBERS_PER_MS
+        return RouteStream(stored.id, stored.next, known, least), bool(unconfirmed)
+
+    def move(
+        self,
+        *,
+        sealed: Sequence[BatchToStore] = (),
+        confirmed: Sequence[SealedRow] = (),
+        failed: Sequence[FailedBatch] = (),
+        lost: Sequence[FailedRows] = (),
+        receipts: Operation[None] | None = None,
+        readers: Operation[None] | None = None,
+    ) -> list[SealedRow]:
+        """Commit together what was sealed, confirmed, and can't be sent, and the operations that
+        settle `receipts` and store what is known of `readers`.
+
+        Returns the new rows.
+        """
+        firsts = {
+            it.waiting.route: it.began
+            for it in sealed
+            if it.stream is not None and any(it.span) and it.began == it.stream.least
+        }
+
+        def changes(now: int) -> Operation[list[SealedRow]]:
+            for row, error in failed:
+                yield from _fail_sealed(row, error, now)
+            for route, first in firsts.items():
+                yield from _skip_to(route, first)
+            added = yield from self._store(sealed, confirmed, now)
+            yield from revoked_readers.count_missed(_missed(sealed), now)
+            if readers is not None:
+                yield from readers
+            if receipts is not None:
+                yield from receipts
+            for seqs, error in lost:
+                yield from fail_where(f"seq IN ({numbers(seqs)})", error, now)
+            return added
+
+        streams, self._streams = self._streams, {}  # after an error, they are read again
+        added = self.database.write(changes(now_ms()))
+        for route in (*firsts, *(row.route for row, _ in failed)):
+            streams.pop(route, None)
+        for row in confirmed:
+            if row.route in streams:
+                streams[row.route].sealed.pop(row.seq, None)
+        for row, batch in zip(added, sealed, strict=True):
+            if row.route in streams and any(batch.span):
+                streams[row.route].sealed[row.seq], streams[row.route].next = batch.span
+        self._streams = streams
+        return added
+
+    def _store(
+        self, sealed: Sequence[BatchToStore], confirmed: Sequence[SealedRow], now: int
+    ) -> Operation[list[SealedRow]]:
+        heads = [(it.waiting.route, it.waiting.messages, it.waiting.due_ms, now) for it in sealed]
+        new = list(zip(heads, sealed, strict=True))
+        streams = {it.waiting.route: it.stream for it in sealed if it.stream is not None}
+        seqs = yield from together(
+            for_any(_DELETE_SEALED, [row.seq for row in confirmed]),
+            for_any(f"{_DELETE_ROWS} AND receipts = 0", [n for row in confirmed for n in row.kept]),
+            # Delete before insert: in SQLite the sealed bytes then overwrite the plaintext, and the
+            # file need not grow.
+            for_any(
+                _DELETE_ROWS, [row.seq for it in sealed if not it.kept for row in it.waiting.rows]
+            ),
+            for_rows(_NOTE_SENT, [row for it in sealed if it.kept for row in self._sent(it, now)]),
+            for_rows(_NOTE_STREAMS, [(route, it.id, it.next) for route, it in streams.items()]),
+            for_rows(
+                _INSERT_SEALED, [(*head, numbers(it.kept), *it.span, it.data) for head, it in new]
+            ),
+        )
+        if sealed and seqs[0][0] <= self._last_sealed:
+            from ciphermq.client.outbox.postgres.postgres_sequences import (
+                left_behind,  # SQLite needs none
+            )
+
+            raise left_behind("ciphermq_outbox_sealed")
+        return [
+            SealedRow(seq, *head, it.kept) for (seq,), (head, it) in zip(seqs, new, strict=True)
+        ]
+
+    def _sent(self, batch: BatchToStore, now: int) -> Iterator[tuple[int, ...]]:
+        """The rows for `_NOTE_SENT`."""
+        sent_ms = max(now, batch.waiting.due_ms)
+        for row, first in zip(batch.waiting.rows, batch.firsts, strict=True):
+            again_ms = sent_ms + backoff_ms(self._policy, max(1, row.attempts + 1))
+            yield (row.seq, first, sent_ms, again_ms) if row.receipts else (row.seq, first, 0, -1)
+
+    def close(self) -> None:
+        """Disconnect. A lease that can't be returned ends by itself."""
+        with suppress(StoreError):
+            self.database.close()
+
+
+def _read_stream(route: int) -> Operation[_StoredStream]:
+    rows = yield Sql(
+        "SELECT stream, since, dropped, t.next_number, seq, first_number"
+        " FROM ciphermq_outbox_stream t LEFT JOIN ciphermq_outbox_sealed s"
+        " ON s.route = t.route AND first_number > 0 WHERE t.route = $1::bigint",
+        route,
+    )
+    if not rows:
+        return _StoredStream(new_stream(now_ms()))
+    stream, since, dropped, following, *_ = rows[0]
+    sealed = {seq: first for *_, seq, first in rows if first}
+    return _StoredStream(stream, since, _ranges(dropped), following, sealed)
+
+
+def _ranges(dropped: str) -> Spans:
+    """Read the column `dropped`: the start and the end of each range, between commas."""
+    if _RANGES.fullmatch(dropped) is None:
+        raise StoreError("the outbox has a damaged stream: restore it from a backup")
+    ends = [int(each) for each in dropped.split(", ") if each]
+    return spans.of(zip(ends[::2], ends[1::2], strict=True))
+
+
+def _drop_sealed(row: SealedRow) -> Operation[None]:
+    """Delete a batch that was not confirmed. No later batch may name its numbers as confirmed.
+
+    Later batches go on naming the earlier numbers, or a broker could hide their loss by a refusal.
+    """
+    found = yield Sql(
+        "SELECT t.since, t.dropped, s.first_number, s.next_number"
+        " FROM ciphermq_outbox_sealed s JOIN ciphermq_outbox_stream t ON t.route = s.route"
+        " WHERE s.seq = $1::bigint AND s.first_number > 0",
+        row.seq,
+    )
+    for since, earlier, first, following in found:
+        yield from _drop_numbers(row.route, since, earlier, (first, following))
+    yield Sql("DELETE FROM ciphermq_outbox_sealed WHERE seq = $1::bigint", row.seq)
+
+
+def _skip_to(route: int, first: int) -> Operation[None]:
+    """A stream continues at `first`. No batch may name the numbers in between as confirmed."""
+    found = yield Sql(
+        "SELECT since, dropped, next_number FROM ciphermq_outbox_stream"
+        " WHERE route = $1::bigint AND next_number < $2::bigint",
+        *(route, first),
+    )
+    for since, earlier, following in found:
+        yield from _drop_numbers(route, since, earlier, (following, first))
+
+
+def _drop_numbers(route: int, since: int, earlier: str, span: tuple[int, int]) -> Operation[None]:
+    dropped = spans.of([*_ranges(earlier), span])
+    if len(dropped) >= MAX_CONFIRMED:
+        since, dropped = max(since, dropped[-MAX_CONFIRMED][1]), dropped[1 - MAX_CONFIRMED :]
+    yield Sql(
+        "UPDATE ciphermq_outbox_stream SET since = $1::bigint, dropped = $2::text"
+        " WHERE route = $3::bigint",
+        *(since, numbers(chain.from_iterable(dropped)), route),
+    )
+
+
+def _missed(sealed: Sequence[BatchToStore]) -> dict[str, tuple[int, RevokedKey, int]]:
+    """For each reader that is left out: one of its routes, its key, and how many messages."""
+    missed: dict[str, tuple[int, RevokedKey, int]] = {}
+    for batch in sealed:
+        for reader, key in batch.left_out.items():
+            before = missed[reader][2] if reader in missed else 0
+            missed[reader] = batch.waiting.route, key, before + batch.waiting.messages
+    return missed
+
+
+def _fail_sealed(row: SealedRow, error: CipherMQError, now: int) -> Operation[None]:
+    """Record what was never sent. Rows that ask for a receipt stay, and are sent again or
+    fail as if the broker had lost them."""
+    yield from _drop_sealed(row)
+    if row.kept:
+        yield from fail_where(f"seq IN ({numbers(row.kept)}) AND receipts = 0", error, now)
+        return
+    yield Sql(
+        "INSERT INTO ciphermq_outbox_failed (route, count, code, detail, at_ms)"
+        " VALUES ($1::bigint, $2::bigint, $3::text, $4::text, $5::bigint)",
+        *(row.route, row.count, error.code, str(error), now),
+    )

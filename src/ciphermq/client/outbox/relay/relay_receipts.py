@@ -1,0 +1,343 @@
+"""A relay's part in receipts: reads them from the Outbox's own queue, and has overdue messages sent
+again.
+
+A task verifies receipts as they arrive. The relay's own loop commits them, and only then are they
+acked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from ciphermq._common.background import restarting
+from ciphermq._common.clock import now_ms
+from ciphermq._common.quantities import to_seconds
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.connection.backoff import Backoff
+from ciphermq.client.context import ClientContext
+from ciphermq.client.database.operations import Operation
+from ciphermq.client.outbox import outcomes, rejected_messages
+from ciphermq.client.outbox.order import key_order
+from ciphermq.client.outbox.relay import overdue
+from ciphermq.client.outbox.relay.relay_operations import OutboxTables, RelayState
+from ciphermq.client.outbox.resending import Evidence, Receipts, ResendSchedule
+from ciphermq.client.outbox.sqlite.sqlite_store import BULK_PAUSE
+from ciphermq.crypto import receipts
+from ciphermq.crypto.receipts import VerifiedReceipt
+from ciphermq.errors import CipherMQError, ClockWrong, NotFound, ReceiptInvalid
+from ciphermq.protocol import ids
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.receipt import MAX_RECEIPT
+
+if TYPE_CHECKING:
+    from ciphermq.client.connection.broker_connection import BrokerConnection
+    from ciphermq.client.receiving.messages import Message
+    from ciphermq.client.receiving.receiver import Receiver
+
+_PREFETCH: Final = 64
+_PRUNE_INTERVAL: Final = 60.0
+_REVIEWED_TOGETHER: Final = 4
+"""Routes in one round. Their messages leave half of the round's batches to other routes."""
+
+_log = get_logger("client")
+
+
+class RelayClient(NamedTuple):
+    """What a relay uses of its client, besides sealing and publishing."""
+
+    context: ClientContext
+    receiver: Callable[..., Receiver]
+    """`Client.receiver`."""
+    speaks_for: Callable[[str, str], Awaitable[bool]]
+    """That of the client's `KeyCache`."""
+
+    def confirmed_now_ms(self) -> int:
+        """The time if the broker's clock agrees, otherwise 0. A wrong clock alone must not expire
+        messages."""
+        if (broker_clock := self.context.connection.broker_clock) is None:
+            return 0
+        try:
+            broker_clock.check(now := now_ms())
+        except ClockWrong:
+            return 0
+        return now
+
+
+class ReceiptTracker:
+    """Follows the messages that await a receipt, for as long as one relay is active."""
+
+    def __init__(
+        self,
+        client: RelayClient,
+        tables: OutboxTables,
+        in_thread: Callable[..., Awaitable[Any]],
+        policy: Receipts,
+        state: RelayState,
+        wake: Callable[[], None],
+    ) -> None:
+        """`in_thread` calls a function in the tables' thread. `wake`: there is work for `work`."""
+        self.token = state.token
+        self.ignored = 0
+        """Receipts that were not valid."""
+        self._client = client
+        self._context = client.context
+        self._tables = tables
+        self._in_thread = in_thread
+        self._policy = policy
+        self._store = state.store
+        self._compared: BrokerConnection | None = None
+        """The last connection whose store was compared with `_store`."""
+        self._wake = wake
+        self._queue = ids.receipt_queue(client.context.name, state.token)
+        self._loop = asyncio.get_running_loop()
+        self._schedule = ResendSchedule(policy, self._loop.time())
+        self._arrived: list[tuple[VerifiedReceipt, Message]] = []
+        self.awaited_by_keys: list[bytes] = []
+        """The ids of the messages with a key that the receipts in `_arrived` name."""
+        self._task: asyncio.Task[None] | None = None
+        self._declared = False
+        self._review_at = self._prune_at = self._probe_at = 0.0
+        self._overdue: deque[int] = deque()
+        """The routes that are still to be reviewed."""
+
+    @property
+    def started(self) -> bool:
+        """Whether the Outbox is known to use receipts."""
+        return self._task is not None
+
+    def start(self) -> None:
+        """Begin to read receipts, unless that was done."""
+        if self._task is None:
+            self._task = self._loop.create_task(
+                restarting(self._read), name="ciphermq receipt reader"
+            )
+
+    async def prepare(self) -> None:
+        """Make sure that receivers can return receipts, before a message asks for one."""
+        self.start()
+        if not self._declared:
+            await self._context.be_registered()  # a receipt is sealed to the registered key
+            queue = {"name": self._queue}
+            await self._context.request(frames.Declare, again=True, queue=queue)
+            self._context.store.declared(frames.Declare, queue=queue)
+            self._declared = True
+
+    async def close(self) -> None:
+        """Stop reading. Receipts that were not committed stay in their queue."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+
+    # --- in the relay's loop --------------------------------------------------------------------
+
+    async def notice_loss(self) -> bool:
+        """If the broker has another store, have all that awaits a receipt sent again, and return
+        True."""
+        connection = self._compared = self._context.connection.current
+        store = connection.hello.store_id.encode().hex() if connection is not None else ""
+        if not self.started or store in ("", self._store):
+            return False
+        lost = bool(self._store)
+        if lost and not self._schedule.accepts_loss(self._loop.time()):
+            return False
+        if lost:  # first, so that the next relay repeats it after a crash
+            await self._retry_holding()
+        await self._write(overdue.use_store(store, lost=lost))
+        self._store, self._review_at = store, 0.0
+        if lost:
+            self._declared = False
+            self._overdue.clear()  # the next review must find all routes
+            _log.warning("the broker has another store: messages without a receipt are sent again")
+        return lost
+
+    async def _retry_holding(self) -> None:
+        """Send the rejected messages that hold their keys again. The lost store had their dead
+        letters, or the "done" of their redrives, and without either those keys would not go on."""
+        read = self._tables.database.read
+        holding = await self._in_thread(read, rejected_messages.holding(now_ms()))
+        for number, some in enumerate(key_order.pages(list(holding.items()))):
+            if number:
+                await asyncio.sleep(BULK_PAUSE)  # the application's writers get their turn
+            await self._write(rejected_messages.send_again(dict(some), now_ms()))
+
+    @property
+    def may_have_missed_loss(self) -> bool:
+        """Whether a batch that is sealed now may reach a store that `notice_loss` has not seen."""
+        if not self.started or self._context.connection.closed:  # then sending ends the relay
+            return False
+        return self._compared is None or self._compared is not self._context.connection.current
+
+    @property
+    def is_reviewing(self) -> bool:
+        """Whether the last `review` has left routes for the next."""
+        return bool(self._overdue)
+
+    @property
+    def has_arrivals(self) -> bool:
+        """Whether receipts wait for their commit."""
+        return bool(self._arrived)
+
+    @property
+    def interval(self) -> float:
+        """Seconds between two reviews."""
+        return self._schedule.interval
+
+    @property
+    def is_review_due(self) -> bool:
+        """Whether `review` would look at the tables now."""
+        return self.started and (self.is_reviewing or self._loop.time() >= self._review_at)
+
+    @contextmanager
+    def saving(self) -> Iterator[Operation[None]]:
+        """Yield the operation that settles the receipts which have arrived. The block commits it,
+        and then they are acked."""
+        arrived, keyed, counts = self._arrived.copy(), self.awaited_by_keys.copy(), []
+
+        def settle() -> Operation[None]:
+            for receipt, _ in arrived:
+                count = yield from outcomes.settle(
+                    receipt, self._tables.routes, now_ms(), keep=self._policy.keep_payloads
+                )
+                counts.append(count)
+            yield from self._tables.keys.answered(keyed)
+
+        yield settle()
+        del self._arrived[: len(arrived)], self.awaited_by_keys[: len(keyed)]
+        for ((said, _, _), message), count in zip(arrived, counts, strict=True):
+            message.ack()
+            # A receiver's word for the future must not make every later message look lost.
+            if said.reached_ms <= now_ms() or count:
+                self._schedule.receipt(
+                    (said.queue, said.receiver),
+                    min(said.reached_ms, now_ms()),
+                    settles=bool(count),
+                    now=self._loop.time(),
+                )
+
+    async def review(self, is_held: Callable[[int], bool]) -> list[tuple[int, int, CipherMQError]]:
+        """Have overdue messages sent again, if it is time to look. `is_held`: whether the broker
+        refuses a route's batches. Returns the routes with messages that have failed, how many, and
+        why."""
+        if not self._overdue:
+            self._overdue.extend(await self._find_overdue(is_held))
+        if not (count := min(len(self._overdue), _REVIEWED_TOGETHER)):
+            return []
+        if not (at_ms := self._client.confirmed_now_ms()):
+            self._overdue.clear()
+            return []
+        evidence = self._evidence([self._overdue.popleft() for _ in range(count)], is_held)
+        failures: list[tuple[int, int, CipherMQError]] = await self._write(
+            self._review(evidence, at_ms)
+        )
+        if self._overdue:
+            self._wake()
+        return failures
+
+    async def _find_overdue(self, is_held: Callable[[int], bool]) -> list[int]:
+        now = self._loop.time()
+        if self._task is None or now < self._review_at:
+            return []
+        if self._task.done():
+            self._task.result()
+        self._review_at = now + self._schedule.interval
+        if self._context.connection.current is None or not self._declared:
+            self._schedule.not_listening(now)
+        if now >= self._prune_at and (at_ms := self._client.confirmed_now_ms()):
+            before_ms = at_ms - round(to_seconds(self._policy.keep) * 1000)
+            if await self._write(outcomes.prune(before_ms)):
+                self._prune_at = now + _PRUNE_INTERVAL
+        read = self._tables.database.read
+        awaiting = outcomes.routes_where("again_ms > 0", oldest="receipts = 1")
+        if not (evidence := self._evidence(await self._in_thread(read, awaiting), is_held)):
+            return []
+        await self._probe_keys([route for route, each in evidence.items() if each.silent])
+        return list(await self._in_thread(read, overdue.routes_to_review(evidence, now_ms())))
+
+    async def _probe_keys(self, silent: list[int]) -> None:
+        is_due = silent and self._tables.keys.has_table and self._loop.time() >= self._probe_at
+        if is_due and (at_ms := self._client.confirmed_now_ms()):
+            finding = overdue.further_probes(silent, self._policy, at_ms)
+            if seqs := await self._in_thread(self._tables.database.read, finding):
+                await self._write(overdue.send_again(seqs))
+            self._probe_at = self._loop.time() + to_seconds(self._policy.resend_after)
+
+    def _evidence(self, routes: list[int], is_held: Callable[[int], bool]) -> dict[int, Evidence]:
+        evidence, now = {}, self._loop.time()
+        for number in routes:
+            route = self._tables.routes.get(number)
+            found = Evidence(0, True) if route is None else self._schedule.evidence(route, now)
+            evidence[number] = found._replace(silent=False) if is_held(number) else found
+        return evidence
+
+    def _write(self, operation: Operation[Any]) -> Awaitable[Any]:
+        return self._in_thread(self._tables.database.write, operation)
+
+    def _review(
+        self, evidence: dict[int, Evidence], at_ms: int
+    ) -> Operation[list[tuple[int, int, CipherMQError]]]:
+        failures = []
+        for route, found in evidence.items():
+            ended = yield from overdue.review(route, found, self._policy, at_ms)
+            failures += [(route, count, error) for count, error in ended]
+        return failures
+
+    # --- reading --------------------------------------------------------------------------------
+
+    async def _read(self) -> None:
+        backoff = Backoff()
+        while True:
+            try:
+                await self.prepare()
+                async with self._client.receiver(
+                    self._queue,
+                    name="relay",  # it replaces that of a relay which has frozen
+                    prefetch=_PREFETCH,
+                    routes=[f"queue:{self._queue}"],
+                    max_size=MAX_RECEIPT,
+                ) as receiver:
+                    while (message := await receiver.next()) is not None:
+                        self._declared = True
+                        backoff.reset()
+                        await self._take(message)
+                return  # the client is being closed
+            except NotFound:
+                _log.info("the queue for receipts is gone, and is declared again")
+            except CipherMQError as error:
+                _log.warning("receipts can't be read now", code=error.code, reason=str(error))
+            self._declared = False
+            await asyncio.sleep(backoff.next())
+
+    async def _take(self, message: Message) -> None:
+        try:
+            receipt = await self._verified(message.payload)
+        except ReceiptInvalid as error:
+            self.ignored += 1
+            _log.warning("a receipt is ignored", sender=message.sender, reason=str(error))
+            message.ack()
+        else:
+            self._arrived.append((receipt, message))
+            self.awaited_by_keys += filter(ids.is_keyed, (it.base_id for it in receipt.said.ranges))
+            self._wake()
+
+    async def _verified(self, data: bytes) -> VerifiedReceipt:
+        receipt = receipts.verify(data, self._context.identity.verifier, now_ms())
+        said = receipt.said
+        # A sender chooses its ids, so another could have got a genuine receipt for ours.
+        if said.sender != self._context.name:
+            raise ReceiptInvalid(f"it is for messages of {said.sender!r}")
+        # Checked before the group: a stranger must not make this client fetch records.
+        if (said.queue, said.receiver) not in self._tables.reader.destinations:
+            raise ReceiptInvalid(f"nothing was sent to {said.receiver!r} in {said.queue!r}")
+        try:
+            is_member = await self._client.speaks_for(receipt.signer, said.receiver)
+        except CipherMQError as error:
+            raise ReceiptInvalid(
+                f"the members of {said.receiver!r} are unknown: {error}"
+            ) from error
+        if not is_member:
+            raise ReceiptInvalid(f"{receipt.signer!r} is no member of {said.receiver!r}")
+        return receipt

@@ -1,0 +1,443 @@
+"""Reads an Outbox's rows for its relay: verifies and decrypts them, and groups them into batches.
+
+Nothing that a batch is made of comes from the database unverified, if the Outbox is encrypted.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from ciphermq._common import clock, limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.database.index_hints import first_rows
+from ciphermq.client.database.operations import Operation, Sql, query
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.outbox.data_keys import OpenedKeys
+from ciphermq.client.outbox.relay import foreign_rows
+from ciphermq.client.outbox.resending import Destination, destinations
+from ciphermq.client.outbox.retained import failed_payloads, kept_payloads
+from ciphermq.client.outbox.store import RelayDatabase
+from ciphermq.client.sending.batching import BatchGroup, BatchItem
+from ciphermq.client.sending.sealing import Route
+from ciphermq.crypto.sealing.rows import RowClaims, RowKey
+from ciphermq.errors import (
+    CipherMQError,
+    IdentityError,
+    RowForged,
+    SenderRevoked,
+    StoreError,
+    UsageError,
+)
+from ciphermq.protocol import bitmap, body, ids
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.body import Body
+from ciphermq.protocol.message import OutgoingMessage
+from ciphermq.protocol.numbering import MAX_RUNS
+
+# ruff: noqa: S608 - only numbers are put into statements
+
+UNUSED_KEY_KEPT: Final = 7 * limits.DAY  # limit
+"""How long an Outbox keeps a data key without rows: an open transaction may have some."""
+
+_SEARCH_PAUSE: Final = 10
+"""No index leaves skipped rows out. So after a search that has found only those, a route is not
+searched for this many times as long as the search took."""
+
+_COLUMNS: Final = (
+    "seq, route, count, expires_ms, due_ms, id, data_key, receipts, unsettled, first_number,"
+    " attempts, length(body)"
+)
+_WAITING: Final = "ciphermq_outbox_waiting"
+_RETAINED: Final = "ciphermq_outbox_retained"
+_FIRST_PAGE: Final = 64
+_SMALL_BODY: Final = 8192
+_REWRITTEN_TOGETHER: Final = 32
+
+_log = get_logger("client")
+
+
+class StoredRow(BatchItem):
+    """Messages that were added together."""
+
+    __slots__ = ("attempts", "data", "first", "id", "key_id", "receipts", "route", "seq", "skip")
+
+    def __init__(self, columns: Sequence[Any]) -> None:
+        """`columns`: `_COLUMNS`, and the body or None."""
+        seq, route, count, expires_ms, due_ms, base_id, key_id, receipts, *rest = columns
+        unsettled, first, attempts, size, data, *_ = rest
+        super().__init__(size - body.HEAD_SIZE, expires_ms, count, due_ms)
+        self.seq: int = seq
+        self.route: int = route
+        self.id: bytes = base_id or b""
+        self.key_id: bytes | None = key_id
+        """None: the row is plaintext."""
+        self.receipts = bool(receipts)
+        self.first: int = first
+        self.attempts: int = attempts
+        self.data: bytes = data or b""
+        self.skip: Bitmap = 0
+        """Its messages that are not to be sent any more."""
+        if key_id is not None and 0 < count <= limits.MAX_BATCH_MESSAGES:
+            self.skip = bitmap.full(count) & ~int.from_bytes(unsettled or b"", "little")
+
+    @property
+    def kind(self) -> tuple[bool, bool, bool]:
+        """What the rows of a batch have in common: they are encrypted, ask for receipts, and are
+        not sent whole for the first time."""
+        return self.key_id is not None, self.receipts, bool(self.attempts or self.skip)
+
+
+class WaitingMessages(NamedTuple):
+    """Rows that will share a batch, or that can't be read because of `error`."""
+
+    route: int
+    rows: Sequence[StoredRow]
+    expires_ms: int = 0
+    due_ms: int = 0
+    is_last: bool = False
+    """No row of the route waits behind them."""
+    error: CipherMQError | None = None
+
+    @property
+    def encrypted(self) -> bool:
+        """Whether the rows were encrypted, and so have ids."""
+        return self.rows[0].key_id is not None
+
+    @property
+    def messages(self) -> int:
+        """How many are to be delivered."""
+        return sum(row.count - row.skip.bit_count() for row in self.rows)
+
+    def body(self) -> Body:
+        """The batch's plaintext. A skipped message only holds its place."""
+        if len(self.rows) == 1 and not self.rows[0].skip:
+            return Body(self.rows[0].data)
+        return Body.of(
+            [
+                OutgoingMessage(b"")
+                if row.skip >> index & 1
+                else OutgoingMessage(payload, properties.headers, properties.content_type, sent_ms)
+                for row in self.rows
+                for index, (payload, properties, sent_ms) in enumerate(body.decode(row.data))
+            ]
+        )
+
+
+class RowReader:
+    """One relay's access to rows and their keys."""
+
+    def __init__(
+        self,
+        database: RelayDatabase,
+        identity: Identity,
+        routes: dict[int, Route],
+        *,
+        encrypted: bool,
+    ) -> None:
+        """`routes` is filled here. `encrypted`: whether a row of plaintext is always refused, and
+        not only while the Outbox has a data key."""
+        self.destinations: set[Destination] = set()
+        """The destinations of `routes`. Other threads may look one up."""
+        self.skipped: dict[bytes, CipherMQError] = {}
+        """The data keys of `foreign_rows`, each with the reason why it can't be opened."""
+        self._search_at: dict[int, float] = {}
+        self._identity = identity
+        self._database = database
+        self._keys = OpenedKeys(identity)
+        self._routes = routes
+        self._encrypted = encrypted
+        self._warned = False
+
+    def forget(self) -> None:
+        """Drop all that is known by a number: a restore gives those to other routes and rows."""
+        self._routes.clear()
+        self.destinations.clear()
+        self.skipped = {}
+
+    def read_routes(self, number: int | None = None) -> None:
+        """Read one route, or all."""
+        which = "" if number is None else f" WHERE id = {number:d}"
+        for found, to, exchange, key in self._database.read(
+            query(f"SELECT id, receivers, exchange, routing_key FROM ciphermq_outbox_route{which}")
+        ):
+            with suppress(UsageError):  # its rows don't verify
+                route = self._routes[found] = Route(to.split(","), exchange, key)
+                self.destinations.update(destinations(route))
+
+    def is_encrypted(self) -> bool:
+        """Whether the Outbox was opened with an identity, or has a data key. This may block."""
+        keys = query("SELECT 1 FROM ciphermq_outbox_key LIMIT 1")
+        return self._encrypted or bool(self._database.read(keys))
+
+    def first_skipped(self) -> CipherMQError | None:
+        """The error of the oldest skipped row that is still there."""
+        if not self.skipped:
+            return None
+        oldest = f"SELECT {_COLUMNS}, NULL FROM {_WAITING} WHERE data_key = ANY ($1::bytea[])"
+        found = self._database.read(query(f"{oldest} ORDER BY seq LIMIT 1", list(self.skipped)))
+        for row in map(StoredRow, found):
+            return _held(row, self.skipped[row.key_id or b""])
+        return None
+
+    def next_batches(self, route: int, batches: int) -> list[WaitingMessages]:
+        """A route's oldest rows that are to be sealed, for up to `batches` batches."""
+        if route not in self._routes:
+            self.read_routes(route)
+        rows, are_all, has_keys = self._search(route, batches)
+        if (known := self._routes.get(route)) is not None:
+            self._database.check_route(route, known)
+        if has_keys and not (self._encrypted or self._warned):
+            self._warned = True
+            _log.warning(
+                "the outbox is encrypted, but was opened without `identity`: whoever can write to "
+                "its database can delete the data keys, and then have plaintext rows signed",
+                outbox=self._database.place,
+            )
+        opened: list[StoredRow] = []
+        refused: list[WaitingMessages] = []
+        for row in rows:
+            if row.key_id in self.skipped:
+                continue
+            try:
+                row.data = self._plaintext(row, has_keys=has_keys)
+                opened.append(row)
+            except StoreError:
+                raise
+            except (RowForged, SenderRevoked) as error:
+                refused.append(WaitingMessages(route, [row], error=error))
+            except CipherMQError as error:
+                if isinstance(error, IdentityError) and self._skips(row, error):
+                    continue
+                # It may open later, and no later row may overtake it.
+                refused.append(WaitingMessages(route, [row], error=_held(row, error)))
+                are_all = False
+                break
+        # Grouped anew: what was read first, without the bodies, is not verified.
+        groups = _grouped(opened, batches)
+        found = [
+            WaitingMessages(route, each.items, each.expires_ms, each.due_ms) for each in groups
+        ]
+        if found and are_all:
+            found[-1] = found[-1]._replace(is_last=True)
+        return found + refused
+
+    def _search(self, route: int, batches: int) -> tuple[list[StoredRow], bool, bool]:
+        began = clock.source.monotonic()
+        if self.skipped and began < self._search_at.get(route, began):
+            return [], False, False
+        rows, are_all, has_keys = self._database.read(_oldest(route, batches, list(self.skipped)))
+        if self.skipped and not rows:
+            self._search_at[route] = began + (clock.source.monotonic() - began) * _SEARCH_PAUSE
+        return rows, are_all, has_keys
+
+    def _skips(self, row: StoredRow, error: IdentityError) -> bool:
+        """Skip all rows under this row's data key, if another identity has added them."""
+        key_id = row.key_id or b""
+        if not foreign_rows.is_foreign(self._sealed_key(key_id) or b"", self._identity):
+            return False
+        self._database.write(foreign_rows.mark_unsent(key_id))
+        if not self.skipped:
+            identity = shlex.quote(str(self._identity.path))
+            _log.warning(
+                "the relay skips rows of another identity or deployment",
+                outbox=self._database.place,
+                code=error.code,
+                reason=str(_held(row, error)),
+                remedy="to discard them, run: ciphermq outbox cancel-foreign DATABASE "
+                f"--identity {identity}",
+            )
+        self.skipped[key_id] = error
+        return True
+
+    def _plaintext(self, row: StoredRow, *, has_keys: bool = True) -> bytes:
+        if row.key_id is not None:
+            return self._key(row.key_id).decrypt(row.data, self._claims(row))
+        if self._encrypted or has_keys:
+            raise UsageError(
+                "it is not encrypted, so anybody who can write to the database may have added it. "
+                "If it is from before the Outbox got its identity, call `encrypt_waiting()`; "
+                "otherwise delete it from ciphermq_outbox_waiting"
+            )
+        row.receipts = False
+        return row.data
+
+    def _claims(self, row: StoredRow) -> RowClaims:
+        if (route := self._routes.get(row.route)) is None:
+            raise RowForged("the row's route was changed in the database")
+        where = route.to, route.exchange, route.routing_key
+        return RowClaims(row.id, row.count, row.expires_ms, row.due_ms, row.receipts, *where)
+
+    def _key(self, key_id: bytes) -> RowKey:
+        if (key := self._keys.known(key_id)) is not None:
+            return key
+        if (sealed := self._sealed_key(key_id)) is None:
+            raise RowForged("the row's data key is not in the database")
+        return self._keys.open(key_id, sealed)
+
+    def _sealed_key(self, key_id: bytes) -> bytes | None:
+        rows = self._database.read(
+            query("SELECT sealed FROM ciphermq_outbox_key WHERE id = $1::bytea LIMIT 1", key_id)
+        )
+        return rows[0][0] if rows else None
+
+    # --- new keys -----------------------------------------------------------------------------
+
+    def outdated_keys(self, confirmed_ms: int = 0) -> list[tuple[bytes, str]]:
+        """The data keys whose rows would be lost with a former sealing key or certificate.
+
+        Each comes with a table that has such rows. This also deletes the keys that have had no rows
+        for long, and the payloads that are not needed or have expired by `confirmed_ms`.
+        """
+        outdated = []
+        for key_id, table in self._database.write(_used_keys(confirmed_ms)):
+            try:
+                if self._keys.is_outdated(self._key(key_id)):
+                    outdated.append((key_id, table))
+            except StoreError:
+                raise
+            except CipherMQError:
+                continue  # it is reported when one of its rows is to be sent
+        return outdated
+
+    def rewrite(self, key_id: bytes, after: int, table: str = _WAITING) -> int | None:
+        """Encrypt the next rows of that key under a present one. Returns the last one's `seq`, or
+        None if there was none after `after`."""
+        # Only a waiting row has both of these.
+        columns = _COLUMNS.replace("unsettled", "NULL::bytea").replace("attempts", "0")
+        found = self._database.read(
+            query(
+                f"SELECT {columns}, body FROM {table} WHERE seq > $1::bigint"
+                f" AND data_key = $2::bytea ORDER BY seq LIMIT {_REWRITTEN_TOGETHER}",
+                after,
+                key_id,
+            )
+        )
+        if not found:
+            return None
+        key, bodies = self._keys.own.get(), {}
+        for row in map(StoredRow, found):
+            if row.route not in self._routes:
+                self.read_routes(row.route)
+            with suppress(RowForged):
+                bodies[row.seq] = key.encrypt(self._plaintext(row), self._claims(row))
+        self._database.write(_replace_bodies(table, key, bodies))
+        return int(found[-1][0])
+
+
+def _held(row: StoredRow, error: CipherMQError) -> CipherMQError:
+    """`error`, with the id that `Outbox.cancel` takes."""
+    which = f"with message {ids.message_id(row.id, 0)}" if row.id else f"number {row.seq}"
+    return type(error)(f"the outbox's row {which} can't be sent: {error}")
+
+
+def _oldest(
+    route: int, batches: int, skipped: list[bytes]
+) -> Operation[tuple[list[StoredRow], bool, bool]]:
+    """Such rows, whether they are all, and whether the Outbox has a data key.
+
+    A row may have 1 MiB, so only the first page comes with bodies, and only with small ones.
+    """
+    page, has_keys = _FIRST_PAGE, "EXISTS (SELECT 1 FROM ciphermq_outbox_key)"
+    condition = f"AND {foreign_rows.not_among(3)}" if skipped else ""
+    while True:
+        to_send = (
+            f"SELECT {_COLUMNS}, CASE WHEN length(body) < $2::int THEN body END, {has_keys}"
+            # With `route =`, PostgreSQL may search the primary key through all rows that were sent.
+            " FROM ciphermq_outbox_waiting WHERE route BETWEEN $1::bigint AND $1::bigint"
+            f" AND again_ms = 0 {condition}"
+        )
+        heads = yield Sql(
+            first_rows(to_send, "route, seq", page),
+            route,
+            _SMALL_BODY if page == _FIRST_PAGE else 0,
+            *([skipped] if skipped else []),
+        )
+        seqs = [
+            row.seq for group in _grouped(map(StoredRow, heads), batches) for row in group.items
+        ]
+        if len(seqs) < page:
+            break
+        page *= 6
+    rows = heads[: len(seqs)]
+    if any(data is None for *_, data, _ in rows):
+        rows = yield Sql(
+            f"SELECT {_COLUMNS}, body, {has_keys} FROM ciphermq_outbox_waiting"
+            " WHERE seq = ANY ($2::bigint[]) AND route = $1::bigint ORDER BY seq",
+            route,
+            seqs,
+        )
+    return list(map(StoredRow, rows)), len(seqs) == len(heads), any(row[-1] for row in rows)
+
+
+def _grouped(rows: Iterable[StoredRow], batches: int) -> list[BatchGroup[StoredRow]]:
+    groups: list[BatchGroup[StoredRow]] = []
+    taken: set[bytes] = set()
+    for row in rows:
+        # A row that was copied in the database goes into another batch: receivers refuse one that
+        # has an id twice.
+        if not (
+            groups
+            and groups[-1].items[0].kind == row.kind
+            and not (row.id and (row.id in taken or len(taken) == MAX_RUNS))
+            and groups[-1].add(row, limits.SEND_BATCH, limits.MAX_BATCH_MESSAGES)
+        ):
+            if len(groups) == batches:
+                break
+            groups.append(BatchGroup(row))
+            taken.clear()
+        taken.add(row.id)
+    return groups
+
+
+def _used_keys(confirmed_ms: int) -> Operation[list[tuple[bytes, str]]]:
+    now, tables = now_ms(), [_WAITING]
+    if (yield from failed_payloads.has_table()):
+        yield from failed_payloads.sweep(confirmed_ms)
+        tables.append(_RETAINED)
+        unpinned = f" AND id NOT IN (SELECT DISTINCT data_key FROM {_RETAINED})"
+    else:
+        _log.warning("the outbox's tables are not migrated", reason=failed_payloads.NOT_MIGRATED)
+        unpinned = (
+            f" AND made_ms <> {failed_payloads.PINNED_MS}"  # another role may have retained rows
+        )
+    # These keys were pinned, or are from a clock that was ahead.
+    yield Sql(f"UPDATE ciphermq_outbox_key SET made_ms = {now:d} WHERE made_ms > {now:d}{unpinned}")
+    yield Sql(
+        f"DELETE FROM ciphermq_outbox_key WHERE made_ms < $1::bigint{unpinned}"
+        f" AND id NOT IN (SELECT DISTINCT data_key FROM {_WAITING} WHERE data_key IS NOT NULL)",
+        now - UNUSED_KEY_KEPT * 1000,
+    )
+    used = []
+    for table in tables:
+        rows = yield Sql(
+            f"SELECT data_key FROM {table} WHERE data_key IS NOT NULL"
+            " GROUP BY data_key ORDER BY min(seq)"
+        )
+        used += [(row[0], table) for row in rows]
+    if (yield from kept_payloads.has_table()):
+        yield from kept_payloads.restore_keys(now)
+        used += [(row[0], kept_payloads.TABLE) for row in (yield Sql(kept_payloads.USED_KEYS))]
+    return used
+
+
+def _replace_bodies(table: str, key: RowKey, bodies: dict[int, bytes]) -> Operation[None]:
+    yield Sql(
+        "INSERT INTO ciphermq_outbox_key (id, sealed, made_ms)"
+        " SELECT $1::bytea, $2::bytea, $3::bigint"
+        " WHERE NOT EXISTS (SELECT 1 FROM ciphermq_outbox_key WHERE id = $1::bytea)",
+        *(key.id, key.sealed, now_ms()),
+    )
+    if table == _RETAINED:
+        pin = "UPDATE ciphermq_outbox_key SET made_ms = $1::bigint WHERE id = $2::bytea"
+        yield Sql(pin, failed_payloads.PINNED_MS, key.id)
+    elif table == kept_payloads.TABLE:
+        yield from kept_payloads.add_key(key.id, key.sealed)
+    for seq, data in bodies.items():
+        yield Sql(
+            f"UPDATE {table} SET data_key = $1::bytea, body = $2::bytea WHERE seq = $3::bigint",
+            *(key.id, data, seq),
+        )

@@ -1,0 +1,129 @@
+"""The encrypted payloads that an Outbox keeps after their receipts, for `Outbox.resend`.
+
+With `Receipts.keep_payloads`, a row is copied to `ciphermq_outbox_kept` when a receipt names it. A
+rejection counts too, since a redrive may turn it into a "done". `rejected_messages` keeps its rows
+here also without that setting. ::
+
+    added      the row's `seq` while it waited, which orders the rows of one millisecond
+    at_ms      the time of its latest receipt. It is deleted together with that receipt
+    receipts   1, or 2 if its message had a hold: see `key_holds`
+
+Both tables have no version, so that relays of 2.0.0b3 can share the Outbox. Those delete a data key
+that has no waiting or failed rows, so `ciphermq_outbox_kept_key` has a copy of each.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from ciphermq.client.database.index_hints import and_among
+from ciphermq.client.database.operations import Operation, Sql, for_rows, together
+from ciphermq.client.outbox.retained import failed_payloads, recovered
+from ciphermq.protocol.bitmap import Bitmap
+
+# ruff: noqa: S608 - only constants and numbers are put into statements
+
+TABLE: Final = "ciphermq_outbox_kept"
+KEY_TABLE: Final = "ciphermq_outbox_kept_key"
+
+FIND_USABLE_TABLE: Final = failed_payloads.find_table(TABLE, usable=True)
+"""`sqlite_tables` replaces this statement with SQLite's."""
+
+NOT_MIGRATED: Final = (
+    f"`keep_payloads` needs the tables {TABLE} and {KEY_TABLE}, which are missing or on which this "
+    "role has no rights: call the outbox's `create_tables()` or put `schema_sql(since=1)` into a "
+    "migration, and grant SELECT, INSERT, UPDATE and DELETE on both"
+)
+
+_COLUMNS: Final = "route, count, expires_ms, due_ms, first_number, id, data_key, body"
+_HAS_ROWS: Final = f"EXISTS (SELECT 1 FROM {TABLE} r WHERE r.data_key = k.id)"
+
+USED_KEYS: Final = f"SELECT id, sealed FROM {KEY_TABLE} k WHERE {_HAS_ROWS}"
+
+
+def has_table() -> Operation[bool]:
+    """Whether the tables can be used. Nothing caches that, so a migration needs no restart."""
+    return bool((yield Sql(FIND_USABLE_TABLE)))
+
+
+def keep(
+    waiting: Sequence[int], failed: Sequence[int], redriven: Sequence[bytes], now_ms: int
+) -> Operation[None]:
+    """Keep the rows that a receipt is about to settle: waiting rows and failed entries by their
+    `seq`, and by their ids the kept rows in which a "done" replaces a rejection."""
+    if redriven:
+        those = "WHERE id = ANY ($1::bytea[])"
+        yield Sql(f"UPDATE {TABLE} SET at_ms = $2::bigint {those}", list(redriven), now_ms)
+    if waiting:
+        # A `retry` or `resend` of a part of a row makes a copy, and PostgreSQL refuses two at once.
+        rows = (
+            "FROM ciphermq_outbox_waiting WHERE seq IN (SELECT min(seq)"
+            " FROM ciphermq_outbox_waiting WHERE seq = ANY ($1::bigint[])"
+            # With `GROUP BY id`, PostgreSQL may read the whole index by id for its order.
+            " GROUP BY substr(id, 1), route)" + and_among("seq", "$1::bigint[]")
+        )
+        yield from _copy("seq", rows, waiting, now_ms)
+    if failed and (yield from failed_payloads.has_table()):
+        rows = (
+            "FROM ciphermq_outbox_retained WHERE (id, route) IN"
+            " (SELECT id, route FROM ciphermq_outbox_failed WHERE seq = ANY ($1::bigint[]))"
+        )
+        yield from _copy("0", rows, failed, now_ms)
+
+
+def _copy(added: str, rows: str, seqs: Sequence[int], now_ms: int) -> Operation[None]:
+    yield from together(
+        Sql(
+            f"INSERT INTO {TABLE} (added, at_ms, receipts, {_COLUMNS})"
+            f" SELECT {added}, $2::bigint, 1, {_COLUMNS} {rows}"
+            " ON CONFLICT (id, route) DO UPDATE SET at_ms = excluded.at_ms",
+            *(list(seqs), now_ms),
+        ),
+        Sql(
+            f"INSERT INTO {KEY_TABLE} (id, sealed) SELECT id, sealed FROM ciphermq_outbox_key"
+            f" WHERE id IN (SELECT data_key {rows}) ON CONFLICT DO NOTHING",
+            list(seqs),
+        ),
+    )
+
+
+def restore(rows: Mapping[int, Bitmap]) -> Operation[set[int]]:
+    """Make these messages of kept rows wait again, in this order. The relay verifies each like any
+    other. Returns the `seq` of the rows that were not deleted meanwhile."""
+    found = yield Sql(
+        f"SELECT seq, id, route FROM {TABLE} WHERE seq = ANY ($1::bigint[])", list(rows)
+    )
+    yield from recovered.note((base, route) for _, base, route in found)
+    # With one attempt counted, a row keeps its numbers and is marked as a repeat.
+    insert = (
+        f"INSERT INTO ciphermq_outbox_waiting (attempts, receipts, settled, unsettled, {_COLUMNS})"
+        f" SELECT 1, 1, count - messages, bits, {_COLUMNS} FROM unnest($1::bigint[], $2::bigint[],"
+        " $3::bigint[], $4::bytea[]) AS t (number, its_seq, messages, bits)"
+        f" JOIN {TABLE} ON seq = its_seq ORDER BY number"
+    )
+    values = [
+        (number, seq, bits.bit_count(), bits.to_bytes((bits.bit_length() + 7) // 8, "little"))
+        for number, (seq, bits) in enumerate(rows.items())
+    ]
+    yield from together(for_rows(insert, values))
+    return {row[0] for row in found}
+
+
+def restore_keys(now_ms: int) -> Operation[None]:
+    """Put back the data keys that an older relay has deleted, and drop the copies without rows."""
+    yield Sql(f"DELETE FROM {KEY_TABLE} AS k WHERE NOT {_HAS_ROWS}")
+    yield Sql(
+        "INSERT INTO ciphermq_outbox_key (id, sealed, made_ms) SELECT id, sealed, $1::bigint"
+        f" FROM {KEY_TABLE} WHERE id NOT IN (SELECT id FROM ciphermq_outbox_key)",
+        now_ms,
+    )
+
+
+def add_key(key_id: bytes, sealed: bytes) -> Operation[None]:
+    """Keep a copy of a data key under which kept rows are encrypted anew."""
+    yield Sql(
+        f"INSERT INTO {KEY_TABLE} (id, sealed) VALUES ($1::bytea, $2::bytea)"
+        " ON CONFLICT DO NOTHING",
+        *(key_id, sealed),
+    )

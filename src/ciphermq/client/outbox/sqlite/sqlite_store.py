@@ -1,0 +1,180 @@
+"""The store of an Outbox in SQLite."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Final, TypeVar
+
+from ciphermq._common import clock
+from ciphermq._common.clock import now_ms
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.outbox import marks
+from ciphermq.client.outbox.data_keys import AddingKey
+from ciphermq.client.outbox.options import LARGEST_ROW, SendOptions
+from ciphermq.client.outbox.order import key_order
+from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.outbox.sqlite.sqlite_tables import ORDER, SqliteRelayDatabase, perform_on
+from ciphermq.client.outbox.store import (
+    INSERT_ROW,
+    OutboxStore,
+    RelayDatabase,
+)
+from ciphermq.client.sending.sealing import Route
+from ciphermq.client.sending.splitting import bodies
+from ciphermq.client.sqlite import SqliteStore
+from ciphermq.crypto.sealing.rows import RowClaims, RowKey
+from ciphermq.errors import UsageError
+from ciphermq.protocol import bitmap, ids
+from ciphermq.protocol.message import OutgoingMessage, Payload
+
+T = TypeVar("T")
+
+_BULK_SPELL: Final = 0.5
+BULK_PAUSE: Final = 0.12
+"""SQLite has no queue for its write lock: a connection that waits tries again every 0.1 s."""
+
+
+class SqliteOutboxStore(OutboxStore[SqliteStore]):
+    """It keeps no connection itself, so that the threads of a service can share one data key."""
+
+    def __init__(
+        self,
+        path: Path | None,
+        connect: Callable[[], AbstractContextManager[SqliteStore]],
+        keys: AddingKey | None,
+        receipts: Receipts | None,
+        now: Callable[[], float] | None = None,
+    ) -> None:
+        """`connect` gives the connection for `read` and `write`. No `path`: it is in memory."""
+        super().__init__(keys, receipts, now)
+        self._path = path
+        self._connect = connect
+
+    def file(self) -> Path:
+        """The database's file. Raises `UsageError` if it has none."""
+        if self._path is None:
+            raise UsageError("an Outbox in memory can't be relayed: a crash would lose it")
+        return self._path
+
+    def place(self) -> str:
+        return str(self._path)
+
+    def read(self, operation: Operation[T]) -> T:
+        with self._connect() as db:
+            return perform_on(db, operation)
+
+    async def read_async(self, operation: Operation[T]) -> T:
+        return self.read(operation)
+
+    def write(self, operation: Operation[T]) -> T:
+        with self._connect() as db:
+            return self._perform(db, operation)
+
+    def bulk_writer(self) -> Callable[[Operation[T]], T]:
+        pause_at = clock.source.monotonic() + _BULK_SPELL
+
+        def write(operation: Operation[T]) -> T:
+            nonlocal pause_at
+            if clock.source.monotonic() >= pause_at:
+                clock.source.sleep(BULK_PAUSE)
+                pause_at = clock.source.monotonic() + _BULK_SPELL
+            return self.write(operation)
+
+        return write
+
+    def add_plaintext(
+        self,
+        db: SqliteStore,
+        messages: Iterable[Payload | OutgoingMessage],
+        options: SendOptions,
+        source: str | None,
+        position: int,
+    ) -> int:
+        """Do what `add_many` does, for an Outbox without an identity. Returns the count."""
+        addition = options.checked(None, self.now_ms())
+        added = 0
+        with db.joined():
+            number = perform_on(db, _stored_route(addition.routes[0]))
+            # One process that lacks `identity` must not write plaintext among encrypted rows.
+            if db.ask("SELECT 1 FROM ciphermq_outbox_key LIMIT 1"):
+                raise UsageError(
+                    f"the outbox {db.place} is encrypted, and this message would not be: open "
+                    "it with its `identity` (`send --encrypt-outbox`), or use another file"
+                )
+            for body in bodies(messages, most=LARGEST_ROW):
+                db.run(
+                    "INSERT INTO ciphermq_outbox_waiting (route, count, expires_ms, body, due_ms)"
+                    " VALUES (?, ?, ?, ?, ?)",
+                    (number, body.count, addition.expires_ms, body.data, addition.due_ms),
+                )
+                added += body.count
+            if source is not None:
+                perform_on(db, marks.store(source, position))
+        return added
+
+    def encrypt_waiting(self) -> int:
+        """See `Outbox.encrypt_waiting`."""
+        return self.write(self._encrypt_waiting(self._data_key()))
+
+    def _encrypt_waiting(self, key: RowKey) -> Operation[int]:
+        rows = yield Sql(
+            "SELECT seq, count, expires_ms, due_ms, receivers, exchange, routing_key"
+            " FROM ciphermq_outbox_waiting JOIN ciphermq_outbox_route r ON r.id = route"
+            " WHERE data_key IS NULL"
+        )
+        for seq, count, expires_ms, due_ms, to, *where in rows:
+            route, base_id = Route(to.split(","), *where), ids.new_batch_id(now_ms())
+            yield from self._route_number(route, key)
+            ((data,),) = yield Sql("SELECT body FROM ciphermq_outbox_waiting WHERE seq = $1", seq)
+            claims = RowClaims(base_id, count, expires_ms, due_ms, False, route.to, *where)
+            everything = bitmap.full(count).to_bytes((count + 7) // 8, "little")
+            yield Sql(
+                "UPDATE ciphermq_outbox_waiting SET id = $1, data_key = $2, body = $3,"
+                " unsettled = $4 WHERE seq = $5",
+                *(base_id, key.id, key.encrypt(data, claims), everything, seq),
+            )
+        yield from self._hold_keys()
+        return sum(row[1] for row in rows)
+
+    def _perform(self, db: SqliteStore, operation: Operation[T]) -> T:
+        with db.joined():
+            return perform_on(db, operation)
+
+    def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
+        yield Sql(
+            "INSERT OR IGNORE INTO ciphermq_outbox_key VALUES ($1, $2, $3)",
+            *(key.id, key.sealed, now_ms()),
+        )
+        return (yield from _stored_route(route))
+
+    def _insert(self, row: tuple[object, ...], route: Route, key: RowKey) -> Operation[int]:
+        ((seq,),) = yield Sql(f"{INSERT_ROW} RETURNING seq", *row)
+        return int(seq)
+
+    def _require_order_table(self) -> Operation[None]:
+        if not (yield from key_order.has_table()):  # not cached: a rollback removes it again
+            for statement in ORDER.split(";"):
+                yield Sql(statement)
+
+    def relay_database(self, *, standby: bool) -> RelayDatabase:
+        keeps = self.keys is not None
+        return SqliteRelayDatabase(self.file(), standby=standby, keeps_payloads=keeps)
+
+
+def _stored_route(route: Route) -> Operation[int]:
+    """Store a route unless it is there, and return its number."""
+    names = ",".join(route.to), route.exchange, route.routing_key
+    # The write comes first: a transaction that has read can't wait for SQLite's lock.
+    yield Sql(
+        "INSERT OR IGNORE INTO ciphermq_outbox_route (receivers, exchange, routing_key)"
+        " VALUES ($1, $2, $3)",
+        *names,
+    )
+    rows = yield Sql(
+        "SELECT id FROM ciphermq_outbox_route"
+        " WHERE receivers = $1 AND exchange = $2 AND routing_key = $3",
+        *names,
+    )
+    return int(rows[0][0])

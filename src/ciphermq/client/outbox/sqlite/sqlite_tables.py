@@ -1,0 +1,417 @@
+"""An Outbox's tables in SQLite, and a relay's connection to them."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import lru_cache, partial
+from pathlib import Path
+from typing import Any, Final, NoReturn, TypeVar
+
+from ciphermq._common import disk
+from ciphermq.client.database.index_hints import without_hints
+from ciphermq.client.database.operations import PARAMETER, JoinedSql, Operation, Rows, Sql, perform
+from ciphermq.client.outbox import marks, polling, rejected_messages
+from ciphermq.client.outbox.order import key_order
+from ciphermq.client.outbox.retained import failed_payloads, kept_payloads
+from ciphermq.client.sending.sealing import Route
+from ciphermq.client.sqlite import SqliteStore
+from ciphermq.errors import StoreError, StoreNotWritten
+
+T = TypeVar("T")
+
+_TABLES: Final = """
+    CREATE TABLE ciphermq_outbox_route (
+        id INTEGER PRIMARY KEY,
+        receivers TEXT NOT NULL,
+        exchange TEXT NOT NULL,
+        routing_key TEXT NOT NULL,
+        UNIQUE (receivers, exchange, routing_key)
+    );
+    CREATE TABLE ciphermq_outbox_waiting (
+        seq INTEGER PRIMARY KEY AUTOINCREMENT,
+        route INTEGER NOT NULL,
+        count INTEGER NOT NULL,
+        expires_ms INTEGER NOT NULL,
+        body BLOB NOT NULL
+    );
+    CREATE INDEX ciphermq_outbox_waiting_by_route ON ciphermq_outbox_waiting (route, seq);
+    CREATE TABLE ciphermq_outbox_sealed (
+        seq INTEGER PRIMARY KEY AUTOINCREMENT,
+        route INTEGER NOT NULL,
+        count INTEGER NOT NULL,
+        sealed BLOB NOT NULL
+    );
+    CREATE TABLE ciphermq_outbox_failed (
+        seq INTEGER PRIMARY KEY AUTOINCREMENT,
+        route INTEGER NOT NULL,
+        count INTEGER NOT NULL,
+        code TEXT NOT NULL,
+        detail TEXT NOT NULL,
+        at_ms INTEGER NOT NULL
+    );
+    CREATE TABLE ciphermq_outbox_source (
+        source TEXT PRIMARY KEY,
+        position INTEGER NOT NULL
+    );
+    CREATE TABLE ciphermq_outbox_sender (name TEXT NOT NULL)
+"""
+_DELAYS: Final = """
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN due_ms INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_sealed ADD COLUMN due_ms INTEGER NOT NULL DEFAULT 0
+"""
+_RECEIPTS: Final = """
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN id BLOB;
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN data_key BLOB;
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN receipts INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN unsettled BLOB NOT NULL DEFAULT x'';
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN settled INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN first_number INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN attempts INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN sent_ms INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_waiting ADD COLUMN again_ms INTEGER NOT NULL DEFAULT 0;
+    DROP INDEX ciphermq_outbox_waiting_by_route;
+    CREATE INDEX ciphermq_outbox_waiting_owed ON ciphermq_outbox_waiting (route, seq)
+        WHERE receipts = 1;
+    CREATE INDEX ciphermq_outbox_waiting_to_send ON ciphermq_outbox_waiting (route, seq)
+        WHERE again_ms = 0;
+    CREATE INDEX ciphermq_outbox_waiting_sent ON ciphermq_outbox_waiting (route, sent_ms)
+        WHERE again_ms > 0;
+    CREATE INDEX ciphermq_outbox_waiting_expiring ON ciphermq_outbox_waiting (route, expires_ms)
+        WHERE expires_ms > 0;
+    CREATE INDEX ciphermq_outbox_waiting_by_id ON ciphermq_outbox_waiting (id) WHERE id IS NOT NULL;
+    ALTER TABLE ciphermq_outbox_sealed ADD COLUMN kept TEXT NOT NULL DEFAULT '';
+    ALTER TABLE ciphermq_outbox_sealed ADD COLUMN sealed_ms INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_sealed ADD COLUMN first_number INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_sealed ADD COLUMN next_number INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE ciphermq_outbox_failed ADD COLUMN id BLOB;
+    ALTER TABLE ciphermq_outbox_failed ADD COLUMN bits BLOB NOT NULL DEFAULT x'';
+    CREATE INDEX ciphermq_outbox_failed_by_id ON ciphermq_outbox_failed (id);
+    CREATE TABLE ciphermq_outbox_key (
+        id BLOB PRIMARY KEY,
+        sealed BLOB NOT NULL,
+        made_ms INTEGER NOT NULL
+    );
+    CREATE TABLE ciphermq_outbox_stream (
+        route INTEGER PRIMARY KEY,
+        stream BLOB NOT NULL,
+        since INTEGER NOT NULL,
+        next_number INTEGER NOT NULL,
+        dropped TEXT NOT NULL DEFAULT ''
+    );
+    CREATE TABLE ciphermq_outbox_outcome (
+        id BLOB NOT NULL,
+        bits BLOB NOT NULL,
+        done INTEGER NOT NULL,
+        receipt BLOB NOT NULL,
+        at_ms INTEGER NOT NULL
+    );
+    CREATE INDEX ciphermq_outbox_outcome_by_id ON ciphermq_outbox_outcome (id);
+    CREATE INDEX ciphermq_outbox_outcome_by_time ON ciphermq_outbox_outcome (at_ms);
+    CREATE TABLE ciphermq_outbox_receipt (
+        id BLOB PRIMARY KEY,
+        at_ms INTEGER NOT NULL,
+        data BLOB NOT NULL
+    );
+    CREATE INDEX ciphermq_outbox_receipt_by_time ON ciphermq_outbox_receipt (at_ms);
+    CREATE TABLE ciphermq_outbox_relay (token TEXT NOT NULL, store TEXT NOT NULL);
+    INSERT INTO ciphermq_outbox_relay VALUES ('', '')
+"""
+SCHEMA: Final = (_TABLES, _DELAYS, _RECEIPTS)
+"""A script for each version. `relay_operations` explains the columns."""
+
+RETAINED: Final = """
+    CREATE TABLE IF NOT EXISTS ciphermq_outbox_retained (
+        seq INTEGER PRIMARY KEY AUTOINCREMENT,
+        route INTEGER NOT NULL,
+        count INTEGER NOT NULL,
+        expires_ms INTEGER NOT NULL,
+        due_ms INTEGER NOT NULL,
+        first_number INTEGER NOT NULL,
+        attempts INTEGER NOT NULL,
+        receipts INTEGER NOT NULL,
+        id BLOB NOT NULL,
+        data_key BLOB NOT NULL,
+        body BLOB NOT NULL,
+        UNIQUE (id, route)
+    )
+"""
+"""A relay creates this table. It has no version, since 2.0.0b2 would refuse a higher one."""
+
+KEPT: Final = """
+    CREATE TABLE IF NOT EXISTS ciphermq_outbox_kept_key (id BLOB PRIMARY KEY, sealed BLOB NOT NULL);
+    CREATE TABLE IF NOT EXISTS ciphermq_outbox_kept (
+        seq INTEGER PRIMARY KEY AUTOINCREMENT,
+        added INTEGER NOT NULL,
+        at_ms INTEGER NOT NULL,
+        route INTEGER NOT NULL,
+        count INTEGER NOT NULL,
+        expires_ms INTEGER NOT NULL,
+        due_ms INTEGER NOT NULL,
+        first_number INTEGER NOT NULL,
+        receipts INTEGER NOT NULL,
+        id BLOB NOT NULL,
+        data_key BLOB NOT NULL,
+        body BLOB NOT NULL,
+        UNIQUE (id, route)
+    );
+    CREATE INDEX IF NOT EXISTS ciphermq_outbox_kept_by_time ON ciphermq_outbox_kept (at_ms);
+    CREATE INDEX IF NOT EXISTS ciphermq_outbox_kept_by_key ON ciphermq_outbox_kept (data_key, seq);
+    CREATE TABLE IF NOT EXISTS ciphermq_outbox_rejected (
+        id BLOB NOT NULL,
+        route INTEGER NOT NULL,
+        receipt BLOB NOT NULL,
+        rejected_ms INTEGER NOT NULL,
+        at_ms INTEGER NOT NULL,
+        PRIMARY KEY (id, route, receipt)
+    ) WITHOUT ROWID;
+    CREATE INDEX IF NOT EXISTS ciphermq_outbox_rejected_by_time ON ciphermq_outbox_rejected (at_ms)
+"""
+"""The relay of an encrypted Outbox creates these tables. They have no version either."""
+
+ORDER: Final = """
+    CREATE TABLE ciphermq_outbox_order (
+        id BLOB NOT NULL,
+        route INTEGER NOT NULL,
+        digest BLOB NOT NULL,
+        place INTEGER NOT NULL,
+        state INTEGER NOT NULL,
+        PRIMARY KEY (id, route)
+    ) WITHOUT ROWID;
+    CREATE INDEX ciphermq_outbox_order_new ON ciphermq_outbox_order (place) WHERE state = 0;
+    CREATE INDEX ciphermq_outbox_order_by_route ON ciphermq_outbox_order (route) WHERE state < 2;
+    CREATE INDEX ciphermq_outbox_order_open ON ciphermq_outbox_order (digest, place) WHERE state = 1
+"""
+"""The first message with a key creates this table, which has no version."""
+
+_FOUND_TABLES: Final = {
+    key_order.FIND_TABLE: key_order.TABLE,
+    key_order.FIND_USABLE_TABLE: key_order.TABLE,
+    failed_payloads.FIND_USABLE_TABLE: failed_payloads.TABLE,
+    kept_payloads.FIND_USABLE_TABLE: kept_payloads.TABLE,
+    rejected_messages.FIND_READABLE_TABLE: rejected_messages.TABLE,
+    rejected_messages.FIND_WRITABLE_TABLES: rejected_messages.TABLE,
+}
+
+_CAST: Final = re.compile(r"::\w+")
+_ANY: Final = re.compile(r"= ANY \(\$(\d+)::\w+\[\]\)")
+_UNNEST: Final = re.compile(r"unnest\([^)]+\) AS \w+ \(([^)]+)\)")
+_RETURNING: Final = " RETURNING seq"
+_ROWS_TOGETHER: Final = 100
+_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+
+
+@lru_cache(maxsize=64)
+def _for_sqlite(statement: str) -> tuple[str, list[int]]:
+    """The statement, and which value each ``?`` takes. Some Pythons warn of ``?1``."""
+    if (table := _FOUND_TABLES.get(statement)) is not None:
+        return f"SELECT 1 FROM sqlite_master WHERE name = '{table}'", []  # noqa: S608
+    statement = without_hints(statement)
+    order = [int(number) - 1 for number in PARAMETER.findall(statement)]
+    return PARAMETER.sub("?", _CAST.sub("", statement)), order
+
+
+def _write_rows(store: SqliteStore, statement: Sql) -> Rows:
+    """Make a write whose ``unnest`` has all its parameters."""
+    returns = statement.text.endswith(_RETURNING)
+    before, names, after = _UNNEST.split(without_hints(statement.text).removesuffix(_RETURNING))
+    columns = ", ".join(f"column{n} AS {name}" for n, name in enumerate(names.split(","), 1))
+    places = f"({', '.join('?' * len(statement.values))})"
+    rows, step = list(zip(*statement.values, strict=True)), 1 if returns else _ROWS_TOGETHER
+    seqs: Rows = []
+    for at in range(0, len(rows), step):
+        some = rows[at : at + step]
+        table = f"(SELECT {columns} FROM (VALUES {', '.join([places] * len(some))}))"  # noqa: S608
+        cursor = store.run(before + table + after, [value for row in some for value in row])
+        seqs.append((cursor.lastrowid,))
+    return seqs if returns else []
+
+
+def _among(keys: Iterable[Any]) -> str:
+    # Not parameters, of which SQLite takes a limited number.
+    literals = (f"x'{key.hex()}'" if isinstance(key, bytes) else f"{key:d}" for key in keys)
+    return f"IN ({', '.join(literals)})"
+
+
+def _execute(store: SqliteStore, statement: Sql) -> Rows:
+    if isinstance(statement, JoinedSql):
+        return [_execute(store, part) for part in statement.parts][-1]
+    if "unnest(" in statement.text:
+        return _write_rows(store, statement)
+    given, values = statement.text, statement.values
+    text, order = _for_sqlite(_ANY.sub(lambda found: _among(values[int(found[1]) - 1]), given))
+    if text.startswith(("SELECT", "WITH RECURSIVE")):
+        return store.ask(text, [values[index] for index in order])
+    cursor = store.run(text.removesuffix(_RETURNING), [values[index] for index in order])
+    return [(cursor.lastrowid,)] if text.endswith(_RETURNING) else []
+
+
+def perform_on(store: SqliteStore, operation: Operation[T]) -> T:
+    """Perform an operation that is written for PostgreSQL.
+
+    Casts are dropped, and arrays become lists. An insert may return its `seq`.
+    """
+    return perform(operation, partial(_execute, store))
+
+
+class _Witness:
+    """Notes in the relay's lock file how far the database has come, so that a restore shows.
+
+    The note also names the file itself and the machine's boot, since a backup may include it. It is
+    not synced: a note that is missing or old only makes the next relay skip numbers.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._origin = f"{os.fstat(descriptor).st_ino}"
+        with suppress(OSError):
+            self._origin += f" {_BOOT_ID.read_text().strip()}"
+        self.stored = b""
+        with suppress(OSError):
+            self.stored = os.pread(descriptor, 256, 0)
+
+    def note_of(self, store: SqliteStore) -> bytes:
+        """The note for the database's present state."""
+        (progress,) = store.ask(
+            "SELECT (SELECT seq FROM sqlite_sequence WHERE name = 'ciphermq_outbox_sealed'),"
+            " (SELECT position FROM ciphermq_outbox_source WHERE source = ?)",
+            (marks.RESTORED,),
+        )
+        return f"{self._origin} {progress}".encode().ljust(256)
+
+    def write(self, note: bytes) -> None:
+        """Store a note, once its state is committed."""
+        if note != self.stored:
+            self.stored = note
+            with suppress(OSError):
+                os.pwrite(self._descriptor, note, 0)
+
+
+class SqliteRelayDatabase:
+    """An `base.RelayDatabase`. The active relay is the one that has a lock on a file, which
+    ends with its process: so it needs no lease.
+
+    A restore under a running relay gives the numbers of routes and rows to others. SQLite's
+    `.restore` raises the file's schema version, as does any other change of its tables. So each
+    operation checks that version, and the relay reads all anew if it has changed.
+    """
+
+    def __init__(self, path: Path, *, standby: bool, keeps_payloads: bool = False) -> None:
+        """`standby`: whether another active relay is a reason to wait, or an error."""
+        self.place = str(path)
+        self._path = path
+        self._standby = standby
+        self._more_tables = [RETAINED, *(KEPT.split(";") if keeps_payloads else ())]
+        self._store: SqliteStore
+        self._opened = False
+        self._lock: int | None = None
+        self.deposed = self._is_stale = False
+        self._witness: _Witness | None = None
+        self._inode: int | None = None
+        self._schema_version: int | None = None
+        """What the active relay has found in its first operation."""
+
+    @property
+    def active(self) -> bool:
+        return self._lock is not None and not self._is_stale
+
+    def open(self) -> None:
+        if self._opened:
+            self._store.close()
+        self._store = SqliteStore(
+            self._path, name="outbox", schema=SCHEMA, failure=StoreError, guest=True
+        )
+        self._opened = True
+        self._inode = self._present_inode()
+        for statement in self._more_tables:
+            self._store.run(statement)
+
+    def acquire(self) -> bool:
+        path, self._schema_version, self.deposed = self._path, None, False
+        if self._is_stale:
+            self.open()  # the file may be another one, or lack the tables without a version
+            self._is_stale = False
+        try:
+            if self._lock is None:
+                self._lock = disk.claim(path.with_name(path.name + ".relay"))
+                self._witness = _Witness(self._lock)
+        except BlockingIOError as error:
+            if not self._standby:
+                raise StoreError(
+                    f"the outbox {path} is being relayed already, by this process or another: one "
+                    "at a time, or its messages would lose their order"
+                ) from error
+        except OSError as error:
+            failure = StoreNotWritten(f"the outbox {path} can't be locked: {error.strerror}")
+            failure.errno = error.errno
+            raise failure from error
+        return self.active
+
+    def listen(self, wake: Callable[[], None]) -> None:
+        """Nothing to do: SQLite tells no process of another's commit."""
+
+    async def prepare_sleep(self, has_rows: str) -> float:
+        return 0
+
+    def watching(self, condition: str, wake: Callable[[], None]) -> AbstractContextManager[float]:
+        return nullcontext(polling.OUTBOX_POLL)  # the relay's own poll costs little more
+
+    def renew(self) -> None:
+        if self._present_inode() not in (None, self._inode):
+            self._depose()
+
+    def may_be_restored(self) -> Operation[bool]:
+        yield from ()
+        return self._witness is None or self._witness.stored != self._witness.note_of(self._store)
+
+    def check_route(self, number: int, route: Route) -> None:
+        rows = self._store.ask(
+            "SELECT receivers, exchange, routing_key FROM ciphermq_outbox_route WHERE id = ?",
+            (number,),
+        )
+        found = [(tuple(dict.fromkeys(to.split(","))), *where) for to, *where in rows]
+        if found != [(route.to, route.exchange, route.routing_key)]:
+            self._depose()
+
+    def read(self, operation: Operation[T]) -> T:
+        result = perform_on(self._store, operation)
+        self._check_schema_version()  # afterwards, or a restore could come in between
+        return result
+
+    def write(self, operation: Operation[T]) -> T:
+        with self._store.transaction():
+            self._check_schema_version()
+            result = perform_on(self._store, operation)
+            note = self._witness.note_of(self._store) if self._witness else b""
+        if self._witness is not None:
+            self._witness.write(note)
+        return result
+
+    def _check_schema_version(self) -> None:
+        if self._lock is not None:
+            ((found,),) = self._store.ask("PRAGMA schema_version")
+            if self._schema_version not in (None, found):
+                self._depose()
+            self._schema_version = found
+
+    def _present_inode(self) -> int | None:
+        try:
+            return self._path.stat().st_ino
+        except OSError:
+            return None
+
+    def _depose(self) -> NoReturn:
+        self.deposed = self._is_stale = True
+        raise StoreError(f"the tables in {self.place} were changed or restored")
+
+    def wipe_log(self) -> bool:
+        return self._store.wipe_log()
+
+    def close(self) -> None:
+        if self._opened:
+            self._store.close()
+        if self._lock is not None:
+            os.close(self._lock)
+            self._lock = self._witness = None

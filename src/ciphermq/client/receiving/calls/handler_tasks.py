@@ -1,0 +1,141 @@
+"""Calls the handlers of an async `run`, in one task for each slot."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import types
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextvars import Context
+from typing import Any, Final
+
+from ciphermq._common import django_connections
+from ciphermq._common.threads import in_thread
+from ciphermq.client.receiving.calls.scheduler import HandlerCall, HandlerScheduler
+from ciphermq.client.receiving.messages import Message
+
+_LONGEST_BLOCK: Final = 0.2
+"""Seconds for which calls follow each other without a pass of the event loop. Handlers that never
+wait would otherwise hold up acks, renewals and signals for a whole batch."""
+
+YIELD_TIME: Final = 0.001
+"""Seconds that the event loop gets then. An ack needs more than the one pass of `sleep(0)`."""
+
+
+class _LoopShare:
+    """Makes all slots yield together. Otherwise their times would add up in one pass."""
+
+    def __init__(self) -> None:
+        self.busy = 0.0
+        """Seconds in calls that have not waited, since the slots last yielded."""
+        self._resumed = asyncio.Event()
+        self._resumed.set()
+
+    async def give_way(self) -> None:
+        if not self._resumed.is_set():
+            await self._resumed.wait()
+            return
+        self._resumed.clear()
+        try:
+            await asyncio.sleep(YIELD_TIME)
+        finally:
+            self.busy = 0.0
+            self._resumed.set()
+
+
+async def run_in_tasks(
+    handler: Callable[[Message], object],
+    scheduler: HandlerScheduler,
+    next_call: Callable[[], Awaitable[HandlerCall | None]],
+    count: int,
+) -> None:
+    """Make the scheduler's calls in `count` tasks, until there are no more or a task fails."""
+    caller = asyncio.current_task()
+    cancellations = caller.cancelling() if caller else 0
+    ending = asyncio.Event()
+    share = _LoopShare()
+
+    async def work(slot: int) -> None:
+        await asyncio.sleep(0)  # an eager task begins before `tasks` has it
+        task = tasks[slot]
+        # A handler may have swallowed the cancellation that was to end this task.
+        while not ending.is_set():
+            if share.busy and share.busy > _LONGEST_BLOCK:
+                await share.give_way()
+                continue
+            if (call := scheduler.next_call() or await next_call()) is None:
+                return
+            call.on_timeout = task.cancel
+            try:
+                result = call.context.run(handler, call.message)
+                if type(result) is types.CoroutineType or (
+                    result is not None and inspect.isawaitable(result)
+                ):
+                    result = await in_context(call, call.context, _coroutine_for(result))
+            except (Exception, asyncio.CancelledError) as error:
+                # A timeout cancels the call too, and so may something that the handler waits for.
+                cancelled = ending.is_set() or (
+                    caller is not None and caller.cancelling() > cancellations
+                )
+                if cancelled and isinstance(error, asyncio.CancelledError):
+                    raise
+                ask = scheduler.diagnosis(call, error)
+                call.has_waited |= ask is not None
+                scheduler.raised(call, error, await in_thread(ask) if ask else None)
+            else:
+                scheduler.returned(call, result)
+            while task.uncancel():  # the next handler must not take itself for cancelled
+                pass
+            share.busy += 0.0 if call.has_waited else call.ended - call.began
+
+    scheduler.start()
+    tasks = [asyncio.create_task(work(slot)) for slot in range(count)]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+    finally:
+        ending.set()
+        scheduler.close()
+        for task in tasks:
+            task.cancel()
+        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+    _raise_first_error(outcomes)
+
+
+def _raise_first_error(outcomes: list[BaseException | None]) -> None:
+    for outcome in outcomes:
+        if outcome is not None and not isinstance(outcome, asyncio.CancelledError):
+            raise outcome
+
+
+def _coroutine_for(result: Awaitable[object]) -> Coroutine[Any, Any, object]:
+    if django_connections.is_used():
+        return django_connections.as_in_async_request(result)
+    return result if type(result) is types.CoroutineType else _result_of(result)
+
+
+async def _result_of(awaitable: Awaitable[object]) -> object:
+    return await awaitable
+
+
+@types.coroutine
+def in_context(
+    call: HandlerCall, context: Context, work: Coroutine[Any, Any, object]
+) -> Generator[Any, Any, object]:
+    """Await `work` with the variables of `context`. A task would do the same, but would cost two
+    passes of the event loop for each message."""
+    try:
+        awaited = context.run(work.send, None)
+        call.has_waited = True
+        while True:
+            try:
+                yield awaited
+            except BaseException as error:  # noqa: BLE001 - it is meant for `work`
+                thrown: BaseException | None = error
+            else:
+                thrown = None
+            if thrown is None:
+                awaited = context.run(work.send, None)
+            else:
+                awaited = context.run(work.throw, thrown)
+    except StopIteration as stop:
+        return stop.value

@@ -1,0 +1,407 @@
+"""The scheduler of `run(key=...)`: one key's messages in order, different keys in parallel.
+
+The broker never sees a key. It delivers the whole queue, in order, to one exclusive consumer, and
+four rules keep that order for each key:
+
+1. A key is busy until its handler has returned, even after a timeout or a lost connection.
+2. A failed message stays unacked, and is retried here. The broker would deliver its successors
+   during the back-off. So delivery attempts are counted here too.
+3. A key goes on after a reject only when the broker has stored that. Otherwise a crash could bring
+   the message back after its successors.
+4. Waiting messages leave only all together: when the consumer is lost, when the receiver closes,
+   or when every handler is hung. The broker then delivers them again in order. A message that
+   was running then, and fails later, follows them.
+
+The buffer's lock guards all state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+from collections import OrderedDict
+from collections.abc import Hashable
+from typing import Final
+
+from ciphermq._common import clock, limits
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.receiving.acks import BatchAcks, DeliveryHolder
+from ciphermq.client.receiving.calls import handling
+from ciphermq.client.receiving.calls.backlog_sharing import (
+    SharingGroupingScheduler,
+    SharingScheduler,
+)
+from ciphermq.client.receiving.calls.call_groups import GroupingScheduler, may_join
+from ciphermq.client.receiving.calls.handling import HandlerFailure, KeyFunction
+from ciphermq.client.receiving.calls.key_queues import KeyedMessage, KeyQueues
+from ciphermq.client.receiving.calls.scheduler import HandlerCall, HandlerScheduler
+from ciphermq.client.receiving.calls.settler import Settler
+from ciphermq.client.receiving.messages import Message, identity_of, redelivery_of
+from ciphermq.client.receiving.receive_loop import RETRY_INTERVAL, ReceiveLoop
+from ciphermq.errors import UsageError
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.retry_policy import Reject, Retry, RetryPolicy
+
+_log = get_logger("client")
+
+_COUNTED_MESSAGES: Final = 4096
+"""Failed attempts are remembered for this many messages besides those that the receiver holds. A
+count outlasts its connection, but its message may never come here again."""
+
+_WARNING_INTERVAL: Final = 60.0
+"""Seconds between two warnings of a full prefetch."""
+
+
+def scheduler_for(
+    loop: ReceiveLoop,
+    settler: Settler,
+    concurrency: int,
+    timeout: float | None,
+    key: KeyFunction | None,
+) -> HandlerScheduler:
+    """The scheduler for these arguments of `run`. Raises `UsageError` if `key` can't work."""
+    groups = settler.group_size > 1
+    if key is None and settler.shares_backlog:
+        return (SharingGroupingScheduler if groups else SharingScheduler)(
+            loop, settler, concurrency, timeout
+        )
+    if key is None:
+        return (GroupingScheduler if groups else HandlerScheduler)(
+            loop, settler, concurrency, timeout
+        )
+    handling.check_key(key)
+    if not loop.source.feed.exclusive:
+        raise UsageError(
+            "`key` needs `receiver(exclusive=True)`: otherwise another consumer could handle "
+            "messages of the same key at the same time"
+        )
+    if loop.buffer.inbox is not None and loop.buffer.inbox.store_payloads:
+        raise UsageError(
+            "`key` needs an Inbox without `store_payloads`: a standby would overtake the messages "
+            "that this Inbox has stored"
+        )
+    kind = KeyedGroupingScheduler if groups else KeyedScheduler
+    return kind(loop, settler, concurrency, timeout, key)
+
+
+class KeyedScheduler(HandlerScheduler):
+    """Gives each handler the oldest message whose key is free."""
+
+    def __init__(
+        self,
+        loop: ReceiveLoop,
+        settler: Settler,
+        concurrency: int,
+        timeout: float | None,
+        key: KeyFunction,
+    ) -> None:
+        super().__init__(loop, settler, concurrency, timeout)
+        self._buffer.retry_in_place(self._retry)
+        self._on_finished = self._finished
+        self._key_of = key
+        self._queues = KeyQueues()
+        self._positions = itertools.count()
+        self._requeued_before = 0
+        """The waiting messages before this position were requeued, as every handler was hung."""
+        self._running: dict[Hashable, KeyedMessage] = {}
+        """The messages of `_calls`, both by ack state and bit."""
+        self._failures: OrderedDict[Hashable, int] = OrderedDict()
+        """Failed attempts, by `identity_of`."""
+        self._unkeyed: Message | None = None
+        """The next message, until it has a key or is rejected. No later one may pass it."""
+        self._newest: DeliveryHolder | None = None
+        """The last delivery taken from the buffer. A consumer's deliveries are lost together."""
+        self._confirmations: list[asyncio.Task[None]] = []
+        self._asking: asyncio.Task[None] | None = None
+        self._confirmed: list[Hashable] = []
+        """Keys whose reject the broker has stored. Only the client's event loop uses this."""
+        self._worker_waits = False
+        self._warn_at = self._note_arrivals_at = -math.inf
+        self._old_positions = range(0)
+        """The messages that `_note_arrivals` will note next, if they still wait."""
+
+    # --- in the workers -------------------------------------------------------------------------
+
+    def next_call(self) -> HandlerCall | None:
+        """See `HandlerScheduler.next_call`."""
+        source, queues = self._source, self._queues
+        if self._loop.suspended or source.stopping or self._buffer.over:
+            return None
+        self._drop_lost()
+        now = clock.source.monotonic()
+        while now >= self._paused_until and source.feed.failure is None:
+            if queues.has_ready(now):
+                if (call := self._start(queues.take())) is not None:
+                    self._wake_if_needed(now)
+                    return call
+            elif queues.size >= limits.PREFETCH_BYTES or not self._enqueue_next():
+                self._warn_if_full(now)
+                break
+        if source.feed.failure is None:
+            self._wake_if_needed(now)  # another worker may be the one that waits for deliveries
+        self._worker_waits = True
+        self._loop.full = now < self._paused_until or queues.size >= limits.PREFETCH_BYTES
+        self._loop.hold_timeout(self._loop.full or not queues.idle)
+        return None
+
+    def _drop_lost(self) -> None:
+        if self._newest is not None and self._newest.lost:
+            self._newest = None
+            for message in self._queues.remove(lambda each: each.settling.delivery.lost):
+                message.settling.drop(message.bits)
+
+    def _enqueue_next(self) -> bool:
+        """Move the buffer's next message to its key's queue. False: the buffer is empty."""
+        message = self._unkeyed = self._unkeyed or self._buffer.next_uncounted()
+        if message is None:
+            return False
+        try:
+            key = self._context.copy().run(self._key_of, message)
+            hash(key)
+        except Exception as error:  # noqa: BLE001 - whatever it is, other messages go on
+            self._key_failed(message, error)
+            return True
+        handling.check_result(key, "key function")
+        self._unkeyed = None
+        if not message.settled:
+            self._newest = message.settling.delivery
+            self._queues.append(KeyedMessage(next(self._positions), key, message))
+        return True
+
+    def _key_failed(self, message: Message, error: Exception) -> None:
+        failure = handling.failure_of(error)
+        if failure is HandlerFailure.RECEIVER:
+            raise error
+        if failure is HandlerFailure.OUTAGE:
+            self._begin_pause(error)
+        else:
+            # A retry that succeeded would come after later messages of its key.
+            _log.error(
+                "a key function failed, so its message becomes a dead letter",
+                **handling.names_of(message),
+                exc_info=error,
+            )
+            message.reject("key", "the receiver's key function failed")
+            self._unkeyed = None
+
+    def _start(self, taken: KeyedMessage) -> HandlerCall | None:
+        message = taken.message
+        if message.settled or message.settling.delivery.lost:
+            message.settling.drop(message.bits)
+            self._queues.free(taken.key)
+            return None
+        if self._reject_if_exhausted(taken):
+            return None
+        name = message.settling, message.bits
+        self._running[name] = taken
+        call = self._calls[name] = HandlerCall(message, name, self._context.copy())
+        self._buffer.count(1)
+        if self._buffer.over:
+            self._wake_worker()
+        return call
+
+    def _retry(self, settling: BatchAcks, bits: Bitmap, delay: float | None, tried: bool) -> bool:
+        """Keep a running message that is nacked or released (an `acks.RetryInPlace`)."""
+        if (running := self._running.get((settling, bits))) is None:
+            return False
+        if tried:
+            identity = identity_of(running.message)
+            failures = self._failures[identity] = self._failures.pop(identity, 0) + 1
+            if len(self._failures) > self._queues.count + self._concurrency + _COUNTED_MESSAGES:
+                self._failures.popitem(last=False)
+            self._call_soon(self._ask_max_tries)
+            verdict = self._policy(running.message).after(failures, delay)
+            delay = verdict.delay if isinstance(verdict, Retry) else 0
+        if running.position < self._requeued_before and self._rejection(running.message) is None:
+            # Its consumer has ended, and a standby may have the queue by now.
+            settling.delivery.requeue_later(bits, delay=None, tried=False)
+            return True
+        # Without any delay, a message that is always released would keep its slot from other keys.
+        due = clock.source.monotonic() + max(delay or 0, RETRY_INTERVAL)
+        self._queues.put_back(running._replace(message=redelivery_of(running.message), due=due))
+        return True
+
+    def _policy(self, message: Message) -> RetryPolicy:
+        return RetryPolicy(message.queue, self._source.counts.max_tries or message.origin.max_tries)
+
+    def _rejection(self, message: Message) -> Reject | None:
+        """What ends a message that has no attempt left."""
+        if not self._failures or not (failures := self._failures.get(identity_of(message))):
+            return None
+        verdict = self._policy(message).after(failures)
+        return verdict if isinstance(verdict, Reject) else None
+
+    def _reject_if_exhausted(self, waiting: KeyedMessage) -> bool:
+        """Reject a busy key's message if it has no attempt left, and then let the key go on."""
+        message = waiting.message
+        if (rejection := self._rejection(message)) is None or message.settling.delivery.lost:
+            return False
+        failures = self._failures.pop(identity_of(message))
+        message.reject(rejection.reason, f"failed {failures} times")
+        self._free_after_reject(waiting.key)
+        return True
+
+    def _pause(self, message: Message, error: BaseException) -> None:
+        message.release()
+        self._begin_pause(error)
+
+    def _finished(self, call: HandlerCall) -> None:
+        self._drop_lost()
+        position, key, message, _ = self._running.pop(call.key)
+        settling, first = message.settling, self._queues.first(key)
+        # A commit may have been under way when the handler timed out.
+        failed = (settling.nacked | settling.timed_out) & ~settling.committed & message.bits
+        # The first is the same message after a failure, or if the broker has redelivered it.
+        if first is not None and identity_of(first.message) != identity_of(message):
+            first = None
+        if not failed:
+            self._failures.pop(identity_of(message), None)
+            if first is not None:
+                first.message.ack()
+        elif first is not None and first.position == position:
+            if self._reject_if_exhausted(first):
+                return
+        elif not settling.delivery.lost:  # it was rejected, or requeued since all handlers hung
+            if not call.overdue:
+                self._failures.pop(identity_of(message), None)
+            self._free_after_reject(key)
+            return
+        self._queues.free(key)  # this worker asks for a call next, so none needs to be woken
+        if first is not None:
+            self._call_soon(self._check)  # for the timer of its back-off
+
+    def _free_after_reject(self, key: Hashable) -> None:
+        if (background := self._buffer.background) is not None:
+            background.store([], lambda: self._await_reject(key))  # the reject may wait there
+        else:
+            self._call_soon(lambda: self._await_reject(key))
+
+    def _wake_if_needed(self, now: float) -> None:
+        ready = self._queues.has_ready(now)
+        has_capacity = self._loop.full and self._queues.size < limits.PREFETCH_BYTES
+        timeout_begins = self._loop.timeout_held and self._queues.idle
+        if now >= self._paused_until and (ready or has_capacity or timeout_begins):
+            self._wake_worker()
+
+    def _wake_worker(self) -> None:
+        """Make the worker that waits for deliveries look again. The others wait behind it."""
+        if self._worker_waits:
+            self._worker_waits = False
+            self._call_soon(self._source.wake)
+
+    def _warn_if_full(self, now: float) -> None:
+        """A handler is idle. Log that if it is because a key's messages fill the prefetch."""
+        queues = self._queues
+        full = queues.count + len(self._running) >= self._source.feed.credit.target()
+        if queues.count and now >= self._warn_at and (full or queues.size >= limits.PREFETCH_BYTES):
+            self._warn_at = now + _WARNING_INTERVAL
+            longest = queues.longest()
+            # The key is part of the plaintext, so a message stands for it.
+            _log.warning(
+                "messages that wait for their key fill the prefetch, so other keys wait too",
+                queue=self._source.queue,
+                **handling.names_of(longest[0].message),
+                of_its_key=len(longest),
+                waiting=queues.count,
+            )
+
+    # --- in the client's event loop -------------------------------------------------------------
+
+    def start(self) -> None:
+        """See `HandlerScheduler.start`."""
+        self._source.feed.credit.eager = True
+        super().start()
+
+    def close(self) -> None:
+        """See `HandlerScheduler.close`."""
+        super().close()
+        for task in self._confirmations:
+            task.cancel()
+        if self._asking is not None:
+            self._asking.cancel()
+
+    def _ask_max_tries(self) -> None:
+        """Learn during a back-off whether an operator has changed the queue's limit."""
+        if self._timer is not None and (self._asking is None or self._asking.done()):
+            asking = self._source.counts.ask_max_tries()
+            self._asking = self._source.loop.create_task(asking, name="ciphermq max_tries")
+
+    def _await_reject(self, key: Hashable) -> None:
+        async def wait() -> None:
+            await self._source.feed.wait_for_nacks()
+            self._confirmed.append(key)
+            self._check()
+
+        if self._timer is not None:
+            task = self._source.loop.create_task(wait(), name="ciphermq reject")
+            self._confirmations.append(task)
+            task.add_done_callback(self._confirmations.remove)
+
+    def _renews(self) -> bool:
+        # Waiting messages must not time out, except together with that of a hung handler.
+        overdue = [call.message for call in list(self._calls.values()) if call.overdue]
+        return all(message.settled or message.settling.delivery.lost for message in overdue)
+
+    def _supervise(self, now: float) -> float:
+        self._requeue_if_suspended()  # the next line may end the suspension, or begin one
+        delay = super()._supervise(now)
+        self._requeue_if_suspended()
+        while self._confirmed:
+            self._queues.free(self._confirmed.pop())
+        self._wake_if_needed(now)
+        self._note_arrivals(now)
+        times = self._queues.next_due, self._paused_until, self._note_arrivals_at
+        return min([delay, *(each - now for each in times if each > now)])
+
+    def _requeue_if_suspended(self) -> None:
+        """While every handler is hung, leave the waiting messages to a standby."""
+        if not self._loop.suspended:
+            return
+        for message in [*self._queues.remove(lambda _: True), self._unkeyed]:
+            if message is not None:
+                self._buffer.put_back(message)
+        self._unkeyed, self._requeued_before = None, next(self._positions)
+        if self._loop.requeue_unstarted().done():
+            self._buffer.requeue_put_back()
+
+    def _note_arrivals(self, now: float) -> None:
+        """Keep messages that wait here for long from being reported as a gap."""
+        gaps = self._buffer.gaps
+        if gaps is None or now < self._note_arrivals_at:
+            return
+        self._note_arrivals_at = now + max(gaps.timeout, 1) / 4
+        for position, _, message, _ in (*self._running.values(), *self._queues):
+            if position in self._old_positions and message.origin.sighting is not None:
+                gaps.returning(message.origin, message.bits, lambda: None, block=False)
+        self._old_positions = range(self._old_positions.stop, next(self._positions))
+
+
+class KeyedGroupingScheduler(GroupingScheduler, KeyedScheduler):
+    """A group may have several messages of a key, in order. Its keys are busy until it ends."""
+
+    def _take_more(self, first: HandlerCall, count: int) -> list[HandlerCall]:
+        queues, keys = self._queues, [self._running[first.key].key]
+        calls: list[HandlerCall] = []
+        queues.free(keys[0])  # only for this loop, in which no other worker can take a message
+        try:
+            while len(calls) < count:
+                if not queues.has_ready(first.began):
+                    if queues.size >= limits.PREFETCH_BYTES or not self._enqueue_next():
+                        break
+                elif not may_join(queues.peek().message):
+                    break
+                elif (call := self._start(taken := queues.take())) is not None:
+                    calls.append(call)
+                    keys.append(taken.key)
+                    queues.free(taken.key)
+        finally:
+            queues.hold(keys)
+        self._wake_if_needed(first.began)
+        return calls
+
+    def _undo(self, calls: list[HandlerCall]) -> None:
+        for call in reversed(calls):
+            del self._calls[call.key]
+            self._queues.put_back(taken := self._running.pop(call.key))
+            self._queues.free(taken.key)

@@ -1,0 +1,508 @@
+"""A queue's deliveries, from one connection after the other.
+
+A consumer belongs to one connection. `QueueSubscription` starts a new one on each connection, under
+the same name (so the broker ends the old one at once and takes back its unacked messages), and
+buffers deliveries until they are taken. When a connection is replaced, the old consumer is
+cancelled before the new one starts; its deliveries can still be settled on the old connection.
+
+An *exclusive* subscription is a standby while the broker refuses its consumer, and asks again and
+again. It also becomes a standby when the broker ends its consumer after an ack timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Container
+from contextlib import suppress
+from typing import Final
+
+from ciphermq._common import chance, limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.connection.backoff import Backoff
+from ciphermq.client.connection.broker_connection import BrokerConnection
+from ciphermq.client.context import ClientContext
+from ciphermq.client.receiving.consuming.credit import FIRST_CREDIT, CreditWindow
+from ciphermq.client.receiving.consuming.deliveries import (
+    BrokerDelivery,
+    ConsumerDeliveries,
+)
+from ciphermq.client.receiving.consuming.queue_evidence import QueueEvidence
+from ciphermq.errors import (
+    CipherMQError,
+    ConnectionLost,
+    NotFound,
+    PreconditionFailed,
+    Refused,
+    TokenAway,
+    Unavailable,
+    WaitTimeout,
+)
+
+_QUIET_REFUSALS: Final = 4
+"""A broker that restarts refuses a consumer for a moment. After this many refusals the log says
+why."""
+
+STANDBY_INTERVAL: Final = 1.0  # limit
+"""The longest time between two attempts of an exclusive receiver's standby to take the queue."""
+
+_log = get_logger("client")
+_token_log = get_logger("client.token")
+
+
+class QueueSubscription:
+    """Deliveries of one queue (a `reconnect.ConnectionListener`)."""
+
+    def __init__(
+        self,
+        context: ClientContext,
+        queue: str,
+        *,
+        name: str | None,
+        prefetch: int,
+        on_ending: Callable[[], None],
+        exclusive: bool = False,
+    ) -> None:
+        """`on_ending` is called when a connection is about to end, and acks can still be sent on
+        it."""
+        self.queue = queue
+        self.exclusive = exclusive
+        self.standby = False
+        """Whether it is exclusive, and waits for the broker to give it the queue."""
+        self.name = name or f"receiver-{chance.ids.randbytes(6).hex()}"
+        """The consumer's name: unique to the receiver, and constant across connections."""
+        self._instance = chance.ids.randbytes(8).hex()
+        """Tells the broker that this receiver has survived its last connection."""
+        self.arrived = asyncio.Event()
+        """Set when something has happened that a waiting receiver must look at."""
+        self.failure: Exception | None = None
+        """Why no more deliveries will come."""
+        self.counts = QueueEvidence(queue)
+        self._context = context
+        self._credit = CreditWindow(prefetch)
+        self._prefetch = prefetch
+        self._shares = prefetch < FIRST_CREDIT
+        self.on_ending = on_ending
+        self._buffer: deque[BrokerDelivery] = deque()
+        self._consumers: list[ConsumerDeliveries] = []
+        """The last one is in use; others still have unsettled deliveries."""
+        self._served: BrokerConnection | None = None
+        self._changed = asyncio.Event()
+        self._serving: asyncio.Task[None] | None = None
+        self._stopping = False
+        self._suspended = False
+        self._final = False
+        """Whether the suspension is for good, so that no other consumer is started."""
+        self.hung = False
+        """Whether all of the receiver's handlers are overdue. Set by their scheduler."""
+        self._must_retire = False
+        self._placeholder: ConsumerDeliveries | None = None
+        """A consumer without credit, while the real one is replaced. The broker drops the
+        transient requests of a queue that has no consumer even for a moment."""
+        self.on_consuming: Callable[[], None] | None = None
+        """Called when a consumer has started."""
+        self.ack_timeout: float = limits.ACK_TIMEOUT
+        """The queue's ack timeout in seconds; the default while it is not known."""
+        self.starting = True
+        """The first attempt to start a consumer has not ended yet."""
+
+    @property
+    def consuming(self) -> bool:
+        """Whether the broker has a consumer for this now."""
+        return bool(self._consumers) and self._consumers[-1].connection.alive and not self.standby
+
+    @property
+    def credit(self) -> CreditWindow:
+        """The credit of the present consumer, from which that of the next one is made."""
+        return self._credit
+
+    def start(self) -> None:
+        """Begin to consume, as soon as there is a connection."""
+        self._begin_to_serve()
+        self._context.connection.add_listener(self)
+        self._context.consumers[self.stop] = None
+
+    def _begin_to_serve(self) -> None:
+        self._serving = asyncio.get_running_loop().create_task(
+            self._serve(), name=f"ciphermq consumer of {self.queue}"
+        )
+
+    def withdraw(self) -> None:
+        """The receiver will take no more deliveries.
+
+        This matters only if siblings could take them.
+        """
+
+    @property
+    def buffered(self) -> bool:
+        """Whether `take` has a delivery."""
+        return bool(self._buffer)
+
+    def take(self) -> BrokerDelivery | None:
+        """The oldest delivery in the buffer."""
+        return self._buffer.popleft() if self._buffer else None
+
+    def put_back(self, deliveries: list[BrokerDelivery]) -> None:
+        """Return the deliveries that were taken last to the buffer, unless they are settled."""
+        self._buffer.extendleft(
+            # A lost one is redelivered on another connection.
+            each
+            for each in reversed(deliveries)
+            if each.live and not each.lost
+        )
+
+    def renew(self) -> None:
+        """Tell the broker that all unacked messages are still wanted."""
+        for consumer in self._all_consumers():
+            if consumer.connection.alive:
+                consumer.renew()
+
+    async def wait_for_nacks(self) -> None:
+        """Wait until the nacks so far are stored, or their connections have ended."""
+        for consumer in list(self._consumers):
+            await consumer.connection.wait_for_nacks()
+
+    def set_prefetch(self, prefetch: int) -> None:
+        """Allow `prefetch` unacked messages from now on."""
+        self._prefetch = prefetch
+        if self._consumers and not self._consumers[-1].retired:
+            self._consumers[-1].set_prefetch(self._allowed)
+
+    @property
+    def _allowed(self) -> int:
+        return 0 if self._suspended else self._prefetch
+
+    @property
+    def counts_every_nack(self) -> bool:
+        """Whether the broker is of 2.0.0a1, where any requeue costs a delivery attempt."""
+        return any(each.max_tries is None for each in self._consumers[-1:])
+
+    def suspend(self, *, final: bool) -> None:
+        """Ask for no deliveries until `resume`. Those that have arrived can still be settled.
+
+        Credit can't be taken back, so the consumer is cancelled. Unless that is `final`, one
+        without credit replaces it: the broker can still end that one, and keeps its queue. An
+        exclusive consumer is not replaced, so that a standby can take over.
+        """
+        self._suspended = self._must_retire = True
+        self._final = final
+        self._changed.set()
+
+    @property
+    def suspending(self) -> bool:
+        """Whether deliveries may still arrive after `suspend`."""
+        return self._must_retire and self._serving is not None and not self._serving.done()
+
+    def resume(self) -> None:
+        """Ask for deliveries again."""
+        self._suspended = False
+        QueueSubscription.set_prefetch(self, self._prefetch)
+        self._changed.set()
+
+    def _all_consumers(self) -> list[ConsumerDeliveries]:
+        return self._consumers
+
+    @property
+    def unsettled(self) -> int:
+        """How many stored messages the broker counts as unacked here."""
+        held = (each for consumer in self._consumers for each in consumer.held.values())
+        return sum(each.live.bit_count() for each in held if not (each.transient or each.lost))
+
+    def transient_batches(self) -> set[bytes]:
+        """The keys of the unsettled batches that a requeue would drop."""
+        held = (each for consumer in self._all_consumers() for each in consumer.held.values())
+        return {each.batch for each in held if each.transient}
+
+    def requeue_buffered(self, keep: Container[bytes]) -> None:
+        """Requeue the deliveries that were not taken, without counting a delivery attempt."""
+        for delivery in self._buffer:
+            if delivery.batch not in keep:
+                delivery.requeue_later(delivery.live, delay=None, tried=False)
+        self._buffer = deque(each for each in self._buffer if each.live)
+
+    def _requeue_retired(self) -> None:
+        """Requeue the unsettled messages of cancelled consumers, which no CANCEL returns now."""
+        for consumer in self._consumers:
+            if consumer.retired:
+                for delivery in list(consumer.held.values()):
+                    if delivery.reader in (None, self):
+                        delivery.requeue_later(delivery.live, delay=None, tried=False)
+
+    async def end(self, limit: float) -> None:
+        """Ask for no more deliveries. Deliveries that have arrived can still be settled."""
+        self._stopping = True
+        self._changed.set()
+        try:
+            async with asyncio.timeout(limit):
+                if self._serving is not None:
+                    await asyncio.wait((self._serving,))
+                for consumer in self._consumers:
+                    if consumer.connection.alive and not consumer.retired:
+                        consumer.retired = True
+                        await consumer.connection.cancel(consumer.number, release=False)
+        except (TimeoutError, CipherMQError) as error:
+            _log.info("the consumer ended without an answer from the broker", error=str(error))
+
+    async def stop(self, limit: float) -> None:
+        """Return unsettled messages, and wait until the broker has confirmed the acks, at most
+        `limit` seconds: unconfirmed ones are redelivered."""
+        self._stopping = True
+        self._changed.set()
+        try:
+            async with asyncio.timeout(limit):
+                if self._serving is not None:
+                    # Not cancelled at once: a consumer that is just being started must be ended.
+                    await asyncio.wait((self._serving,))
+                self._requeue_retired()
+                for consumer in self._consumers:
+                    if consumer.connection.alive:
+                        if not consumer.retired:
+                            await consumer.connection.cancel(consumer.number, release=True)
+                        await consumer.connection.wait_settled(limit)
+        except (TimeoutError, CipherMQError) as error:
+            reason = str(error) or "timeout"
+            _log.info("the receiver stopped without an answer from the broker", error=reason)
+        finally:
+            if self._serving is not None:
+                self._serving.cancel()
+            for consumer in self._consumers:
+                # After a timeout the broker would go on giving it messages that nobody takes.
+                consumer.connection.abandon(consumer.number)
+                consumer.retired |= self._must_retire  # a CANCEL without release is on its way
+            self._requeue_retired()
+            self._context.connection.remove_listener(self)
+            self._context.consumers.pop(self.stop, None)
+            self._buffer.clear()
+            self._consumers.clear()
+
+    # --- serving ----------------------------------------------------------------------------
+
+    async def _serve(self) -> None:
+        backoff, token_is_unavailable, refusals = Backoff(), False, 0
+        try:
+            while not self._stopping:
+                connection = self._context.connection.current
+                if self._must_retire:
+                    await self._retire_for_suspension()
+                    continue
+                if self.standby and self._served is not None:  # its consumer was revoked
+                    await self._yield_to_standbys()
+                    continue
+                if connection is None or connection is self._served or not self._wants_consumer:
+                    self._end_placeholder()
+                    await self._change(None)
+                    continue
+                try:
+                    await self._consume_on(connection)
+                    self._served, token_is_unavailable, refusals = connection, False, 0
+                    backoff.reset()
+                except ConnectionLost:
+                    await self._change(backoff.next())
+                except Unavailable as error:
+                    refusals += 1
+                    await self._wait_after_refusal(error, refusals, backoff.next())
+                except TokenAway as error:
+                    # The token must sign the client's key record before it can receive.
+                    if not token_is_unavailable:
+                        _token_log.warning("receiving waits for a token", reason=str(error))
+                    token_is_unavailable = True
+                    await self._change(limits.TOKEN_POLL)
+                except WaitTimeout as error:
+                    # Without an answer the consumer's state is unknown: start again.
+                    _log.warning("the broker doesn't answer", error=str(error))
+                    connection.close("no answer")
+        except Exception as error:  # noqa: BLE001 - a waiting receiver must get it
+            self.fail(error)
+        finally:
+            self._end_placeholder()
+
+    @property
+    def _wants_consumer(self) -> bool:
+        return not (self._final or (self.exclusive and (self._suspended or self.failure)))
+
+    async def _wait_after_refusal(self, error: Unavailable, refusals: int, delay: float) -> None:
+        if self.exclusive:
+            if not self.standby:
+                _log.info("the receiver is a standby", queue=self.queue, reason=str(error))
+            # A connection that is being replaced need not wait for this subscription to move.
+            self.standby, self._served = True, None
+            delay = min(delay, STANDBY_INTERVAL)
+        elif refusals == _QUIET_REFUSALS:
+            _log.warning("receiving waits for the broker", reason=str(error))
+        await self._change(delay)
+
+    async def _yield_to_standbys(self) -> None:
+        """Let every standby ask before this receiver does, whose application may be stuck."""
+        self._served = None
+        self._changed.clear()
+        await self._change(2 * STANDBY_INTERVAL)
+
+    async def _start_placeholder(self, connection: BrokerConnection) -> None:
+        if self._placeholder is None and connection.hello.takes_transient:
+            placeholder = ConsumerDeliveries(connection, CreditWindow(0))
+            with suppress(CipherMQError):  # the suspension must go on without it
+                await connection.consume(self.queue, f"paused-{self._instance}", 0, placeholder)
+                self._placeholder = placeholder
+
+    def _end_placeholder(self) -> None:
+        if self._placeholder is not None:
+            self._placeholder.connection.abandon(self._placeholder.number)
+            self._placeholder = None
+
+    async def _retire_for_suspension(self) -> None:
+        if self.consuming and self._wants_consumer:
+            await self._start_placeholder(self._consumers[-1].connection)
+        for consumer in self._consumers:
+            try:
+                await _retire(consumer)
+            except (ConnectionLost, Unavailable, WaitTimeout):
+                # The consumer may still have credit, and only its connection's end is certain.
+                consumer.connection.close("a consumer can't be cancelled")
+        self._must_retire, self._served = False, None
+
+    async def _change(self, limit: float | None) -> None:
+        """Wait for a change, at most `limit` seconds."""
+        self.starting = False
+        try:
+            async with asyncio.timeout(limit):
+                await self._changed.wait()
+        except TimeoutError:
+            pass
+        self._changed.clear()
+
+    async def _consume_on(self, connection: BrokerConnection) -> None:
+        if self.exclusive:
+            _require_exclusive(connection)
+        connection.clock.check(now_ms())
+        await self._context.register(connection)
+        for former in self._consumers:
+            await _retire(former)
+        self._credit = self._credit.successor()
+        self._credit.change(self._allowed)
+        consumer = ConsumerDeliveries(
+            connection, self._credit, self._delivered, self._cancelled, self._started
+        )
+        if self._consumers and self._consumers[-1].connection is connection:
+            consumer.inherit_acks(self._consumers[-1])
+        credit = self._credit.open()
+        try:
+            await connection.consume(
+                self.queue,
+                self.name,
+                credit,
+                consumer,
+                instance=self._instance,
+                shares=self._shares,
+                exclusive=self.exclusive,
+            )
+        except (ConnectionLost, WaitTimeout):
+            self.counts.unanswered += 1
+            raise
+        self._consumers.append(consumer)
+        consumer.set_prefetch(self._allowed)  # it may have changed while the broker answered
+        self._forget_idle()
+        if self.on_consuming is not None:
+            self.on_consuming()
+
+    def _started(self, consumer: ConsumerDeliveries) -> None:
+        # The application may get its first message before `_consume_on` goes on.
+        self.ack_timeout = consumer.ack_timeout
+        if self.exclusive:
+            # The broker admits this consumer only once the former ones have no stored message
+            # unacked. So those have timed out, which it doesn't tell a cancelled consumer.
+            for former in self._consumers:
+                if not all(each.transient for each in former.held.values()):
+                    self._revoke(former)
+        if self.standby:
+            self.standby = False
+            _log.info("the standby has taken over", queue=self.queue)
+        placeholder = self._placeholder
+        if placeholder and placeholder.connection.alive and consumer.switches is not None:
+            # The broker has deducted a switch for the placeholder, which takes no messages.
+            consumer.switches += bool(consumer.switches or self.counts.switches)
+        self.counts.follow(consumer)
+
+    def _delivered(self, delivery: BrokerDelivery) -> None:
+        self._buffer.append(delivery)
+        self.arrived.set()
+
+    def _cancelled(self, consumer: ConsumerDeliveries, error: Refused) -> None:
+        if self.exclusive:
+            self._revoke(consumer)
+        if self.exclusive and isinstance(error, Unavailable):
+            self.standby = True
+            _log.warning(
+                "the exclusive receiver has lost its queue", queue=self.queue, reason=str(error)
+            )
+        else:
+            self.fail(error)
+
+    def _revoke(self, consumer: ConsumerDeliveries) -> None:
+        """Note that the broker has taken back all deliveries of an exclusive consumer."""
+        consumer.revoked = consumer.retired = True
+        consumer.held.clear()
+        self.detach(consumer.connection)
+
+    def fail(self, error: Exception) -> None:
+        """No more deliveries will come, because of `error`."""
+        if self.failure is None:
+            self.failure = error
+        self.arrived.set()
+
+    def _forget_idle(self) -> None:
+        self._consumers[:-1] = [
+            consumer
+            for consumer in self._consumers[:-1]
+            if consumer.connection.alive and consumer.held
+        ]
+
+    # --- reconnect.ConnectionListener -----------------------------------------------------------
+
+    def attach(self, connection: BrokerConnection) -> None:
+        """Consume on this connection."""
+        if self._serving is not None and self._serving.cancelled() and not self._stopping:
+            self._begin_to_serve()  # the program cancelled all tasks
+        self._changed.set()
+
+    def detach(self, connection: BrokerConnection) -> None:
+        """Drop its deliveries from the buffer: they are redelivered."""
+        self._buffer = deque(delivery for delivery in self._buffer if not delivery.lost)
+        self._changed.set()
+        self.arrived.set()
+
+    def ending(self, connection: BrokerConnection) -> None:
+        """Flush the acks."""
+        self.on_ending()
+
+    def settled(self, connection: BrokerConnection) -> bool:
+        """Whether all its deliveries are settled and confirmed."""
+        if self._served is connection and self.failure is None:
+            return False  # the consumer has not moved to the new one yet
+        held = any(
+            consumer.held for consumer in self._consumers if consumer.connection is connection
+        )
+        return not held and connection.settled
+
+
+async def _retire(consumer: ConsumerDeliveries) -> None:
+    """Cancel a consumer, and keep its unacked messages."""
+    if consumer.connection.alive and not consumer.retired:
+        with suppress(NotFound):  # the broker has just ended it, and has said why
+            await consumer.connection.cancel(consumer.number, release=False)
+    consumer.retired = True
+
+
+def _require_exclusive(connection: BrokerConnection) -> None:
+    """Raise `PreconditionFailed` for a broker that would ignore or refuse `exclusive`."""
+    hello = connection.hello
+    if "exclusive" not in hello.guarantees:
+        raise PreconditionFailed(
+            f"this broker ({hello.software}) has no exclusive receivers: upgrade it"
+        )
+    if not hello.guarantees["exclusive"]:
+        raise PreconditionFailed(
+            "a cluster has no exclusive receivers, because RabbitMQ can't keep a queue's order "
+            "when a standby takes over: leave out `exclusive` or the handler's `key`, and give the "
+            "key to the sender, as in `service.send(db, …, key=…)` or `outbox.add(…, key=…)`"
+        )

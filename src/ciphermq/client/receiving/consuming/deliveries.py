@@ -1,0 +1,343 @@
+"""Deliveries from the broker, held here until they are settled.
+
+A delivery can be settled only on its own connection. When that has ended, the broker redelivers the
+messages, so settling them does nothing.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from ciphermq._common import clock, limits
+from ciphermq.client.connection.broker_connection import BrokerConnection
+from ciphermq.client.connection.withheld_acks import AckGate
+from ciphermq.client.receiving.consuming.credit import CreditWindow
+from ciphermq.errors import BatchError, Refused, RemoteProtocolError
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.cmq2.frames import FIRST_TRANSIENT_TAG, DeliverFrame, Ok, ReadPiece
+from ciphermq.protocol.envelope import ReceiverRef, read_header
+
+RECEIPT_ACK_WAIT: Final = 2.0  # limit
+"""How long the ack of a message with a key waits for the confirm of its receipt, at most."""
+
+_NOTHING: Final = b"\0"
+"""A bitmap without any message: it says only that the delivery is still wanted."""
+
+_REMEMBERED: Final = 1024
+"""Acks are remembered for at least this many batches: more than arrive while an ack is in
+flight."""
+
+
+def renewal_of(ack_timeout: float) -> float:
+    """Seconds between renewals of unacked deliveries: short enough that one may be late."""
+    return min(limits.ACK_RENEWAL, ack_timeout / 3)
+
+
+class ConsumerDeliveries:
+    """The deliveries of one consumer on one connection (a `broker_connection.DeliverySink`), or of
+    fetches."""
+
+    def __init__(
+        self,
+        connection: BrokerConnection,
+        credit: CreditWindow | None = None,
+        on_delivery: Callable[[BrokerDelivery], None] | None = None,
+        on_cancelled: Callable[[ConsumerDeliveries, Refused], None] | None = None,
+        on_started: Callable[[ConsumerDeliveries], None] | None = None,
+    ) -> None:
+        self.connection = connection
+        self.number = 0
+        """The broker's number for the consumer; 0 before it is known, and for fetches."""
+        self.retired = False
+        """A consumer on another connection has taken over; deliveries are still settled here."""
+        self.revoked = False
+        """It was exclusive, and the broker has ended it and taken its deliveries back."""
+        self.held: dict[int, BrokerDelivery] = {}
+        """Unsettled deliveries by tag, oldest first."""
+        self.max_tries: int | None = None
+        """The queue's limit of delivery attempts; None: not known."""
+        self.switches: int | None = None
+        """See `Ok.switches`."""
+        self.consumed_ms = 0
+        """See `Ok.consumed_ms`."""
+        self.started_ms = 0
+        """When it started, by the broker's clock; 0: an older broker has not said so."""
+        self.had_delivery = False
+        self._on_started = on_started
+        self._ack_timeout_ms: int | None = None
+        self._settled_tag = 0
+        self._renewed = clock.source.monotonic()
+        self._last_lone_ack = -math.inf
+        self._latest: dict[bytes, BrokerDelivery] = {}
+        """The last delivery of each batch in `held`."""
+        self._acked: dict[bytes, Bitmap] = {}
+        """Recently acked messages, by batch."""
+        self._acked_before: dict[bytes, Bitmap] = {}
+        """The older half of the recently acked messages, so that they are dropped without a
+        search.
+        """
+        self._credit = credit
+        self._on_delivery = on_delivery
+        self._on_cancelled = on_cancelled
+
+    def started(self, answer: Ok) -> None:
+        """Take the consumer's number and the queue's state from the answer to CONSUME."""
+        self.number = answer.result
+        self.max_tries = answer.max_tries
+        self._ack_timeout_ms = answer.ack_timeout_ms
+        self.switches = answer.switches
+        self.consumed_ms = answer.consumed_ms
+        self.started_ms = answer.now_ms
+        if self._on_started is not None:
+            self._on_started(self)
+
+    @property
+    def ack_timeout(self) -> float:
+        """The queue's ack timeout in seconds; `math.inf`: it has none."""
+        if self._ack_timeout_ms is None:
+            return limits.ACK_TIMEOUT
+        return self._ack_timeout_ms / 1000 or math.inf
+
+    def deliver(self, frame: DeliverFrame) -> None:
+        """Take a delivered batch. Raises `RemoteProtocolError` for one that was not asked for."""
+        delivery = BrokerDelivery(self, frame)
+        if not delivery.live:
+            raise RemoteProtocolError("the broker delivered none of the messages of a batch")
+        if frame.tag < FIRST_TRANSIENT_TAG:  # the broker counts no switch for the others
+            self.had_delivery = True
+        if self._credit is not None:
+            self._credit.delivered(delivery.live.bit_count(), len(frame.sealed))
+        if frame.redelivered:
+            self._ack_again(delivery)
+            if not delivery.live or self._takes_the_place(delivery):
+                return
+        if self._credit is not None:
+            self._give(self._credit.top_up())
+        self.held[frame.tag] = self._latest[delivery.batch] = delivery
+        if self._on_delivery is not None:
+            self._on_delivery(delivery)
+
+    def _ack_again(self, delivery: BrokerDelivery) -> None:
+        """Ack again what this consumer has acked already: the broker's timeout came before the ack
+        arrived, and the broker redelivered it."""
+        batch = delivery.batch
+        delivery.ack(self._acked.get(batch, 0) | self._acked_before.get(batch, 0))
+
+    def _takes_the_place(self, delivery: BrokerDelivery) -> bool:
+        """Whether this consumer already has the same messages unacked: they timed out at the
+        broker, and came back here. Then the work on them continues for the new delivery."""
+        former = self._latest.get(delivery.batch) if delivery.batch else None
+        if former is None or former.live != delivery.live:
+            return False
+        self.held.pop(former.tag, None)  # a hostile broker may have used the tag twice
+        # The broker counts the old delivery as unacked until it is settled.
+        self.connection.requeue_later(former.tag, b"", delay_ms=None, tried=False)
+        former.frame = delivery.frame
+        self.held[former.tag] = former
+        if self._credit is not None:
+            self._give(self._credit.settled(delivery.live.bit_count()))
+        return True
+
+    def inherit_acks(self, former: ConsumerDeliveries) -> None:
+        """Deduplicate by the acks of the consumer that this one replaces on its connection."""
+        self._acked, self._acked_before = former._acked, former._acked_before
+
+    def cancelled(self, error: Refused) -> None:
+        """The broker has ended the consumer."""
+        if self._on_cancelled is not None:
+            self._on_cancelled(self, error)
+
+    def next_linger(self) -> float:
+        """How long the ack that is being sent may wait for others: not at all, unless more are
+        likely, because other deliveries are unacked or lone ones follow each other closely.
+
+        So the last ack of a backlog or a fetch goes at once: the program may be about to end.
+        """
+        if len(self.held) > 1:
+            return limits.ACK_LINGER
+        if not self.number:  # nothing follows a fetch
+            return 0.0
+        before, self._last_lone_ack = self._last_lone_ack, clock.source.monotonic()
+        return limits.ACK_LINGER if self._last_lone_ack - before < limits.ACK_LINGER else 0.0
+
+    def acked(self, batch: bytes, bits: Bitmap) -> None:
+        """Note that these messages of a batch were acked."""
+        if len(self._acked) >= _REMEMBERED:
+            self._acked_before, self._acked = self._acked, {}
+        if batch:
+            self._acked[batch] = self._acked.get(batch, 0) | bits
+
+    def settled(self, delivery: BrokerDelivery, messages: int) -> None:
+        """`messages` messages of a delivery were settled."""
+        if not delivery.live:
+            self.held.pop(delivery.tag, None)
+            if self._latest.get(delivery.batch) is delivery:
+                del self._latest[delivery.batch]
+        self._settled_tag = max(self._settled_tag, delivery.tag)
+        if self._credit is not None:
+            self._give(self._credit.settled(messages))
+        # The application is at work, so it still wants its unacked messages, even if it asks for no
+        # more.
+        if clock.source.monotonic() - self._renewed > renewal_of(self.ack_timeout):
+            self.renew()
+
+    def renew(self) -> None:
+        """Tell the broker that all unacked messages are still wanted."""
+        self._renewed = clock.source.monotonic()
+        # Transient deliveries have the highest tags. Their renewal counts for no stored message.
+        for tag in sorted(self.held):
+            self.connection.ack(tag, _NOTHING)
+            if self._ack_timeout_ms is not None and tag > self._settled_tag:
+                break  # a broker that sends its timeout knows that later ones only wait
+
+    def set_prefetch(self, prefetch: int) -> None:
+        """Allow `prefetch` unacked messages."""
+        if self._credit is not None:
+            self._give(self._credit.change(prefetch))
+
+    def _give(self, messages: int) -> None:
+        if messages and self.number and not self.retired:
+            self.connection.credit(self.number, messages)
+
+
+class BrokerDelivery:
+    """One unsettled delivery (a `messages.DeliveryHolder`)."""
+
+    __slots__ = (
+        "_consumer",
+        "_nacked",
+        "_names_messages",
+        "ack_gate",
+        "batch",
+        "count",
+        "frame",
+        "live",
+        "reader",
+        "receivers",
+        "route",
+    )
+
+    def __init__(self, consumer: ConsumerDeliveries, frame: DeliverFrame) -> None:
+        self._consumer = consumer
+        self._nacked = False
+        self._names_messages = False
+        """Set once an ack was withheld: "all that is left" would include its messages."""
+        self.ack_gate: AckGate | None = None
+        self.frame = frame
+        self.batch, self.count, self.receivers, self.route = _batch(frame)
+        """The batch's key, empty if it can't be read, the number of messages in the whole batch,
+        its receivers, and its exchange and routing key. None of these is verified."""
+        self.reader: object = None
+        """The subscription that holds this delivery, where several share their deliveries."""
+        self.live = bitmap.decode(frame.bitmap, self.count)
+        """The messages that are still unacked at the broker."""
+
+    @property
+    def tag(self) -> int:
+        """The delivery's tag on its connection."""
+        return self.frame.tag
+
+    @property
+    def transient(self) -> bool:
+        """Whether the broker has not stored it, so that a requeue would drop it."""
+        return self.frame.tag >= FIRST_TRANSIENT_TAG
+
+    @property
+    def max_tries(self) -> int | None:
+        """See `ConsumerDeliveries.max_tries`."""
+        return self._consumer.max_tries
+
+    @property
+    def lost(self) -> bool:
+        """Whether its consumer or connection is lost, so that the messages are redelivered."""
+        return self._consumer.revoked or not self._consumer.connection.alive
+
+    async def read_chunk(self, number: int) -> bytes:
+        """A chunk of the payload whose manifest this delivery is, sealed.
+
+        Raises `NotFound`, `PreconditionFailed` when the broker has taken the delivery back,
+        `ConnectionLost`, `WaitTimeout`.
+        """
+        chunk: bytes = await self._consumer.connection.request(
+            ReadPiece, tag=self.tag, piece=number
+        )
+        return chunk
+
+    def with_chunk(self, sealed: bytes) -> BrokerDelivery:
+        """This delivery with a chunk of its payload in place of its batch, for opening it."""
+        return BrokerDelivery(self._consumer, replace(self.frame, sealed=sealed))
+
+    def ack(self, bits: Bitmap) -> None:
+        """Ack these messages."""
+        bits &= self.live
+        if bits:
+            self.live ^= bits
+            consumer = self._consumer
+            connection = consumer.connection
+            receipt = None if self.ack_gate is None else self.ack_gate()
+            self._names_messages |= receipt is not None
+            # A released broker ignores a nack after the ack timeout, and would take those messages
+            # for part of "all that is left".
+            named = bitmap.encode(bits, self.count) if self._nacked else self._encoded(bits)
+            if receipt is None:
+                connection.ack(self.tag, named, linger=consumer.next_linger())
+            else:
+                send = partial(connection.ack, self.tag, named, linger=consumer.next_linger())
+                timeout = min(RECEIPT_ACK_WAIT, consumer.ack_timeout / 4)
+                connection.withheld_acks.add(send, receipt, timeout)
+            consumer.acked(self.batch, bits)
+            consumer.settled(self, bits.bit_count())
+
+    def nack(self, bits: Bitmap, *, requeue: bool, reason: str = "", detail: str = "") -> None:
+        """Return these messages to the queue, or dead-letter them."""
+        bits &= self.live
+        if bits:
+            self.live ^= bits
+            self._nacked = True
+            self._consumer.connection.nack(
+                self.tag, self._encoded(bits), requeue=requeue, reason=reason, detail=detail
+            )
+            self._consumer.settled(self, bits.bit_count())
+
+    def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
+        """Return these messages to the queue.
+
+        A broker without delays handles it as a plain nack.
+        """
+        bits &= self.live
+        if bits:
+            self.live ^= bits
+            self._nacked = True
+            self._consumer.connection.requeue_later(
+                self.tag,
+                self._encoded(bits),
+                delay_ms=None if delay is None else int(delay * 1000),
+                tried=tried,
+            )
+            self._consumer.settled(self, bits.bit_count())
+
+    def release(self, bits: Bitmap) -> None:
+        """Does nothing: the broker takes back all unacked messages when the consumer is
+        cancelled."""
+
+    def _encoded(self, bits: Bitmap) -> bytes:
+        # An empty bitmap means "all that is left", which is true for most batches.
+        return bitmap.encode(bits, self.count) if self.live or self._names_messages else b""
+
+
+def _batch(frame: DeliverFrame) -> tuple[bytes, int, tuple[ReceiverRef, ...], tuple[str, str]]:
+    try:
+        header = read_header(frame.sealed)
+    except BatchError:
+        # Opening the batch will report the error. Until then it counts as one message.
+        return b"", 1, (), ("", "")
+    # With the sender: otherwise a client could reuse another's id, and its batch be taken for the
+    # other.
+    key = header.sender.encode() + header.batch_id
+    return key, header.count, header.receivers, (header.exchange, header.routing_key)

@@ -1,0 +1,189 @@
+"""Gives each of a client's subscriptions of one queue the messages of its own binding.
+
+The broker shares a queue's messages among its consumers, whatever binding brought them. So while
+several subscriptions of one queue are being read, a delivery goes to the one whose binding fits its
+route best, whichever consumer it arrived on. A delivery that fits none stays where it came.
+
+A delivery is settled, renewed and counted as credit on the consumer that it came on. That consumer
+therefore outlives its subscription, without credit, until the others have settled what it brought.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from ciphermq._common import patterns
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.connection.broker_connection import BrokerConnection
+from ciphermq.client.context import ClientContext
+from ciphermq.client.receiving.consuming.consumer import QueueSubscription
+from ciphermq.client.receiving.consuming.deliveries import BrokerDelivery, ConsumerDeliveries
+
+_log = get_logger("client")
+
+_HUNG_DELAY: Final = 5.0
+"""Seconds until a message for a hung subscription is delivered again, perhaps to another client.
+Without a delay it would come back at once on the same consumer."""
+
+
+class SubscribedRoute(NamedTuple):
+    """The arguments of `Client.subscribe`."""
+
+    exchange: str
+    routing_key: str
+
+    def fit(self, delivery: BrokerDelivery) -> int:
+        """How well a delivery fits; 0: it came through another exchange. A client doesn't know an
+        exchange's type, so a key that doesn't match may still be this binding's: a fanout's."""
+        exchange, key = delivery.route
+        if exchange != self.exchange:
+            return 0
+        if key == self.routing_key:
+            return 3
+        return 2 if patterns.matches_topic(self.routing_key, key) else 1
+
+
+@dataclass
+class Siblings:
+    """One client's subscriptions of one queue."""
+
+    reading: list[SiblingSubscription] = field(default_factory=list)
+    closing: list[SiblingSubscription] = field(default_factory=list)
+    """Subscriptions that read no more, and whose consumers may still have others' deliveries."""
+    orphans: list[ConsumerDeliveries] = field(default_factory=list)
+    """Consumers of closed subscriptions, with deliveries that others have not settled."""
+    ended: dict[SubscribedRoute, None] = field(default_factory=dict)
+    """The bindings of subscriptions that were read and have ended, until a warning names them."""
+
+
+class SiblingSubscription(QueueSubscription):
+    """The deliveries of one `Client.subscribe`."""
+
+    def __init__(
+        self,
+        context: ClientContext,
+        queue: str,
+        route: SubscribedRoute,
+        siblings: Siblings,
+        *,
+        name: str | None,
+        prefetch: int,
+        on_ending: Callable[[], None],
+    ) -> None:
+        super().__init__(context, queue, name=name, prefetch=prefetch, on_ending=on_ending)
+        self._route = route
+        self._siblings = siblings
+        self._withdrawn = False
+        self._stops_alone = False
+        """Whether the broker will requeue all its deliveries, so that no sibling may take one."""
+        self._lent = 0
+        """Messages that arrived on this subscription's consumers and are held by withdrawn
+        siblings.
+        """
+
+    def start(self) -> None:
+        """Begin to consume, and take over what waits for this subscription in the others."""
+        self._siblings.reading.append(self)
+        self._redistribute()
+        super().start()
+
+    def withdraw(self) -> None:
+        """Leave this subscription's waiting and future deliveries to those that still read."""
+        if self._withdrawn:
+            return
+        self._withdrawn = True
+        self._siblings.ended[self._route] = None
+        self._redistribute()
+        # Batches that this subscription has opened stay with it until it is closed. They must not
+        # use up the credit of the consumers that they arrived on.
+        for other in self._siblings.reading:
+            held = [each for consumer in other._consumers for each in consumer.held.values()]
+            if other is not self and (lent := [each for each in held if each.reader is self]):
+                prefetch = other._prefetch - other._lent
+                other._lent += sum(each.live.bit_count() for each in lent)
+                other.set_prefetch(prefetch)
+
+    def set_prefetch(self, prefetch: int) -> None:
+        """Allow `prefetch` unacked messages, beside those that withdrawn siblings hold."""
+        super().set_prefetch(prefetch + self._lent)
+
+    def _redistribute(self) -> None:
+        reading = self._siblings.reading
+        waiting = [(delivery, each) for each in reading for delivery in each._buffer]
+        for each in reading:
+            each._buffer = deque()
+        for delivery, each in sorted(waiting, key=lambda pair: pair[0].tag):
+            each._delivered(delivery)
+
+    def _delivered(self, delivery: BrokerDelivery) -> None:
+        if self._stops_alone:
+            return
+        # `max` takes the first of equals, so subscriptions of one binding share as the broker does.
+        reader = max(
+            [self, *self._siblings.reading],
+            key=lambda each: (not each._withdrawn, each._route.fit(delivery), not each._suspended),
+        )
+        if (
+            reader.hung
+            and reader is not self
+            and not (delivery.transient or self.counts_every_nack)
+        ):
+            delivery.requeue_later(delivery.live, delay=_HUNG_DELAY, tried=False)
+            return
+        delivery.reader = reader
+        fit = reader._route.fit(delivery)
+        for route in [each for each in self._siblings.ended if each.fit(delivery) > fit]:
+            del self._siblings.ended[route]
+            _log.warning(
+                "a subscription has ended, and another of its queue now gets its messages: give "
+                "each subscription a queue of its own, or unsubscribe",
+                queue=self.queue,
+                exchange=route.exchange,
+                routing_key=route.routing_key,
+            )
+        QueueSubscription._delivered(reader, delivery)
+
+    def _all_consumers(self) -> list[ConsumerDeliveries]:
+        siblings = self._siblings
+        siblings.orphans = [
+            each for each in siblings.orphans if each.held and each.connection.alive
+        ]
+        readers = dict.fromkeys([self, *siblings.reading, *siblings.closing])
+        return [*siblings.orphans, *(each for reader in readers for each in reader._consumers)]
+
+    def settled(self, connection: BrokerConnection) -> bool:
+        """Whether its deliveries are settled and confirmed, and those of closed siblings."""
+        orphans = self._siblings.orphans
+        held = any(each.held for each in orphans if each.connection is connection)
+        return not held and super().settled(connection)
+
+    async def stop(self, limit: float) -> None:
+        """Requeue this subscription's unsettled messages, and leave the others' with them."""
+        if self in self._siblings.reading:
+            self._siblings.reading.remove(self)
+            if not self._withdrawn:
+                self._siblings.ended[self._route] = None
+        # A sibling can hold a delivery before its own consumer has started.
+        self._stops_alone = not self._siblings.reading and all(
+            consumer in self._consumers for consumer in self._all_consumers()
+        )
+        if not self._stops_alone:
+            self._siblings.closing.append(self)
+            try:
+                await self.end(limit)
+            finally:
+                self._siblings.closing.remove(self)
+                self._requeue_unread()
+        await super().stop(limit)
+
+    def _requeue_unread(self) -> None:
+        """Also those of a sibling that has closed before their consumer's start was noted."""
+        readers = *self._siblings.reading, *self._siblings.closing
+        for consumer in self._all_consumers():
+            for delivery in list(consumer.held.values()):
+                if delivery.reader not in readers and not delivery.lost:
+                    delivery.requeue_later(delivery.live, delay=0, tried=False)
+        self._siblings.orphans += self._consumers

@@ -1,0 +1,105 @@
+"""Applies a receiver's `Acceptance` to the verified headers of batches."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.connection.fetch_cache import FetchCache
+from ciphermq.client.context import ClientContext
+from ciphermq.client.peer_keys.records import group_record
+from ciphermq.client.receiving.opening.acceptance import Acceptance, describe_route, named_queues
+from ciphermq.errors import CipherMQError, ReceiverFault, SenderNotAllowed
+from ciphermq.protocol import ids
+from ciphermq.protocol.envelope import Header
+
+_MEMBERS_CACHED: Final = 10.0
+"""Seconds for which a group's members are not fetched again: a removed member's messages are
+accepted for so long after an honest broker has the new record."""
+
+_MAX_WARNINGS: Final = 1000
+"""Maximum number of routes that one client warns of.
+
+Senders choose routes, and must not fill its memory.
+"""
+
+_log = get_logger("client")
+
+
+class SenderGate:
+    """Decides for one client's receivers whether a batch's sender and route are accepted."""
+
+    def __init__(self, context: ClientContext) -> None:
+        self._context = context
+        self._members = FetchCache(self._fetch_members, _MEMBERS_CACHED)
+        self._unavailable: set[str] = set()
+        """Groups whose record could not be fetched at the last attempt."""
+        self._warned: set[tuple[str, str]] = set()
+
+    async def admits(self, header: Header, queue: str, acceptance: Acceptance) -> bool:
+        """Whether the batch from `queue` is accepted. False: a group's record is unavailable, so
+        the batch must be requeued.
+
+        Raises:
+            RouteNotAllowed, SenderNotAllowed: The batch is refused.
+            ReceiverFault: This machine can't verify a group's record.
+        """
+        acceptance.check_route(header)
+        if not acceptance.accepts_client(header.sender) and not await self._is_member(
+            header.sender, acceptance.groups
+        ):
+            return False
+        if acceptance.routes is None:
+            self._warn_of_detour(header, queue)
+        return True
+
+    async def _is_member(self, sender: str, groups: tuple[str, ...]) -> bool:
+        if any(sender in (self._members.get(group) or ()) for group in groups):
+            return True
+        # Only a fresh record refuses a sender, who may have been added a moment ago.
+        for group in groups:
+            if sender in await self._members.fetch(group):
+                return True
+        if self._unavailable.intersection(groups):
+            return False
+        raise SenderNotAllowed(
+            f"{sender!r} is not among this receiver's senders: add it to `senders` (--from), and "
+            "redrive the dead letter"
+        )
+
+    async def _fetch_members(self, group: str) -> frozenset[str]:
+        try:
+            record = await group_record(self._context, group, retry=False)
+        except ReceiverFault:
+            raise
+        except CipherMQError as error:
+            if group not in self._unavailable:
+                _log.warning(
+                    "messages are requeued until the record of a group of senders is available",
+                    group=group,
+                    reason=str(error),
+                )
+            self._unavailable.add(group)
+            return frozenset()
+        self._unavailable.discard(group)
+        return frozenset(record.clients)
+
+    def _warn_of_detour(self, header: Header, queue: str) -> None:
+        """Warn once of a direct route that doesn't name `queue`.
+
+        The broker may have moved the batch, to have the handler of another queue act on it.
+        """
+        named = named_queues(header)
+        if not named or queue in named or queue.removeprefix(ids.DEAD_PREFIX) in named:
+            return
+        route = describe_route(header)
+        if (queue, route) in self._warned or len(self._warned) >= _MAX_WARNINGS:
+            return
+        self._warned.add((queue, route))
+        _log.warning(
+            "a message came from another queue than it was sent to; `routes=` or `--route` says "
+            "which routes a receiver accepts",
+            queue=queue,
+            sent_to=route,
+            sender=header.sender,
+        )

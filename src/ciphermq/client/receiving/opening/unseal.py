@@ -1,0 +1,351 @@
+"""Opens delivered batches, and decides what happens when that fails.
+
+A faulty batch is dead-lettered with the reason, and the next one is opened. A fault of this machine
+(its clock, its CRL, a missing key) would dead-letter everything, so it is raised, and the queue
+stays as it is. A token that is unavailable comes back by itself: `Subscription` waits for it. A
+batch is requeued while a group's record or key that it needs is unavailable.
+
+The broker gets only the code of a refusal. Its text may quote what is sealed, and is logged here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from typing import Final
+
+import msgspec
+
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.decoding import UNDECODABLE
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
+from ciphermq.client.context import ClientContext
+from ciphermq.client.peer_keys.key_cache import KeyCache
+from ciphermq.client.receiving.acks import DeliveryInfo
+from ciphermq.client.receiving.consuming.deliveries import BrokerDelivery
+from ciphermq.client.receiving.opening.acceptance import EVERYTHING, Acceptance
+from ciphermq.client.receiving.opening.group_keys import GROUP_RECORD_FRESH, GroupKeys, Postponed
+from ciphermq.client.receiving.opening.sender_gate import SenderGate
+from ciphermq.client.receiving.runs import UnsealedBatch
+from ciphermq.crypto.sealing.open import OpenedBatch, SessionKeys, VerifiedBatch, verify_batch
+from ciphermq.errors import (
+    BatchError,
+    BatchExpired,
+    BatchFromTheFuture,
+    BatchTooLarge,
+    CipherMQError,
+    ClockWrong,
+    InternalError,
+    KeyMissing,
+    OnexNotEnabled,
+    PreconditionFailed,
+    RevocationListStale,
+    RouteNotAllowed,
+    SenderNotAllowed,
+    TransportError,
+    Unavailable,
+    UnknownKey,
+)
+from ciphermq.protocol import ids
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.topology import DeadInfo
+from ciphermq.protocol.v1_format import is_v1
+
+TOKEN_SESSION_KEYS: Final = 64  # limit
+"""Session keys that a client with a token caches in memory for redeliveries.
+
+Each one more is a secret outside the token.
+"""
+
+TOKEN_SESSION_KEY_LIFETIME: Final = 120.0  # limit
+"""How long session keys are cached.
+
+A redelivery after a lost connection or a nack comes within `NACK_BACKOFF_MAX`.
+"""
+
+GROUP_KEY_PAUSE: Final = 10.0  # limit
+"""The longest requeue delay of a batch that waits for a group's key.
+
+A sender that invents keys costs the members little.
+"""
+
+
+_log = get_logger("client")
+_decode_dead = msgspec.msgpack.Decoder(DeadInfo).decode
+
+
+class Unsealer:
+    """Opens batches for one client."""
+
+    def __init__(self, context: ClientContext) -> None:
+        self._context = context
+        self.groups = GroupKeys(context)
+        self._gate = SenderGate(context)
+        self._session_keys = SessionKeys(TOKEN_SESSION_KEYS, TOKEN_SESSION_KEY_LIFETIME)
+        self.refused = 0
+        """Messages that were dead-lettered because their batch was not valid."""
+        self.token_answers = 0
+        """How often a token has opened a session key."""
+
+    async def open(
+        self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance = EVERYTHING
+    ) -> UnsealedBatch | None:
+        """The messages of a delivery; None when the batch has been refused or requeued.
+
+        Raises a `ReceiverFault` when this machine can't check or open it now.
+        """
+        try:
+            if is_v1(delivery.frame.sealed):
+                arrival = self._open_v1(delivery, queue, acceptance)
+            else:
+                opened = await self._open_with_retries(delivery, queue, acceptance)
+                if isinstance(opened, Postponed):
+                    _requeue(delivery, opened)
+                    return None
+                await self._context.crls.learn_from(opened.messages, opened.header.sender)
+                arrival = _arrival(opened, delivery, queue)
+            too_large = acceptance.too_large(arrival.messages) & delivery.live
+        except BatchError as error:
+            if isinstance(error, BatchFromTheFuture | BatchExpired):
+                self._check_clock(delivery)
+            self._refuse(delivery, delivery.live, queue, error)
+            return None
+        if not too_large:
+            return arrival
+        limit = BatchTooLarge(f"this receiver's max_size is {acceptance.max_size} bytes")
+        self._refuse(delivery, too_large, queue, limit)
+        return arrival._replace(live=delivery.live) if delivery.live else None
+
+    async def open_chunk(self, delivery: BrokerDelivery, sealed: bytes, queue: str) -> OpenedBatch:
+        """Open a chunk of the payload whose manifest is in a delivery.
+
+        Raises a `BatchError` when the chunk is faulty, `PreconditionFailed` when the message waits
+        for another member of a group, and otherwise the errors of `open`.
+        """
+        opened = await self._open_with_retries(delivery.with_chunk(sealed), queue, None)
+        if isinstance(opened, Postponed):
+            _requeue(delivery, opened)
+            raise PreconditionFailed("this member lacks a key of the group")
+        await self._context.crls.learn_from(opened.messages, opened.header.sender)
+        return opened
+
+    def _check_clock(self, delivery: BrokerDelivery) -> None:
+        """Raise `ClockWrong` when a good batch looks too new or expired only because of this
+        machine's clock, which would dead-letter every batch."""
+        if (connection := self._context.connection.current) is not None:
+            connection.clock.check(now_ms())
+        behind_ms = delivery.frame.published_ms - now_ms()
+        if behind_ms > limits.CLOCK_SKEW * 1000:
+            raise ClockWrong(
+                f"the broker accepted a batch {behind_ms / 1000:.0f} s after the time of this "
+                "machine's clock, which was set back or is wrong: set it"
+            )
+
+    def _open_v1(
+        self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance
+    ) -> UnsealedBatch:
+        if acceptance.clients is not None:
+            raise SenderNotAllowed("a message of CipherMQ 1.x has no signed sender")
+        if acceptance.routes is not None:
+            raise RouteNotAllowed("a message of CipherMQ 1.x has no signed route")
+        frame, identity = delivery.frame, self._context.identity
+        if identity.v1 is None:
+            raise OnexNotEnabled(
+                "a message of CipherMQ 1.x, whose sender can't be verified, and "
+                f"{identity.name!r} accepts none: [one_x] in its identity.toml would allow it"
+            )
+        messages, batch_id = identity.v1.open(frame.sealed, identity.name, frame.published_ms)
+        origin = DeliveryInfo(
+            queue=queue,
+            sender=None,
+            batch_id=batch_id,
+            count=1,
+            digest=hashlib.sha256(frame.sealed).digest(),
+            created_ms=messages.sent_ms(0),
+            redeliveries=frame.redeliveries,
+            redelivered=frame.redelivered,
+            published_ms=frame.published_ms,
+            dead=_dead(frame.dead),
+            max_tries=delivery.max_tries,
+        )
+        return UnsealedBatch(messages, origin, delivery.live, delivery)
+
+    async def _open_with_retries(
+        self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance | None
+    ) -> OpenedBatch | Postponed:
+        """Open the batch; try again if a newer key or CRL is available.
+
+        No `acceptance`: it is a chunk, which must be from the sender of its accepted message.
+        """
+        try:
+            return await self._open(delivery, queue, acceptance)
+        except KeyMissing:
+            # Another process of this identity may have made a new key.
+            keys = self._context.identity.keys
+            await in_thread(keys.reload)
+            if postdated_ms := self._postdated_ms(delivery):
+                for ref in delivery.receivers:
+                    if ref.client == self._context.name:
+                        await in_thread(keys.look_ahead, ref.key_id, postdated_ms)
+            return await self._open_or_explain(delivery, queue, acceptance)
+        except (RevocationListStale, ClockWrong):
+            try:
+                newer = await self._context.crls.fetch()
+            except CipherMQError:
+                newer = False
+            if not newer:
+                raise
+        return await self._open(delivery, queue, acceptance)
+
+    async def _open_or_explain(
+        self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance | None
+    ) -> OpenedBatch | Postponed:
+        """Open the batch, or find out why a key is missing.
+
+        If this machine has the key of its newest record and has lost no former one, it has every
+        key that an honest sender could use. Then the sender invented the key, and must not be able
+        to stop this receiver. So the batch is requeued while the broker can't be asked.
+        """
+        try:
+            return await self._open(delivery, queue, acceptance)
+        except KeyMissing as missing:
+            identity = self._context.identity
+            try:
+                newest = await KeyCache(self._context).record(identity.name)
+            except (TransportError, Unavailable, InternalError):
+                return Postponed(counted=False)
+            except CipherMQError:
+                raise missing from None
+            if newest.key_id not in identity.keyring or identity.keys.lost():
+                raise
+            raise UnknownKey(
+                f"the batch is sealed to a key that {identity.name!r} never registered, or has "
+                "deleted since (`ciphermq keys prune`)"
+            ) from missing
+
+    async def _open(
+        self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance | None
+    ) -> OpenedBatch | Postponed:
+        session_keys = self._session_keys
+        addressee = self.groups.addressee(delivery.receivers)
+        # Verified first: only a genuine batch makes this client ask for a group's record.
+        name = addressee.name if addressee else _first_group(delivery)
+        verified = self._verify(delivery, name)
+        if acceptance is not None and not await self._gate.admits(
+            verified.header, queue, acceptance
+        ):
+            return Postponed(counted=False)
+        if addressee is None:
+            found = await self.groups.find(verified.header, queue)
+            if isinstance(found, Postponed):
+                return found
+            addressee = found
+            verified = self._verify(delivery, addressee.name)
+        keyring = addressee.keyring
+        if not verified.blocks(keyring):
+            return verified.open(verified.unwrap(keyring))
+        # A token is slow: its answers are cached for redeliveries, and it must not block the event
+        # loop. One lookup only: if the key expired between two, this thread would call the token.
+        if (known := verified.known(session_keys)) is not None:
+            return verified.open(known)
+        key = await in_thread(verified.unwrap, keyring, session_keys)
+        self.token_answers += 1
+        asyncio.get_running_loop().call_later(TOKEN_SESSION_KEY_LIFETIME, session_keys.prune)
+        return verified.open(key)
+
+    def _verify(self, delivery: BrokerDelivery, receiver: str) -> VerifiedBatch:
+        verifier = self._context.identity.verifier
+        return verify_batch(
+            delivery.frame.sealed,
+            receiver=receiver,
+            verifier=verifier,
+            now_ms=now_ms(),
+            published_ms=self._postdated_ms(delivery),
+        )
+
+    def _postdated_ms(self, delivery: BrokerDelivery) -> int:
+        """When the broker accepted a batch, if its clock was ahead then and is right now; else 0.
+
+        Such a batch would otherwise stop its queue until that date.
+        """
+        published_ms = delivery.frame.published_ms
+        broker_clock = self._context.connection.broker_clock
+        if broker_clock is None or published_ms <= now_ms() + limits.CLOCK_SKEW * 1000:
+            return 0
+        try:
+            broker_clock.check(now_ms())
+        except ClockWrong:
+            return 0
+        return published_ms
+
+    def _refuse(
+        self, delivery: BrokerDelivery, bits: Bitmap, queue: str, error: BatchError
+    ) -> None:
+        count = bits.bit_count()
+        self.refused += count
+        _log.warning(
+            "a batch was refused and becomes a dead letter",
+            queue=queue,
+            messages=count,
+            code=error.code,
+            reason=str(error),
+        )
+        delivery.nack(bits, requeue=False, reason=error.code)
+
+
+def _receiver(opened: OpenedBatch, queue: str) -> str:
+    """Whose copy this is. A batch for a client and its group comes through both their inboxes, and
+    the client opens each copy with its own key."""
+    header, inbox = opened.header, queue.removeprefix(ids.DEAD_PREFIX)
+    if inbox == opened.receiver or header.exchange or header.routing_key:
+        return opened.receiver
+    return inbox if any(ref.client == inbox for ref in header.receivers) else opened.receiver
+
+
+def _arrival(opened: OpenedBatch, delivery: BrokerDelivery, queue: str) -> UnsealedBatch:
+    frame, header, numbering = delivery.frame, opened.header, opened.messages.numbering
+    origin = DeliveryInfo(
+        queue=queue,
+        sender=opened.signer.client_id,
+        batch_id=header.batch_id,
+        count=header.count,
+        digest=opened.digest,
+        created_ms=header.created_ms,
+        exchange=header.exchange,
+        routing_key=header.routing_key,
+        redeliveries=frame.redeliveries,
+        redelivered=frame.redelivered,
+        published_ms=frame.published_ms,
+        dead=_dead(frame.dead),
+        max_tries=delivery.max_tries,
+        receiver=_receiver(opened, queue),
+    )
+    if numbering is not None:
+        origin = msgspec.structs.replace(
+            origin,
+            receipts=numbering.receipts,
+            stream=numbering.stream,
+            first=numbering.runs[0].first,
+        )
+    return UnsealedBatch(opened.messages, origin, delivery.live, delivery, numbering)
+
+
+def _dead(encoded: bytes) -> DeadInfo | None:
+    try:
+        return _decode_dead(encoded) if encoded else None
+    except UNDECODABLE:
+        return None
+
+
+def _first_group(delivery: BrokerDelivery) -> str:
+    return next(ref.client for ref in delivery.receivers if "/" in ref.client)
+
+
+def _requeue(delivery: BrokerDelivery, postponed: Postponed) -> None:
+    """Requeue a batch that waits for a record or a group's key, with a longer delay each time."""
+    pause = GROUP_RECORD_FRESH * 2.0 ** min(delivery.frame.redeliveries, 10)
+    delivery.requeue_later(
+        delivery.live, delay=min(pause, GROUP_KEY_PAUSE), tried=postponed.counted
+    )
