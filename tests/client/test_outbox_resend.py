@@ -382,7 +382,7 @@ async def test_kept_rows_outlive_their_sealing_key(
 
 RELEASED_RELAY = """
 import sys, ciphermq
-from ciphermq.client.outbox.relay import row_reader
+from ciphermq.client.outbox import row_reader
 row_reader.UNUSED_KEY_KEPT = 0  # as if a week had passed
 url, identity, where = sys.argv[1:]
 kind = ciphermq.PostgresOutbox if "://" in where else ciphermq.Outbox

@@ -38,7 +38,7 @@ _HOMES: Final = {
     "Inbox": "inbox.sqlite_inbox",
     "Message": "receiving.messages",
     "MessageGap": "receiving.gaps",
-    "Outbox": "outbox.sqlite_outbox",
+    "Outbox": "outbox.sqlite.sqlite_outbox",
     "PostgresInbox": "inbox.postgres_inbox",
     "Receiver": "receiving.receiver",
     "Sender": "sending.sender",
