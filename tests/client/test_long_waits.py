@@ -69,7 +69,7 @@ async def test_a_clock_that_jumps_sends_nothing_to_the_dead_letters(
     """An hour back, and what was just made is of the future; an hour ahead, and it has expired."""
     await alice.sender("bob", ttl=600).send(b"x")
     with monkeypatch.context() as patch, Inbox(tmp_path / "inbox.db") as inbox:
-        for module in ("receiving.unseal", "connection.broker_connection"):
+        for module in ("receiving.opening.unseal", "connection.broker_connection"):
             patch.setattr(f"ciphermq.client.{module}.now_ms", lambda: now_ms() + off_ms)
         receiver = await join("bob")
         with pytest.raises(ClockWrong):

@@ -116,7 +116,7 @@ def public_functions() -> Iterator[Callable[..., Any]]:
         for name in module.__all__:
             yield from functions_of(getattr(module, name))
     # Programs get these from a client.
-    for path, name in (("groups", "Groups"), ("outbox.relay", "Relay")):
+    for path, name in (("groups", "Groups"), ("outbox.relay.relay", "Relay")):
         yield from functions_of(getattr(importlib.import_module(f"ciphermq.client.{path}"), name))
 
 
