@@ -23,7 +23,14 @@ from ciphermq.testing.processes import free_port as find_free_port
 from support import parts, shortcuts, workers
 from support.certificates import certificates, certificates_template
 from support.preloading import fork_servers, preloaded_commands
-from support.released import each_release, release_b1, release_b2, release_b3, release_b4
+from support.released import (
+    each_release,
+    release_b1,
+    release_b2,
+    release_b3,
+    release_b4,
+    release_b5,
+)
 from support.shortcuts import cached_key_derivation, cheap_http_clients
 from support.shuffle import shuffled
 from support.soak import SOAK, sized
@@ -41,6 +48,7 @@ __all__ = [
     "release_b2",
     "release_b3",
     "release_b4",
+    "release_b5",
     "virtual_time",
 ]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-__version__: Final = "2.0.0b5.dev0"
+__version__: Final = "2.0.0b6.dev0"
 """Equals the version in ``pyproject.toml``. Programs report this one, because the metadata of an
 editable installation keeps the version that was current when it was installed."""
 

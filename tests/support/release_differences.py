@@ -18,46 +18,7 @@ from types import ModuleType
 
 import pytest
 
-INTENDED: dict[str, list[str]] = {
-    "`peek --count` is no longer refused above 100": [
-        "test_peek_shows_what_can_be_seen_without_a_key",
-    ],
-    "a value that only doesn't fit its annotation is sent again, as in 2.0.0b3": [
-        "test_what_would_change_is_not_sent[wrong type]",
-        "test_what_would_change_is_not_sent[undeclared key]",
-        "test_a_change_is_refused_and_leaves_the_value_alone[*-wrong type]",
-        "test_a_change_is_refused_and_leaves_the_value_alone[*-str arrives as bytes]",
-        "test_a_change_is_refused_and_leaves_the_value_alone[*-another value]",
-        "test_a_change_is_refused_and_leaves_the_value_alone[*-Sub arrives as Base]",
-        "test_a_value_arrives_equal_or_is_refused_beforehand",
-    ],
-    "`message.reply` returns the reply's id again, as in 2.0.0b3": [
-        "test_a_reply_leaves_only_with_an_outcome_that_stands[False]",
-        "test_an_async_handler_may_await_its_reply_and_a_later_task_may_reply",
-    ],
-    "annotations that worked in 2.0.0b3 are taken again": [
-        "test_an_annotation_that_cant_work_is_refused[table*]",
-        "test_an_annotation_that_cant_work_is_refused[tag that is not sent]",
-    ],
-    "2.0.0b3 ignored `PRAGMA foreign_keys` in a transaction, so it only warns": [
-        "test_foreign_keys_that_would_stay_off_are_refused",
-    ],
-    "`receive --inbox` keeps bytes that it has not written, and goes on after a rotation": [
-        "test_bytes_beyond_the_known_length_are_cut_off",
-        "test_a_file_that_lost_something_is_refused",
-    ],
-    "the internal `OwnPool` takes other arguments": [
-        "test_a_pool_leaves_a_primary_that_has_gone_silent[*]",
-    ],
-    "SQLite's Outbox also imports the internal `index_hints`, which loads no driver": [
-        "test_a_program_without_postgresql_imports_none_of_it",
-    ],
-    "the internal `RelayMonitor` and `row_reader._oldest` take other arguments": [
-        "test_an_absent_receiver_holds_only_its_own_copies[*]",
-        "test_the_others_get_their_messages_and_the_reader_is_named[*]",
-        "test_a_relays_queries_dont_read_through_a_backlog",
-    ],
-}
+INTENDED: dict[str, list[str]] = {}
 """By reason, the names of tests. `*` stands for any text. A release empties this list."""
 
 PUBLIC_MODULES = (
