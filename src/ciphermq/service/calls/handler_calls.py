@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 
-from ciphermq._common import clock, limits
+from ciphermq._common import clock, debugger, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client import tracing
@@ -181,8 +181,8 @@ class HandlerCaller(Settler):
         return settlements.release()
 
     def beginning(self, message: Message) -> float:
-        """See `Settler.beginning`."""
-        return self._database.call_slots.beginning(message)
+        """See `Settler.beginning`. A timeout begins again when a debugger continues."""
+        return max(self._database.call_slots.beginning(message), debugger.resumed_at())
 
     def longest_pause(self) -> float:
         """The database is tried as often as the broker, so that a pause ends with its cause."""

@@ -106,9 +106,11 @@ class HandlerScheduler:
     def log_overdue(self) -> float:
         """Log the calls that the timer misses in a blocked event loop, and return the seconds in
         which there can be no others. Any thread may call this."""
-        late, delay = clock.source.monotonic() - _TIMER_MARGIN, self._timeout or 0.0
+        now = clock.source.monotonic()
+        late, delay = now - _TIMER_MARGIN, self._timeout or 0.0
         with self._buffer.lock:
             for call in list(self._calls.values()):
+                self._update_beginning(call, now)
                 if (left := self._deadline(call) - late) >= 0:
                     delay = min(delay, left)
                 elif not call.overdue:
@@ -281,8 +283,7 @@ class HandlerScheduler:
         for call in list(self._calls.values()):
             if call.overdue:
                 continue
-            if (beginning := min(self._settler.beginning(call.message), now)) > call.began:
-                call.began = beginning
+            self._update_beginning(call, now)
             if (left := self._deadline(call) - now) > 0:
                 delay = min(delay, left)
             else:
@@ -303,6 +304,12 @@ class HandlerScheduler:
         if not self.all_hung:
             self._loop.resume()
         return delay
+
+    def _update_beginning(self, call: HandlerCall, now: float) -> None:
+        """Restart the timeout of a call that has waited for a connection or for a debugger."""
+        beginning = min(self._settler.beginning(call.message), now)
+        if beginning > call.began:
+            call.began = beginning
 
     def _deadline(self, call: HandlerCall) -> float:
         if self._timeout is not None:

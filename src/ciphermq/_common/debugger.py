@@ -1,0 +1,110 @@
+"""Notices when a debugger has stopped one of the process's threads.
+
+The time that a developer spends at a breakpoint must not count towards a handler's timeout. A
+debugger announces its stops to nobody, so a thread looks for the debugger's function in the stacks
+of the other threads. The event loop can't do that, because the breakpoint may be in the loop.
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+import sys
+import threading
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import FrameType
+from typing import Final
+
+from ciphermq._common import clock
+
+_INTERVAL: Final = 0.25
+"""Seconds between two looks at the stacks."""
+
+_STOPPING_FUNCTIONS: Final = {
+    # The base of pdb, ipdb, PuDB and most other debuggers for a terminal.
+    "bdb": ("user_line", "user_call", "user_return", "user_exception", "user_opcode"),
+    # The debugger of VS Code and PyCharm.
+    "pydevd": ("do_wait_suspend",),
+}
+"""For each debugger's module, the functions in which a stopped thread waits."""
+
+
+class _Watch(threading.Thread):
+    """The thread that looks for a debugger's stops."""
+
+    # pydevd stops all threads at a breakpoint, apart from those with these attributes.
+    pydev_do_not_trace = True
+    is_pydev_daemon_thread = True
+
+    def __init__(self) -> None:
+        super().__init__(name="ciphermq debugger watch", daemon=True)
+        self.ended = threading.Event()
+        self.resumed_at = -math.inf
+        """When the last stop ended, or infinity during a stop."""
+
+    def run(self) -> None:
+        while not self.ended.wait(_INTERVAL):
+            if _has_stopped_a_thread():
+                self.resumed_at = math.inf
+            elif self.resumed_at == math.inf:
+                self.resumed_at = clock.source.monotonic()
+
+
+_watches: set[_Watch] = set()
+
+
+@contextmanager
+def watching() -> Iterator[None]:
+    """Look for a debugger's stops during the block, so that `resumed_at` can report them."""
+    watch = _Watch()
+    watch.start()
+    _watches.add(watch)
+    try:
+        yield
+    finally:
+        _watches.remove(watch)
+        watch.ended.set()
+
+
+def resumed_at() -> float:
+    """Return when a debugger last let the process continue, on the monotonic clock.
+
+    The result is infinity during a stop, and minus infinity if there was no stop. A stop in any
+    thread counts, because the other threads may be waiting for that thread's locks.
+    """
+    return max((watch.resumed_at for watch in _watches.copy()), default=-math.inf)
+
+
+def _has_stopped_a_thread() -> bool:
+    names = {
+        name
+        for module, functions in _STOPPING_FUNCTIONS.items()
+        if module in sys.modules
+        for name in functions
+    }
+    if not names:
+        return False
+    frames = (frame for top in _top_frames() for frame, _ in traceback.walk_stack(top))
+    return any(frame.f_code.co_name in names and _is_in_debugger(frame) for frame in frames)
+
+
+def _is_in_debugger(frame: FrameType) -> bool:
+    """Return whether a debugger has called this function. An application may use the same name."""
+    caller = frame.f_back
+    module = "" if caller is None else str(caller.f_globals.get("__name__"))
+    return module == "bdb" or "pydevd" in module or "pydevd" in frame.f_code.co_filename
+
+
+def _top_frames() -> list[FrameType]:
+    # Early releases of Python 3.11 can deadlock if the garbage collector starts inside
+    # `_current_frames`. Later versions never collect inside a C function.
+    pauses_collector = sys.version_info < (3, 12) and gc.isenabled()
+    if pauses_collector:
+        gc.disable()
+    try:
+        return list(sys._current_frames().values())  # noqa: SLF001 - it is documented
+    finally:
+        if pauses_collector:
+            gc.enable()
