@@ -118,6 +118,9 @@ class ServiceDatabase(ABC):
         """Raise if a new login shows that waiting won't end an outage. `refusal`: why a call has
         got no connection."""
 
+    def check_not_replaced(self) -> None:  # noqa: B027 - PostgreSQL has no file on this machine
+        """Raise `InboxError` if the database's file was deleted, moved or replaced since `open`."""
+
     @abstractmethod
     def open(self) -> OutboxStore[Any]:
         """Make or check the tables, and return the Outbox for a relay."""

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any, Final
 
+from ciphermq._common import debugger
 from ciphermq._common.http.probes import serving_probes
 from ciphermq._common.telemetry import get_logger, local_variables
 from ciphermq._common.threads import in_daemon_thread
@@ -111,6 +112,7 @@ class ServiceRunner:
     async def run(self, http: str | None) -> None:
         """Run until `stop`, or raise the error of the first part that fails."""
         async with self._stack as stack:
+            stack.enter_context(debugger.watching())
             if http is not None:
                 probes = serving_probes(http, self.why_not_ready, self.metrics_page)
                 await stack.enter_async_context(probes)
@@ -143,6 +145,7 @@ class ServiceRunner:
         client = self._client = await self._start()
         announced = False
         while True:
+            self.database.check_not_replaced()
             for worker in self._workers:
                 worker.check_not_hung()
             if not announced and self.why_not_ready() is None:

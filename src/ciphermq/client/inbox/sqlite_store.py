@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
@@ -20,9 +20,14 @@ _EXTRA: Final = 3
 class DurableStore(SqliteStore):
     """Syncs its commits whatever the connection's setting, since an ack follows each of them."""
 
+    check_file: Callable[[], None] | None = None
+    """Raises an error if the connection's file is no longer the database. It is called at both
+    ends of a transaction, and before a duplicate is acked."""
+
     @contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
         """See `SqliteStore.transaction`. The application's own transactions keep its setting."""
+        self._check_file()
         ((level,),) = self.ask("PRAGMA synchronous")
         needed = _FULL if self._owned else _EXTRA
         is_raised = level < needed and not self.connection.in_transaction
@@ -31,10 +36,15 @@ class DurableStore(SqliteStore):
         try:
             with super().transaction() as connection:
                 yield connection
+                self._check_file()
         finally:
             if is_raised:
                 with suppress(sqlite3.Error):  # the block has closed the connection
                     self.connection.execute(f"PRAGMA synchronous = {level}")
+
+    def _check_file(self) -> None:
+        if self.check_file is not None:
+            self.check_file()
 
     def sync_log(self) -> None:
         """Make the commits that are visible now durable, before a duplicate is acked.
@@ -43,6 +53,7 @@ class DurableStore(SqliteStore):
         it works beside another process's transaction. SQLite has no locks on the log's file, which
         closing it would drop.
         """
+        self._check_file()
         if self.path is None:
             return
         with self._explained("the inbox can't be written"), suppress(FileNotFoundError):

@@ -25,11 +25,12 @@ from ciphermq.client.outbox.sqlite.sqlite_store import SqliteOutboxStore
 from ciphermq.client.outbox.sqlite.sqlite_tables import SCHEMA, perform_on
 from ciphermq.client.outbox.store import OutboxStore, adding_key
 from ciphermq.client.receiving.messages import Message
-from ciphermq.client.sqlite import SqliteStore, begin_as_a_write_would
+from ciphermq.client.sqlite import Failure, SqliteStore, begin_as_a_write_would
 from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import attempt_counts
 from ciphermq.service.database import ServiceDatabase, claim_outbox
+from ciphermq.service.sqlite.file_identity import FileIdentity
 from ciphermq.service.sqlite.writers import WriterQueue
 
 T = TypeVar("T")
@@ -52,6 +53,7 @@ class SqliteDatabase(ServiceDatabase):
     def __init__(self, identity: Callable[[], Identity], receipts: Receipts) -> None:
         super().__init__(identity, receipts)
         self._writers = WriterQueue()
+        self._opened_file: FileIdentity | None = None
         self._busy_since = self._busy_until = 0.0
 
     @abstractmethod
@@ -63,7 +65,17 @@ class SqliteDatabase(ServiceDatabase):
         keys = adding_key(self.identity())
         return SqliteOutboxStore(self._file().resolve(), self._connect, keys, self.receipts)
 
+    def check_not_replaced(self, failure: Failure = InboxError) -> None:
+        if self._opened_file is not None:
+            self._opened_file.check(failure)
+
+    def _checking_file(self, inbox: Inbox) -> Inbox:
+        """Make `inbox` check the file before it lets a message be acked, and return `inbox`."""
+        inbox._store.check_file = self.check_not_replaced  # noqa: SLF001
+        return inbox
+
     def _connect(self) -> closing[SqliteStore]:
+        self.check_not_replaced(StoreError)  # or connecting would create an empty file
         if not self._file().parent.is_dir():
             raise UsageError(f"the directory of the database {self._file()} doesn't exist")
         # A web framework may enter a transaction, use it and leave it in three threads.
@@ -81,6 +93,7 @@ class SqliteDatabase(ServiceDatabase):
     def open(self) -> OutboxStore[Any]:
         name = self.identity().name
         with self._connect() as store, store.transaction():
+            self._opened_file = FileIdentity(self._file())
             perform_on(store, claim_outbox(name, "a file of its own"))
             perform_on(store, rejected_messages.mark_as_services())
         self.update_history(attempt_counts.prune())
@@ -94,6 +107,7 @@ class SqliteDatabase(ServiceDatabase):
             return perform_on(store, operation)
 
     def update_history(self, operation: Operation[T]) -> T:
+        self.check_not_replaced()
         store = SqliteStore(
             self._file(),
             name="service",
@@ -109,6 +123,7 @@ class SqliteDatabase(ServiceDatabase):
             yield count
 
     def _prune_step(self, remember: float) -> int:
+        self.check_not_replaced()
         store = DurableStore(
             self._file(),
             name="inbox",

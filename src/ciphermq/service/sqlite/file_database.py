@@ -61,7 +61,8 @@ class SqliteFileDatabase(SqliteDatabase):
 
     @contextmanager
     def inbox(self) -> Iterator[Inbox]:
-        with Inbox(self._path) as inbox:
+        self.check_not_replaced()
+        with self._checking_file(Inbox(self._path)) as inbox:
             self._set_up(inbox._store.connection)  # noqa: SLF001
             inbox._trusts_entries = True  # noqa: SLF001
             yield inbox

@@ -15,6 +15,7 @@ from contextlib import (
     nullcontext,
 )
 from contextvars import Context, copy_context
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, NoReturn
@@ -46,6 +47,7 @@ from ciphermq.service.orm.sources import (
 )
 from ciphermq.service.orm.uncommitted_sends import note_send
 from ciphermq.service.sqlite.database import SqliteDatabase, refuse_async, rows_as_tuples
+from ciphermq.service.sqlite.file_identity import FileIdentity, renew_stale_pool
 from ciphermq.service.sqlite.guard import SqliteGuard, cancelling, guarding
 
 _DISK_FAILED: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR)
@@ -92,11 +94,13 @@ class SqliteOrmDatabase(SqliteDatabase):
             )
         with self._connect() as store:
             store.run("PRAGMA journal_mode = WAL")  # or each commit would wait for all readers
+        if isinstance(source, AlchemySource):
+            renew_stale_pool(source.engine, FileIdentity(self._file()))
         return super().open()
 
     @contextmanager
     def inbox(self) -> Iterator[Inbox]:
-        with self._connect() as store, Inbox(store.connection) as inbox:
+        with self._connect() as store, self._checking_file(Inbox(store.connection)) as inbox:
             inbox._trusts_entries = True  # noqa: SLF001
             yield inbox
 
@@ -107,7 +111,7 @@ class SqliteOrmDatabase(SqliteDatabase):
         work = TransactionWork(inbox, messages)
 
         def with_entry(raw: sqlite3.Connection) -> AbstractContextManager[object]:
-            return Inbox(raw)._transaction(work, messages)  # noqa: SLF001
+            return self._checking_file(Inbox(raw))._transaction(work, messages)  # noqa: SLF001
 
         with (
             self._in_turn(),
@@ -154,6 +158,7 @@ class SqliteOrmDatabase(SqliteDatabase):
         @contextmanager
         def begin(raw: sqlite3.Connection) -> Iterator[None]:
             store = DurableStore(raw, name="outbox", schema=(), failure=StoreError)
+            store.check_file = partial(self.check_not_replaced, StoreError)
             with self._writers.first(), store.transaction():
                 yield
 
