@@ -13,8 +13,6 @@ BIN    := $(VENV)/bin
 PIP    := $(BIN)/python -m pip --disable-pip-version-check --quiet
 # `make lint` runs test_tidy.py.
 PYTEST := $(BIN)/python -m pytest --numprocesses auto --dist worksteal --ignore tests/project/test_tidy.py
-# Recorded seconds of tests in `make check`. Two cores share them; lint and collecting come on top.
-BUDGET ?= 300
 # An editable installation doesn't follow changes of these: they are compiled or copied.
 COMPILED := $(shell find src -name '*.c') src/ciphermq/proxy/ctl.py
 # A lock is complete, so pip needn't resolve it. Python compiles a module when it first imports it.
@@ -28,7 +26,7 @@ export PATH := $(PATH):/usr/sbin
 SHELL       := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo check test costs soak test-released test-without test-versions test-pythons test-lowest test-postgres test-fips test-deploy faults simulate simulate-years simulate-history simulate-branches fuzz services lint format bench docs site drill lock clean
+.PHONY: help demo check test test-all soak test-released test-without test-versions test-pythons test-lowest test-postgres test-fips test-deploy faults simulate simulate-years simulate-history simulate-branches fuzz services everyday-services lint format bench docs site drill lock clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -36,14 +34,13 @@ help: ## this list
 demo: $(VENV)/.run ## 100,000 messages through a broker that is killed on the way
 	@$(BIN)/ciphermq demo $(ARGS)
 
-check: lint services ## before a commit: lint, and the cheap tests of every part, within five minutes
-	@$(PYTEST) -p support.costs --budget $(BUDGET) $(ARGS)
+check: lint test ## before a commit: the linters, and `make test`
 
-test: $(VENV)/.dev $(VENV)/.site services ## the whole suite, kills and all (PART=core,django or ARGS='-k journal', for less)
+test: $(VENV)/.dev everyday-services ## the everyday tests, within ten minutes (PART=core,django or ARGS='-k journal', for less)
+	@$(PYTEST) -m 'not extended' $(if $(PART),--part '$(PART)') $(ARGS)
+
+test-all: $(VENV)/.dev $(VENV)/.site services ## the whole suite, in about an hour (PART and ARGS as above)
 	@$(PYTEST) $(if $(PART),--part '$(PART)') $(ARGS)
-
-costs: $(VENV)/.dev $(VENV)/.site services ## the whole suite, and note each test's cost for `make check` (ARGS=FILE for one)
-	@$(PYTEST) -p support.costs --record-costs $(ARGS)
 
 soak: $(VENV)/.dev $(VENV)/.site services ## the suite at full sizes, with more seeds and every benchmark (PART and ARGS as above)
 	@LONG_TESTS=1 $(PYTEST) --timeout 580 $(if $(PART),--part '$(PART)') $(ARGS)
@@ -73,7 +70,7 @@ test-fips: ## FIPS 140 mode, on an OpenSSL from conda-forge that is in it
 	  .venv/fips/python/bin/python -m pytest --numprocesses auto tests/system/fips \
 	  tests/client/test_{sending,inbox,outbox,reconnecting,replies}.py -k "not cluster" $(ARGS)
 
-test-deploy: $(VENV)/.dev services ## the tests that need Vault or Helm, which `make test` skips without them
+test-deploy: $(VENV)/.dev services ## the tests that need Vault or Helm, which `make test-all` skips without them
 	@TOOLS_REQUIRED=1 $(BIN)/python -m pytest tests/system/deploy/test_{vault,helm}.py $(ARGS)
 
 faults: $(VENV)/.dev services ## random kills, cuts, full disks and restarts in a cluster (ARGS='--faults 200')
@@ -98,7 +95,10 @@ fuzz: $(VENV)/.fuzz ## our parsers under a coverage-guided fuzzer, ten CPU-minut
 	@tests/services fuzz
 	@PYTHONPATH=tests $(BIN)/python -m fuzz $(ARGS)
 
-services: ## what tests start for themselves: PostgreSQL, PgBouncer, RabbitMQ, NATS, HAProxy, SoftHSM, Chromium, Prometheus, logrotate, Vault, Helm
+everyday-services: ## the programs that `make test` starts: PostgreSQL, PgBouncer, SoftHSM, faketime, logrotate
+	@tests/services everyday
+
+services: ## those, and what `make test-all` starts: RabbitMQ, NATS, HAProxy, Chromium, Prometheus, Vault, Helm
 	@tests/services
 
 lint: $(VENV)/.dev ## style, types, imports between packages

@@ -20,7 +20,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from ciphermq.testing.processes import free_port as find_free_port
-from support import parts, shortcuts, workers
+from support import extended, parts, shortcuts, workers
 from support.certificates import certificates, certificates_template
 from support.preloading import fork_servers, preloaded_commands
 from support.released import (
@@ -110,6 +110,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Choose the seed once: every worker gets the options as they are after this."""
+    extended.note_selection(config)
     if config.option.shuffle == 0:
         config.option.shuffle = random.SystemRandom().randrange(1, 10**6)
     # On Python 3.14, `gc.freeze` below hides from hypothesis its own reference to its generator.

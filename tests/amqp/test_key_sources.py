@@ -45,6 +45,7 @@ def web(company: Company) -> Iterator[str]:
         thread.join()
 
 
+@pytest.mark.extended
 def test_records_from_a_web_server(company: Company, web: str) -> None:
     deployment = company.deployment
     shop, billing = deployment.identity("shop"), deployment.identity("billing")
@@ -61,6 +62,7 @@ def test_a_web_server_that_is_unavailable(company: Company) -> None:
         amqp.AmqpSealer("o", company.deployment.identity("shop"), "billing", keys=gone).renew()
 
 
+@pytest.mark.extended
 def test_a_group_by_a_broker(tmp_path: Path) -> None:
     deployment = make_deployment(tmp_path, clients=["shop", "ann", "ben"])
     shop, ann, ben = (deployment.identity(name) for name in ("shop", "ann", "ben"))

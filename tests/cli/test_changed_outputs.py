@@ -151,6 +151,7 @@ def test_an_acked_message_is_in_the_file_at_the_path(
         assert rotated(path).read_bytes() == line("first")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("when", ["before", "within", "after"])
 @pytest.mark.parametrize("how", ["unchanged", *CHANGES])
@@ -255,6 +256,7 @@ def send_bytes(folder: Path, content: bytes, *words: str) -> None:
     assert send("bob", folder / "in", *words) == 0
 
 
+@pytest.mark.extended
 def test_the_summary_overwrites_no_message_on_standard_output(broker: Broker, path: Path) -> None:
     send_bytes(path.parent, b"one\ntwo\n")
     words = ["receive", "-i", "bob", "-n", "2", "--raw", "--to", "/dev/stdout"]
@@ -278,6 +280,7 @@ def test_nothing_is_acked_into_a_deleted_standard_output(
     assert queue["messages_ready"] + queue["messages_unacked"] == 1
 
 
+@pytest.mark.extended
 def test_to_dir_stores_a_message_of_each_size_in_a_private_file(
     broker: Broker, path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -34,6 +34,7 @@ def test_a_valid_configuration(deployment: Deployment, capsys: pytest.CaptureFix
     assert not (deployment.server_dir / "data" / "catalog.db").exists()
 
 
+@pytest.mark.extended
 @pytest.mark.needs("cluster")
 def test_a_cluster_s_configuration_is_checked_without_a_connection(
     deployment: Deployment, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -13,6 +13,8 @@ from ciphermq.testing.processes import CommandProcess, free_port
 from cli.live import deployment
 from support.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["deployment"]
 
 

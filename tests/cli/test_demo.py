@@ -20,8 +20,6 @@ from support.demo import processes_in, start
 from support.soak import sized
 from support.waiting import until
 
-pytestmark = pytest.mark.crash
-
 COUNT = sized(3000, soak=20_000)
 MEMBERS = {
     "sent",
@@ -35,7 +33,6 @@ MEMBERS = {
 }
 
 
-@pytest.mark.long
 def test_the_result_as_json(tmp_path: Path) -> None:
     process = start(tmp_path, "--messages", str(COUNT), "--json")
     output, errors = process.communicate(timeout=200)
@@ -52,7 +49,6 @@ def test_the_result_as_json(tmp_path: Path) -> None:
     assert processes_in(tmp_path) == []
 
 
-@pytest.mark.long
 def test_with_the_receivers_key_on_a_token(tmp_path: Path) -> None:
     """The receiver opens messages, also after a kill, with a key that never leaves the token."""
     softhsm.require()
@@ -75,6 +71,7 @@ def test_with_the_receivers_key_on_a_token(tmp_path: Path) -> None:
     assert processes_in(tmp_path) == []
 
 
+@pytest.mark.extended
 def test_a_table_and_where_to_look_next(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     kept = tmp_path / "kept"
     process = start(tmp_path, "--messages", "500", "--no-kill", "--keep", str(kept))
@@ -91,6 +88,7 @@ def test_a_table_and_where_to_look_next(tmp_path: Path, capsys: pytest.CaptureFi
     assert str(kept) in capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("number", "started"),
     [(signal.SIGINT, " receive "), (signal.SIGTERM, " server "), (signal.SIGHUP, " server ")],
@@ -117,6 +115,7 @@ def test_a_process_is_killed_after_ctrl_c_has_interrupted_a_poll(
     assert process.returncode == -signal.SIGKILL
 
 
+@pytest.mark.extended
 def test_a_killed_demo_leaves_no_process(tmp_path: Path) -> None:
     process = start(tmp_path)
     until(lambda: any(" receive " in each for each in processes_in(tmp_path)), "a receiver")
@@ -169,6 +168,7 @@ def test_the_lines_are_this_machine_s_own() -> None:
     assert source
 
 
+@pytest.mark.extended
 def test_python_s_library_is_there_when_nothing_else_is(monkeypatch: pytest.MonkeyPatch) -> None:
     def library_only(path: Path, pattern: str):
         return iter(()) if pattern in {"*", "*.list"} else Path.rglob(path, pattern)

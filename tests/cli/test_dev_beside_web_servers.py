@@ -11,6 +11,8 @@ import pytest
 from ciphermq.testing.processes import free_port
 from support.terminals import Terminals
 
+pytestmark = pytest.mark.extended
+
 BILLING = """
 import ciphermq
 

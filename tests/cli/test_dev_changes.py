@@ -10,6 +10,8 @@ import pytest
 
 from ciphermq.cli.dev.changes import changed_sources
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("other", [b".#prices.py", b"caf\xe9.txt"], ids=["emacs", "latin-1"])
 async def test_a_saved_file_is_noticed_beside_one_with_an_odd_name(tmp_path, other) -> None:

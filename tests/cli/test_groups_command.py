@@ -108,12 +108,14 @@ def test_completion(deployment: Deployment) -> None:
     assert complete("bo") == complete("", "nobody") == []
 
 
+@pytest.mark.extended
 def test_a_mounted_owner_lists_the_groups_in_its_state(deployment, capsys, tmp_path, monkeypatch):
     monkeypatch.setenv("CIPHERMQ_STATE_HOME", str(tmp_path / "state"))
     _, made = run_json(capsys, "groups", "create", GROUP, "bob")
     assert run_json(capsys, "groups", "list") == (0, [made])
 
 
+@pytest.mark.extended
 def test_the_owner_is_shown_the_record_that_its_connection_makes(deployment, capsys):
     run_json(capsys, "groups", "create", GROUP, "bob")
     deployment.revoke("bob")

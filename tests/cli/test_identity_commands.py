@@ -117,6 +117,7 @@ def test_several_at_once_and_what_is_next(deployment: Deployment, capsys: Captur
     assert deployment.load("carol").current_key.suite is Suite.X25519
 
 
+@pytest.mark.extended
 def test_keys_are_encrypted_when_there_is_a_passphrase(
     deployment: Deployment, capsys: Capture, tmp_path: Path
 ) -> None:
@@ -232,6 +233,7 @@ def test_show_warns(
 # --- export and import ----------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_one_file_is_all_that_another_machine_needs(
     deployment: Deployment,
     capsys: Capture,
@@ -285,6 +287,7 @@ def test_a_file_that_is_no_identity(
 # --- request and sign -----------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_an_identity_made_where_it_lives(
     deployment: Deployment, capsys: Capture, laptop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -443,6 +446,7 @@ def test_the_ca_s_status(
     assert "`ciphermq identity renew alice`" in err
 
 
+@pytest.mark.extended
 def test_a_ca_under_a_passphrase(
     deployment: Deployment, capsys: Capture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -465,6 +469,7 @@ def test_a_ca_under_a_passphrase(
     assert Identity.load(home / "identities" / "bob").name == "bob"
 
 
+@pytest.mark.extended
 def test_a_mistyped_passphrase_is_asked_for_again(
     deployment: Deployment, capsys: Capture, tmp_path: Path
 ) -> None:

@@ -156,6 +156,7 @@ def test_the_environment_may_say_where(
     assert init(capsys)[1]["home"] == str(directory / "elsewhere")
 
 
+@pytest.mark.extended
 def test_a_passphrase_comes_from_a_file_or_the_environment(
     directory: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -185,6 +186,7 @@ def test_git_ignores_all_private_keys(directory: Path) -> None:
     assert added.splitlines() == ["carol.request"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_a_passphrase_from_a_file_of_windows_is_the_one_that_a_person_types(
     directory: Path, monkeypatch: pytest.MonkeyPatch, encoding: str
@@ -210,6 +212,7 @@ def test_without_a_terminal_it_says_how_to_give_a_passphrase(
     assert "missing" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 def test_without_a_terminal_it_says_that_the_administrator_s_keys_have_no_passphrase(
     directory: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -223,6 +226,7 @@ def test_without_a_terminal_it_says_that_the_administrator_s_keys_have_no_passph
     assert capsys.readouterr().err == ""
 
 
+@pytest.mark.extended
 def test_a_command_that_was_pasted_behind_it_is_no_passphrase(directory: Path) -> None:
     with Terminal("init", "d", cwd=directory) as terminal:
         terminal.type("ciphermq server")  # before anything is asked
@@ -238,6 +242,7 @@ def test_a_command_that_was_pasted_behind_it_is_no_passphrase(directory: Path) -
     assert not (directory / "d").exists()
 
 
+@pytest.mark.extended
 def test_at_a_terminal_it_asks(directory: Path) -> None:
     with Terminal("init", "d", cwd=directory) as terminal:
         terminal.expect("New passphrase")

@@ -8,6 +8,8 @@ import pytest
 from ciphermq.cli.main import run
 from ciphermq.client.identity.identity import Identity
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def do(tmp_path, monkeypatch, capsys):

@@ -16,6 +16,8 @@ from ciphermq.errors import IdentityNotFound
 from support.clients import deployment, template
 from support.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["deployment", "template"]
 
 # The signal comes when all files are written, and before their directory gets its name.

@@ -19,6 +19,8 @@ from cli.stored import run_json
 from support.broker import Broker
 from support.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["broker", "deployment"]
 
 MIB = 1 << 20

@@ -17,6 +17,8 @@ from ciphermq.client import Client
 from cli.live import broker, deployment
 from support.broker import Broker
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 
 __all__ = ["broker", "deployment"]

@@ -17,8 +17,6 @@ from support.demo import ELSEWHERE
 from support.postgres import required_binaries
 from support.soak import sized
 
-pytestmark = pytest.mark.crash
-
 
 @pytest.fixture
 def directory() -> Iterator[Path]:
@@ -38,7 +36,7 @@ def processes_logging_in(directory: Path) -> list[str]:
     return found
 
 
-@pytest.mark.long
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("database", ["sqlite", "postgres"])

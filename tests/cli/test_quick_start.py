@@ -12,6 +12,8 @@ from ciphermq.cli.common import plain_values
 from ciphermq.cli.main import make_app, run
 from ciphermq.testing import TemporaryBroker
 
+pytestmark = pytest.mark.extended
+
 
 def parameters(command, parent=None):
     context = typer.Context(command, parent, **command.context_settings)

@@ -18,6 +18,8 @@ from cli.live import broker, deployment, receive, send
 from support.broker import Broker
 from support.deployment import now_ms
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["broker", "deployment"]
 
 Capture = pytest.CaptureFixture[str]

@@ -25,7 +25,7 @@ from support.deployment import Deployment, make_deployment
 from support.parts import TESTS
 from support.soak import sized
 
-pytestmark = pytest.mark.crash
+pytestmark = pytest.mark.extended
 
 NAMES = ["alice", "bob", "carol", "dave"]
 MESSAGES = sized(60, soak=300)

@@ -126,6 +126,7 @@ def test_a_restored_deployment_takes_revocations_over_from_its_mounts(
     assert files.read_crls(mounts / "bob") == (made.authority.revocation_list().der,)
 
 
+@pytest.mark.extended
 def test_nothing_but_its_own_commands_stops_when_the_administrator_has_expired(
     tmp_path: Path, capsys: Capture
 ) -> None:

@@ -18,6 +18,8 @@ from cli.stored import run_json
 from support.broker import Broker
 from support.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["broker", "deployment"]
 
 Capture = pytest.CaptureFixture[str]

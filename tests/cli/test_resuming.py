@@ -21,7 +21,7 @@ from support.deployment import Deployment
 
 __all__ = ["broker", "deployment"]
 
-pytestmark = pytest.mark.crash
+pytestmark = pytest.mark.extended
 
 LINES = b"".join(b"%d %s\r\n" % (number, b"x" * (number * 7 % 300)) for number in range(40_000))
 

@@ -23,6 +23,8 @@ from support.broker import Broker
 from support.deployment import make_deployment
 from support.nowhere import NOWHERE
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 
 __all__ = ["broker", "deployment"]

@@ -17,6 +17,8 @@ from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
 from support.broker import Broker
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["broker", "deployment"]
 
 

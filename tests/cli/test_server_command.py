@@ -23,7 +23,7 @@ from support.background import background_broker
 from support.deployment import Deployment, make_deployment, now_ms
 from support.terminal import Terminal
 
-pytestmark = pytest.mark.crash
+pytestmark = pytest.mark.extended
 
 Capture = pytest.CaptureFixture[str]
 

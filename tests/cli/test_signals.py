@@ -26,7 +26,7 @@ from support.terminal import Terminal
 
 __all__ = ["broker", "deployment"]
 
-pytestmark = pytest.mark.crash
+pytestmark = pytest.mark.extended
 
 Capture = pytest.CaptureFixture[str]
 

@@ -13,7 +13,7 @@ Capture = pytest.CaptureFixture[str]
 
 __all__ = ["broker", "deployment"]
 
-pytestmark = pytest.mark.usefixtures("broker")
+pytestmark = [pytest.mark.usefixtures("broker"), pytest.mark.extended]
 
 
 def test_a_queue_is_paused_and_resumed(capsys: Capture) -> None:

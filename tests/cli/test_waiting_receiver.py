@@ -12,7 +12,7 @@ from ciphermq.cli.main import run
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.deployment import Deployment, make_deployment
 
-pytestmark = pytest.mark.crash
+pytestmark = pytest.mark.extended
 
 CONNECTED = "connected"
 WAITING = "nothing listens"

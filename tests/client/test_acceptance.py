@@ -246,6 +246,7 @@ def test_a_mistake_is_refused_before_anything_is_received(options: dict[str, Any
         Acceptance.of(**{"routes": None, "senders": None, "max_size": None} | options)
 
 
+@pytest.mark.extended
 def test_without_async() -> None:
     with (
         TemporaryBroker() as broker,
@@ -259,6 +260,7 @@ def test_without_async() -> None:
         assert bob.fetch(senders="bob") == []
 
 
+@pytest.mark.extended
 async def test_a_batch_for_a_group_that_withholds_its_key_is_dead_lettered(
     broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,8 @@ from ciphermq.server.broker.deliveries import Deliveries
 from ciphermq.server.transient import FIRST_TAG
 from support.broker import Broker
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("together", [True, False])
 @pytest.mark.usefixtures("virtual_time")

@@ -11,6 +11,8 @@ from ciphermq import Client, Inbox
 from ciphermq.client.receiving import acks
 from support.broker import TIMEOUT, Broker
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("how", ["fetch", "receiver"])
 async def test_a_message_that_came_through_no_inbox_outlives_a_rollback(

@@ -15,6 +15,8 @@ from support.background import background_broker
 from support.broker import Broker
 from support.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 SHORT_TIMEOUTS = LinkOptions(heartbeat=0.8, write_stall_timeout=2.4)
 BLOCKED = 4.0
 """Seconds: far more than such a broker or client waits for a heartbeat."""

@@ -9,6 +9,8 @@ from ciphermq._common.clock import now_ms
 from ciphermq.client import Client
 from ciphermq.client.peer_keys import key_cache
 
+pytestmark = pytest.mark.extended
+
 
 async def test_a_sender_that_was_suspended_asks_for_the_key_again(
     alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch

@@ -16,6 +16,8 @@ from support.clients import Join
 from support.engines import client_only
 from support.lossy_proxy import LossyProxy
 
+pytestmark = pytest.mark.extended
+
 
 async def cancel_after(steps: int, task: asyncio.Task[None]) -> None:
     for _ in range(steps):

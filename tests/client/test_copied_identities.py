@@ -15,6 +15,8 @@ from ciphermq.errors import IdentityError
 from support.broker import Broker
 from support.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 
 def copied(deployment: Deployment, tmp_path: Path) -> tuple[Identity, Identity]:
     """Bob's identity, copied before it was first used."""

@@ -7,6 +7,8 @@ import pytest
 from ciphermq._common.limits import DAY
 from ciphermq.errors import ClockWrong, ConnectFailed
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("error", [2 * DAY, -2 * DAY])
 async def test_a_client_follows_the_corrected_clock_on_its_old_connection(

@@ -10,7 +10,7 @@ from cli.stored import run_json
 from support.background import background_broker
 from support.rabbitmq import wait_until
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 
 def test_counts_after_a_redrive_a_drop_and_a_purge(deployment, engine, monkeypatch, capsys):

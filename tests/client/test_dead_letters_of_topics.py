@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from ciphermq import sync
 from ciphermq.cli.main import run
 from support.background import background_broker
 from support.rabbitmq import wait_until
+
+pytestmark = pytest.mark.extended
 
 QUEUE = "bob/topic:orders"
 

@@ -94,6 +94,7 @@ def test_messages_that_are_due_together_share_a_batch() -> None:
 # --- with a broker --------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 async def test_a_delay_outlives_the_broker(alice: Client, bob: Client, broker: Broker) -> None:
     sender = alice.sender("bob")
     later = sender.send("later" * 300_000, delay=2)  # in chunks
@@ -108,6 +109,7 @@ async def test_a_delay_outlives_the_broker(alice: Client, bob: Client, broker: B
     assert found["later" * 300_000] >= 2
 
 
+@pytest.mark.extended
 @client_only
 async def test_many_and_without_async(
     alice: Client, bob: Client, broker: Broker, deployment: Deployment
@@ -162,6 +164,7 @@ async def test_the_broker_checks_times_itself(
 # --- the Outbox -----------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @client_only
 async def test_an_outbox_keeps_the_delay(
     broker: Broker, alice: Client, bob: Client, tmp_path: Path

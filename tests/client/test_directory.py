@@ -23,6 +23,8 @@ from ciphermq.errors import (
 from support.broker import Broker
 from support.deployment import Deployment, now_ms
 
+pytestmark = pytest.mark.extended
+
 Join = Callable[..., Awaitable[Client]]
 
 

@@ -17,6 +17,8 @@ from support.broker import Broker
 from support.deployment import Deployment, make_deployment
 from support.garbage import collect_garbage
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def deployment(tmp_path_factory: pytest.TempPathFactory) -> Deployment:

@@ -43,6 +43,8 @@ from support.postgres import Standby, database_link, pgbouncer
 from support.softhsm import PIN, make_softhsm
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["make_outbox"]
 
 LONG_AFTER = now_ms() + 1000 * 1000 * limits.DAY
@@ -394,7 +396,6 @@ async def test_a_transaction_that_commits_late_is_not_skipped(
     assert await received(bob, 2) == [(early, b"early"), (late, b"late")]
 
 
-@pytest.mark.long
 async def test_a_failover_that_loses_the_relays_commits_repeats_no_effect(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, database: Database, tmp_path: Path
 ) -> None:
@@ -424,7 +425,6 @@ async def test_a_failover_that_loses_the_relays_commits_repeats_no_effect(
         assert inbox.duplicates >= 20
 
 
-@pytest.mark.long
 async def test_a_relay_commits_nothing_that_it_has_read_on_another_server(
     alice: Client, database: Database
 ) -> None:

@@ -12,7 +12,7 @@ from ciphermq.client import Client
 from support.broker import Broker
 from support.pages import DOCS
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 
 def test_every_difference_that_a_test_names_is_in_the_table() -> None:

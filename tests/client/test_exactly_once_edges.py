@@ -26,6 +26,8 @@ from support.deployment import Deployment
 from support.numbered import publish
 from support.outboxes import Worker
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def shared(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Any, Any]]:

@@ -18,6 +18,8 @@ from support.clients import Join
 from support.deployment import Deployment
 from support.released import environment
 
+pytestmark = pytest.mark.extended
+
 SENT = 30
 in_virtual_time = pytest.mark.usefixtures("virtual_time")
 

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from ciphermq import Client
 from ciphermq.protocol.cmq2.frames import Reconnect
 from support.broker import TIMEOUT, Broker
+
+pytestmark = pytest.mark.extended
 
 
 async def test_waiting_requests_outlast_their_consumer(

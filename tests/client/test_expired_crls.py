@@ -18,6 +18,8 @@ from support.broker import Broker, running_broker
 from support.deployment import Deployment, now_ms
 from support.odd_certificates import DAY_MS
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def deployment(deployment: Deployment) -> Deployment:

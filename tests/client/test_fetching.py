@@ -14,7 +14,7 @@ from support.clients import set_timeouts
 from support.engines import short_timeouts
 from support.lossy_proxy import LossyProxy
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 Join = Callable[..., Awaitable[Client]]
 

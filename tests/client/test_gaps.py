@@ -36,6 +36,8 @@ from support.deployment import Deployment
 from support.numbered import publish
 from support.outboxes import MakeOutbox, make_outbox
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["make_outbox"]
 
 Found = list[list[int]]

@@ -10,6 +10,8 @@ import pytest
 
 from support.databases import Database, django_settings
 
+pytestmark = pytest.mark.extended
+
 PATCHES = {
     "gevent": "from gevent import monkey; monkey.patch_all()",
     "eventlet": "import eventlet; eventlet.monkey_patch()",

@@ -36,6 +36,8 @@ from support.broker import Broker
 from support.deployment import Deployment, now_ms
 from support.retries import without_retries
 
+pytestmark = pytest.mark.extended
+
 Join = Callable[..., Awaitable[Client]]
 GROUP = "alice/jobs"
 

@@ -43,7 +43,7 @@ from support.deployment import Deployment
 from support.engines import client_only
 from support.groups import altered
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 Join = Callable[..., Awaitable[Client]]
 GROUP = "alice/jobs"

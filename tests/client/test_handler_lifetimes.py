@@ -24,7 +24,11 @@ from support.handler_worker import Worker, kind, send, take, url, worker
 
 __all__ = ["kind", "url", "worker"]
 
-pytestmark = [pytest.mark.both_engines, pytest.mark.usefixtures("short_backoff")]
+pytestmark = [
+    pytest.mark.both_engines,
+    pytest.mark.usefixtures("short_backoff"),
+    pytest.mark.extended,
+]
 
 each_inbox = pytest.mark.parametrize("kind", ["none", "sqlite", "storing", "postgres"])
 

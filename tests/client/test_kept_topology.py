@@ -15,7 +15,7 @@ from ciphermq.errors import Unroutable
 from ciphermq.server.settings.access_rules import AccessRule
 from support.engines import client_only
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 _EACH_TABLE = """
 DO $$ DECLARE name text; BEGIN

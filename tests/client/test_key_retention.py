@@ -50,6 +50,8 @@ from support.passing_days import HOUR, Calendar, calendar
 from support.released import RELEASED, environment
 from support.scheduled import schedule, stolen_keys
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["calendar"]
 
 Logs = pytest.LogCaptureFixture

@@ -22,6 +22,8 @@ from support.deployment import Deployment
 from support.server_rig import http_client
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 COMMAND = "CIPHERMQ_PASSPHRASE_COMMAND"
 
 

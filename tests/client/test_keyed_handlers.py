@@ -21,7 +21,7 @@ from support.pages import DOCS, blocks
 
 __all__ = ["kind", "url", "worker"]
 
-pytestmark = pytest.mark.usefixtures("short_backoff")
+pytestmark = [pytest.mark.usefixtures("short_backoff"), pytest.mark.extended]
 
 each_inbox = pytest.mark.parametrize("kind", ["none", "sqlite", "postgres"])
 on_virtual_time = pytest.mark.usefixtures("virtual_time")

@@ -12,6 +12,7 @@ from support.broker import Broker
 pytestmark = [
     pytest.mark.needs("cluster"),
     pytest.mark.parametrize("engine", ["cluster"], indirect=True),
+    pytest.mark.extended,
 ]
 
 

@@ -18,6 +18,8 @@ from support.broker import Broker
 from support.deployment import Deployment, now_ms
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 Join = Callable[..., Awaitable[Client]]
 DAY_MS = limits.DAY * 1000
 

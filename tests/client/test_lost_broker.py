@@ -32,7 +32,7 @@ from support.clients import Join
 from support.deployment import Deployment
 from support.engines import _DELETE_ROWS, client_only
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 one_engine = pytest.mark.embedded_only("its subject is the server's decision, not the engine")
 
 Lose = Callable[..., Awaitable[None]]

@@ -387,6 +387,7 @@ async def test_a_running_server_takes_up_swapped_files(
 # --- a state directory that is full or read-only --------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["full", "read-only"])
 async def test_traffic_with_pinned_clients_goes_on_and_an_alert_fires(
     deployment: Deployment, broker: Broker, mount: Mount, state_disk: Volume, fault: str

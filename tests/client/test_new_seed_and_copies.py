@@ -15,6 +15,8 @@ from support.broker import TIMEOUT, Broker
 from support.deployment import Deployment
 from support.scheduled import schedule
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("scheduled", [True, False])
 async def test_a_copy_stops_with_the_remedy_and_loses_nothing(

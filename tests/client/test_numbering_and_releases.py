@@ -24,6 +24,8 @@ from support.deployment import Deployment
 from support.numbered import publish
 from support.released import environment
 
+pytestmark = pytest.mark.extended
+
 RECEIVER = """
 import asyncio, json, sys, ciphermq
 

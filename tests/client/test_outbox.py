@@ -39,6 +39,8 @@ from support.deployment import Deployment
 from support.lossy_proxy import LossyProxy
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 Join = Callable[..., Awaitable[Client]]
 
 
@@ -617,7 +619,6 @@ async def test_killed_anywhere_it_sends_the_same_bytes_again(
     assert await received(bob, 3000) == payloads
 
 
-@pytest.mark.long
 async def test_a_relay_survives_constant_disconnects(
     broker: Broker, join: Join, bob: Client, path: Path
 ) -> None:

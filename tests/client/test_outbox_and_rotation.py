@@ -18,6 +18,8 @@ from support.passing_days import Calendar, calendar
 from support.scheduled import schedule, stolen_keys
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["calendar", "make_outbox"]
 
 

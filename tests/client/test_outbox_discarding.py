@@ -14,6 +14,8 @@ from support.broker import TIMEOUT
 from support.outboxes import AnyOutbox, MakeOutbox, make_outbox
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["make_outbox"]
 
 Command = Callable[..., Awaitable[str]]

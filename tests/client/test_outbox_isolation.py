@@ -20,6 +20,8 @@ from ciphermq.errors import NoReceipt, OutboxFull
 from support.broker import TIMEOUT
 from support.outboxes import Worker, make_outbox
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["make_outbox"]
 
 BOTH = ["bob", "carol"]

@@ -41,6 +41,8 @@ from support.postgres import PASSWORD
 from support.released import environment
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["make_outbox"]
 
 ONCE = Receipts(resend_after=3600)

@@ -26,6 +26,8 @@ from support.broker import TIMEOUT
 from support.outboxes import Worker, make_outbox
 from support.released import environment
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["make_outbox"]
 
 KEEP = Receipts(resend_after=3600, keep_payloads=True)

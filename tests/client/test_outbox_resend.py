@@ -33,6 +33,8 @@ from support.released import environment
 from support.scheduled import schedule
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["calendar", "make_outbox"]
 
 KEEP = Receipts(resend_after=3600, keep_payloads=True)

@@ -29,6 +29,8 @@ from support.outboxes import AnyOutbox, Worker
 from support.postgres import PASSWORD, pgbouncer
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def quick_takeover(monkeypatch: pytest.MonkeyPatch) -> None:

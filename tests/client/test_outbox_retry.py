@@ -31,6 +31,8 @@ from support.released import environment
 from support.scheduled import schedule
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["calendar", "make_outbox"]
 
 ONCE = Receipts(resend_after=0.02, max_attempts=1)

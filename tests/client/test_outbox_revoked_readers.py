@@ -29,6 +29,8 @@ from support.clients import Join
 from support.deployment import Deployment, now_ms
 from support.outboxes import MakeOutbox, make_outbox
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["make_outbox"]
 
 SKEW = "ciphermq.crypto.pki.verify._SKEW_MS"

@@ -25,7 +25,7 @@ from support.cutting import cutting
 from support.deployment import Deployment
 from support.engines import Engine, client_only, short_timeouts
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 MIB = 1 << 20
 Read = Callable[[object, int, int], Awaitable[bytes]]

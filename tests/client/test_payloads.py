@@ -17,7 +17,7 @@ from ciphermq.errors import BatchTooLarge, UsageError
 from support.broker import Broker
 from support.engines import client_only
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 MIB = 1 << 20
 CHUNK = PAYLOAD_CHUNK

@@ -11,6 +11,8 @@ import pytest
 
 from ciphermq.testing import TemporaryBroker
 
+pytestmark = pytest.mark.extended
+
 Run = Callable[..., str]
 
 

@@ -18,6 +18,8 @@ from support.broker import running_broker
 from support.deployment import Deployment
 from support.released import environment
 
+pytestmark = pytest.mark.extended
+
 COUNT = 200
 READ_DEAD_LETTERS = """
 import sys, ciphermq.sync

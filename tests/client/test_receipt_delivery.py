@@ -19,6 +19,8 @@ from support.outboxes import Worker, make_outbox
 from support.released import environment
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["make_outbox"]
 
 ONCE = Receipts(resend_after=3600)

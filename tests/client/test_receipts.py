@@ -42,7 +42,7 @@ from support.waiting import until_async
 
 __all__ = ["make_outbox"]
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 EAGER = Receipts(resend_after=0.05, max_attempts=1000)
 NEVER_AGAIN = Receipts(resend_after=3600)

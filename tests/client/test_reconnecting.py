@@ -25,6 +25,8 @@ from support.broker import Broker, running_broker
 from support.deployment import Deployment, make_deployment, now_ms
 from support.lossy_proxy import LossyProxy
 
+pytestmark = pytest.mark.extended
+
 Join = Callable[..., Awaitable[Client]]
 
 

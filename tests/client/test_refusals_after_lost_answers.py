@@ -17,6 +17,8 @@ from support.broker import Broker
 from support.clients import Join
 from support.lossy_proxy import LossyProxy
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("size", [1, 2 * MIB], ids=["small", "in chunks"])
 async def test_a_stored_message_whose_second_attempt_is_refused_may_be_stored(

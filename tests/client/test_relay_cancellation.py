@@ -15,6 +15,8 @@ import pytest
 from ciphermq.client import Client, Outbox
 from support.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 
 @coroutine
 def cancelled_at(number: int, work: Coroutine[Any, Any, None]) -> Generator[Any, None, None]:

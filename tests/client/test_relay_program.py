@@ -29,6 +29,8 @@ from support.outboxes import AnyOutbox, MakeOutbox, make_outbox
 from support.postgres import database_link
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["make_outbox"]
 
 

@@ -18,6 +18,8 @@ from ciphermq.protocol import ids
 from support.outboxes import make_outbox
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["make_outbox"]
 
 

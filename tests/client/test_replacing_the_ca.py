@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from ciphermq.client import connect
 from ciphermq.client.renewal_agent import run_once
 from support.broker import running_broker
 from support.self_renewal import ago, enrolled_deployment, taking_crls
+
+pytestmark = pytest.mark.extended
 
 
 async def test_clients_get_both_crls_but_only_the_brokers_own_ca_can_renew(tmp_path: Path) -> None:

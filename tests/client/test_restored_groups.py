@@ -14,6 +14,8 @@ from ciphermq.server.restored_groups import RESTORED_GROUPS
 from support.broker import running_broker
 from support.deployment import now_ms
 
+pytestmark = pytest.mark.extended
+
 GROUP = "alice/jobs"
 
 

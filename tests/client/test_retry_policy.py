@@ -34,6 +34,7 @@ def test_the_last_attempt_ends_a_message_unless_it_is_a_dead_letter(max_tries):
     assert RetryPolicy("dead.billing", max_tries).after(last) == Retry(backoff(last))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("counter", "queue"),
     [

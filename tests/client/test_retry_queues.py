@@ -24,6 +24,8 @@ from support.outboxes import Worker
 from support.released import environment
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 class AnyInbox:
     """An Inbox in a file or in PostgreSQL."""

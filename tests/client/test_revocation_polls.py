@@ -14,6 +14,8 @@ from ciphermq.protocol.cmq2.frames import CrlGet, KeyGet
 from support.broker import running_broker
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 GROUP = "alice/jobs"
 
 

@@ -54,6 +54,8 @@ from support.self_renewal import (
 from support.softhsm import PIN, make_softhsm
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 SERVER = "server localhost, 127.0.0.1, ::1"
 
 

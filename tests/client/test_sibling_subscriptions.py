@@ -216,6 +216,7 @@ def test_without_async(deployment: Deployment, engine: Engine) -> None:
             assert [each.result() for each in read] == [["eu.de"] * 3, ["us.ny"] * 3]
 
 
+@pytest.mark.extended
 @client_only
 @pytest.mark.usefixtures("orders")
 async def test_a_hung_subscription_holds_nothing_from_its_sibling(

@@ -17,6 +17,8 @@ from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.testing import TemporaryBroker
 from support.engine_kit import WAIT
 
+pytestmark = pytest.mark.extended
+
 Clients = tuple[Client, Client]
 
 

@@ -46,6 +46,7 @@ def test_without_async(deployment: Deployment, engine: Engine) -> None:
             bob.unsubscribe("news")
 
 
+@pytest.mark.extended
 @client_only
 async def test_a_receiver_that_the_broker_keeps_refusing_says_why(
     broker: Broker, alice: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

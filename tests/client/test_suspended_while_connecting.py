@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from ciphermq.client import connect
 from ciphermq.client.connection import broker_connection
 from support.broker import TIMEOUT
 from support.passing_days import HOUR, calendar
+
+pytestmark = pytest.mark.extended
 
 __all__ = ["calendar"]
 

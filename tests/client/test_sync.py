@@ -26,6 +26,8 @@ from support.background import background_broker
 from support.broker import Broker
 from support.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 Join = Callable[[str], sync.Client]
 
 

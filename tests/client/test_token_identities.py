@@ -404,6 +404,7 @@ async def test_sending_waits_for_a_token_and_goes_on(
         assert [message.payload async for message in messages] == [b"patience"]
 
 
+@pytest.mark.extended
 async def test_sending_fails_after_its_timeout(
     deployment: Deployment, broker: Broker, join: Join, hsm: SoftHsm, faults: Faults, bob: Client
 ) -> None:
@@ -604,6 +605,7 @@ def test_an_answer_must_bring_both(tmp_path: Path, deployment: Deployment, hsm: 
 # --- files that a token opens ---------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("phrase", [None, "mine"])
 def test_any_identity_is_wrapped_and_unwrapped(
     deployment: Deployment, hsm: SoftHsm, phrase: str | None

@@ -64,6 +64,7 @@ def publish(service, *texts, **options):
         return [service.send(db, text, **options) for text in texts]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("former", ["never started", "without the handler", "lost its queue"])
 async def test_a_late_subscriber_gets_all_with_an_inboxes_rules(former, broker, join, serving):
     restrict(broker, alice="queue:bob", bob="queue:alice/receipts-*")

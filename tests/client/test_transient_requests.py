@@ -41,7 +41,7 @@ from support.clients import Join
 from support.deployment import Deployment
 from support.released import environment
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 not_stored = pytest.mark.differs("requests")
 
 

@@ -31,6 +31,8 @@ from ciphermq.transport.options import LinkOptions
 from support.broker import Broker, running_broker
 from support.deployment import Deployment, make_deployment
 
+pytestmark = pytest.mark.extended
+
 if TYPE_CHECKING:
     from support.devices import Device
 
@@ -316,8 +318,6 @@ async def test_hostile_devices(
 
 
 @needs_zmq
-@pytest.mark.long
-@pytest.mark.crash
 async def test_devices_that_die(take: Callable[..., Awaitable[Site]], tmp_path: Path) -> None:
     site = await take("devices", QUICK)
     stream = Stream(site, tmp_path / "inbox")

@@ -17,6 +17,8 @@ from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.errors import NotFound, Unavailable
 from ciphermq.protocol.cmq2 import frames
 
+pytestmark = pytest.mark.extended
+
 Call = Callable[[Client], Awaitable[Any]]
 
 

@@ -113,6 +113,7 @@ async def faults_of(target, without="", **valid):
     return faults
 
 
+@pytest.mark.extended
 async def test_no_argument_of_any_method_breaks_the_connection(alice, bob, broker, tmp_path):
     await bob.register_key()
     await bob.declare_queue("held")
@@ -132,6 +133,7 @@ async def test_no_argument_of_any_method_breaks_the_connection(alice, bob, broke
     assert broker.queue("dead.bob") == (1, 0)
 
 
+@pytest.mark.extended
 async def test_the_blocking_client_refuses_the_same(bob, broker, tmp_path):
     await bob.register_key()
     await bob.declare_queue("absent")

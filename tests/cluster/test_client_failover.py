@@ -29,7 +29,8 @@ from support.rabbitmq_kit import options
 from support.released import RELEASES, environment, source_of
 from support.waiting import until_async
 
-pytestmark = pytest.mark.timeout(500)  # the first test waits for RabbitMQ's start
+# The first test waits for RabbitMQ's start.
+pytestmark = [pytest.mark.timeout(500), pytest.mark.extended]
 
 LONG = 120.0
 """Seconds that nothing here takes."""

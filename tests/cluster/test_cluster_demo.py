@@ -21,7 +21,7 @@ from support.postgres import required_binaries
 from support.rabbitmq import require_rabbitmq
 from support.waiting import until
 
-pytestmark = pytest.mark.crash
+pytestmark = pytest.mark.extended
 
 
 @pytest.fixture
@@ -34,7 +34,6 @@ def open_directory() -> Iterator[Path]:
         yield Path(name)
 
 
-@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.soak  # test_servers_on_rabbitmq.py and test_rabbitmq_killed_node.py have its kills
 def test_a_cluster_loses_nothing(open_directory: Path) -> None:
@@ -49,7 +48,6 @@ def test_a_cluster_loses_nothing(open_directory: Path) -> None:
     until(lambda: not processes_in(open_directory), "the end of its processes")
 
 
-@pytest.mark.long
 def test_two_signals_while_a_cluster_starts_leave_nothing(open_directory: Path) -> None:
     process = start(open_directory, "--cluster")
     until(lambda: any("rabbit" in each for each in processes_in(open_directory)), "a node")

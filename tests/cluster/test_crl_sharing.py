@@ -40,6 +40,8 @@ from support.postgres import PASSWORD, USER, Postgres, pgbouncer, required_binar
 from support.server_rig import Client, now_ms
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 TABLE = "ciphermq_revocation_lists"
 
 
@@ -351,7 +353,6 @@ async def test_a_server_whose_file_is_behind_still_loads_a_new_certificate(fleet
     assert first.status() == crl.number
 
 
-@pytest.mark.long
 async def test_an_expired_file_stops_a_start_only_without_a_newer_crl(fleet: Fleet) -> None:
     first, second = fleet.add(), fleet.add()
     fleet.deployment.issue_short_list(now_ms() - 40 * DAY_MS)
@@ -367,7 +368,6 @@ async def test_an_expired_file_stops_a_start_only_without_a_newer_crl(fleet: Fle
     check_dates(load_server_settings(second.config))
 
 
-@pytest.mark.long
 async def test_a_crl_counts_although_it_cannot_be_cached(fleet: Fleet) -> None:
     first, second = fleet.add(), fleet.add()
     second.crl_cache.mkdir()
@@ -382,7 +382,6 @@ async def test_a_crl_counts_although_it_cannot_be_cached(fleet: Fleet) -> None:
     assert pem.blocks("X509 CRL", second.crl_cache.read_bytes()) == (crl.der,)
 
 
-@pytest.mark.long
 async def test_a_crl_is_shared_when_the_database_is_back(fleet: Fleet) -> None:
     first, second = await fleet.add().start(), await fleet.add().start()
     here, there = await first.client("alice"), await second.client("alice")
@@ -402,7 +401,6 @@ async def test_a_crl_is_shared_when_the_database_is_back(fleet: Fleet) -> None:
     await second.refuses_alice_only()
 
 
-@pytest.mark.long
 async def test_crls_are_shared_through_a_pooler(fleet: Fleet) -> None:
     with pgbouncer(fleet.postgres, "transaction") as port:
         first, second = await fleet.add(port).start(), await fleet.add(port).start()
@@ -416,7 +414,6 @@ async def test_crls_are_shared_through_a_pooler(fleet: Fleet) -> None:
 # --- a certificate for each -----------------------------------------------------------------------
 
 
-@pytest.mark.long
 async def test_each_server_has_a_key_and_a_certificate_of_its_own(fleet: Fleet) -> None:
     """With the commands of docs/reference/certificates.md."""
 

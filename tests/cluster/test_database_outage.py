@@ -37,7 +37,8 @@ from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
 from support.waiting import until_async
 
-pytestmark = pytest.mark.timeout(500)  # the first test waits for RabbitMQ's start
+# The first test waits for RabbitMQ's start.
+pytestmark = [pytest.mark.timeout(500), pytest.mark.extended]
 
 GROUP = "alice/team"
 LONG = 180.0

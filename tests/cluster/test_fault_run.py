@@ -19,6 +19,8 @@ from support.postgres import required_binaries
 from support.rabbitmq import require_rabbitmq
 from support.soak import sized
 
+pytestmark = pytest.mark.extended
+
 TESTS = Path(__file__).parents[1]
 
 
@@ -33,9 +35,7 @@ def run(*words: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.long
 @pytest.mark.slow
-@pytest.mark.crash
 @pytest.mark.timeout(580)
 def test_nothing_is_lost_by_a_cut_network_a_full_disk_and_restarts(tmp_path: Path) -> None:
     require_rabbitmq()

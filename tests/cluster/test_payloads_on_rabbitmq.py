@@ -11,7 +11,7 @@ import pytest
 import ciphermq
 from support.cluster_servers import Servers
 
-pytestmark = pytest.mark.crash
+pytestmark = pytest.mark.extended
 
 MIB = 1 << 20
 

@@ -15,6 +15,8 @@ from cluster.test_crl_sharing import Member
 from support.deployment import make_deployment, now_ms
 from support.postgres import PASSWORD, USER
 
+pytestmark = pytest.mark.extended
+
 GROUP = "alice/jobs"
 
 

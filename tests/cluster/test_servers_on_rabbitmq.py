@@ -13,7 +13,7 @@ from ciphermq.client.client import Client
 from ciphermq.errors import PreconditionFailed, Unavailable, UnknownReceiver, Unroutable
 from support.cluster_servers import Servers
 
-pytestmark = pytest.mark.crash
+pytestmark = pytest.mark.extended
 
 MESSAGES = 60
 

@@ -22,6 +22,8 @@ from support.deployment import Deployment, now_ms
 from support.postgres import PASSWORD, USER, Postgres, required_binaries
 from support.self_renewal import DAY_MS, ago, certificate_of, enrolled_deployment, logged
 
+pytestmark = pytest.mark.extended
+
 
 def server_of(made: Deployment, directory: Path, postgres: Postgres, database: str) -> Server:
     shutil.copytree(made.server_dir, directory)

@@ -11,7 +11,7 @@ import pytest
 from support.cluster_servers import Servers
 from support.v1_clients import Lines, Place, connect
 
-pytestmark = [pytest.mark.crash, pytest.mark.long, pytest.mark.needs("v1")]
+pytestmark = [pytest.mark.needs("v1"), pytest.mark.extended]
 
 ONE_X = {
     "CIPHERMQ_ONE_X__ENABLED": "true",

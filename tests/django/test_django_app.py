@@ -16,6 +16,8 @@ from ciphermq.testing import TemporaryBroker
 from support.databases import Database, django_settings
 from support.pages import DOCS, blocks, programs
 
+pytestmark = pytest.mark.extended
+
 SETTINGS, OUTBOX = blocks(DOCS / "guides/django-outbox.md", "python", "Set it up")
 (TESTS,) = programs("django-tests")
 

@@ -10,6 +10,8 @@ import pytest
 from support.databases import django_settings
 from support.pages import programs
 
+pytestmark = pytest.mark.extended
+
 (GUIDE,) = (each for each in programs("testing") if "django" in each)
 
 MANAGE = """

@@ -13,6 +13,8 @@ from ciphermq.testing import TemporaryBroker
 from support.databases import django_settings
 from support.pages import programs
 
+pytestmark = pytest.mark.extended
+
 SETTINGS, MESSAGES, TESTS = programs("django")
 
 MODELS = """

@@ -17,6 +17,8 @@ from drill.variants import Variant
 from drill.waiting import until
 from support.pages import DOCS
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def site() -> Iterator[Site]:
@@ -32,7 +34,6 @@ def test_a_services_exit_fails_a_round_unless_an_event_explains_it() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.crash
 @pytest.mark.timeout(500)
 async def test_the_shop_outlasts_two_kills_and_the_checks_notice_damage(site: Site) -> None:
     async with running(site) as shop:

@@ -10,7 +10,7 @@ import pytest
 from support.failover import Server, replicated
 from support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 NUMBERS = "SELECT n FROM numbers ORDER BY n"
 

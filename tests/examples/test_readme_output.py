@@ -12,7 +12,15 @@ from support.postgres import required_binaries
 ROOT = Path(__file__).resolve().parents[2]
 
 
-@pytest.mark.parametrize("example", ["pubsub", "django_celery", "django_service", "flask_service"])
+@pytest.mark.parametrize(
+    "example",
+    [
+        "pubsub",
+        pytest.param("django_celery", marks=pytest.mark.extended),
+        pytest.param("django_service", marks=pytest.mark.extended),
+        pytest.param("flask_service", marks=pytest.mark.extended),
+    ],
+)
 def test_the_demo_prints_what_its_readme_shows(example, tmp_path):
     if example.startswith("django"):
         required_binaries()

@@ -11,6 +11,8 @@ import pytest
 from support.pages import ROOT
 from support.postgres import required_binaries
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.slow
 def test_the_shop_prints_what_its_readme_shows() -> None:

@@ -46,7 +46,7 @@ def check_readme(terminals: Terminals, example: str, block: int = 0, **environme
     ("example", "block", "require"),
     [
         ("sender_receiver", 0, None),
-        ("sender_receiver", 1, required_binaries),
+        pytest.param("sender_receiver", 1, required_binaries, marks=pytest.mark.extended),
         ("tables", 0, None),
         ("token", 0, require_softhsm),
         ("zeromq", 0, None),
@@ -60,6 +60,7 @@ def test_an_example_runs_without_the_calls_of_linux(terminals, example, block, r
     check_readme(terminals, example, block, PYTHONPATH=like_macos, FULL_SYNCS=syncs)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.timeout(580)
 def test_the_proxys_example_moves_a_virtual_host(terminals: Terminals) -> None:

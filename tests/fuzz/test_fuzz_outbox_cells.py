@@ -10,6 +10,8 @@ from fuzz.outcome import check
 from fuzz.target import load
 from fuzz.targets import outbox
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("table", outbox.TABLES)
 def test_an_extreme_value_in_any_column_has_an_allowed_outcome(table: str) -> None:

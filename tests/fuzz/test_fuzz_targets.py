@@ -11,6 +11,8 @@ from fuzz import inputs
 from fuzz.outcome import check, check_traced
 from fuzz.target import covered, load, names, needs
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # of `cryptography`, about odd certificates
 @pytest.mark.parametrize(

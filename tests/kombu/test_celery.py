@@ -22,9 +22,9 @@ from support.pages import DOCS
 
 pytestmark = [
     pytest.mark.both_engines,
-    pytest.mark.crash,
     pytest.mark.slow,
     pytest.mark.timeout(400),
+    pytest.mark.extended,
 ]
 
 SECRET = "the argument that nobody else may read"

@@ -33,6 +33,8 @@ from kombu import Exchange
 from support.databases import Database, url_of
 from support.kombu_connections import SOON
 
+pytestmark = pytest.mark.extended
+
 
 class Shop:
     """An application on SQLAlchemy, whose session is removed after each task."""

@@ -25,7 +25,7 @@ from support.databases import Database, django_settings
 from support.kombu_connections import SOON, wait_until
 from support.pages import programs
 
-pytestmark = [pytest.mark.crash, pytest.mark.slow]
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 TASKS, VIEWS = programs("celery-transactions")
 

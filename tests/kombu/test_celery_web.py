@@ -15,6 +15,8 @@ from support.celery_apps import Application, application
 from support.deployment import Deployment
 from support.kombu_connections import SOON, wait_until
 
+pytestmark = pytest.mark.extended
+
 DJANGO = """
 import os
 from django.conf import settings

@@ -12,6 +12,8 @@ from support.broker import Broker
 from support.celery_apps import Application, application
 from support.kombu_connections import SOON, Connect, wait_until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def shop(tmp_path: Path, connect: Connect) -> Iterator[Application]:

@@ -23,6 +23,8 @@ from support.broker import Broker
 from support.deployment import Deployment
 from support.kombu_connections import SOON, Connect, drained, wait_until
 
+pytestmark = pytest.mark.extended
+
 DeadLetters = Callable[[str], list[tuple[str, str]]]
 Replay = Callable[..., list[Any]]
 ROUTE = [("route-not-allowed", "")]

@@ -164,6 +164,7 @@ def filled(connection: Connection, **messages: int) -> list[Queue]:
     return queues
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("prefetch", [1, 3])
 def test_a_busy_consumer_leaves_the_other_queues_to_others(
     connect: Connect, broker: Broker, prefetch: int
@@ -187,6 +188,7 @@ def test_a_busy_consumer_leaves_the_other_queues_to_others(
     assert not [name for name in broker.engine.queue_names() if name.startswith(f"dead.{prefix}")]
 
 
+@pytest.mark.extended
 def test_a_full_channel_asks_for_no_more(connect: Connect, broker: Broker) -> None:
     connection = connect(path="paused")
     queues = filled(connection, first=1, second=0)

@@ -87,6 +87,7 @@ def test_a_new_connection_fails_while_the_broker_is_unavailable() -> None:
                 connection.clone().ensure_connection(max_retries=0)
 
 
+@pytest.mark.extended
 def test_more_consumers_than_the_broker_allows_a_connection(connect: Connect) -> None:
     queue = Queue("q", no_declare=True)
     Queue("q")(connect(path="many")).declare()

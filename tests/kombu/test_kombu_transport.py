@@ -162,6 +162,7 @@ def test_requeueing_a_fetched_message_is_no_delivery_attempt(connect: Connect) -
 # --- receiving ------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_prefetch_rejecting_and_requeueing(connect: Connect, broker: Broker) -> None:
     connection = connect(path="settling")
     queue = Queue("q")(connection)
@@ -190,6 +191,7 @@ def test_prefetch_rejecting_and_requeueing(connect: Connect, broker: Broker) -> 
     broker.run(broker.holds("dead.settling.q", 1, 0))
 
 
+@pytest.mark.extended
 def test_a_cancelled_consumer_keeps_only_what_it_delivered(
     connect: Connect, broker: Broker
 ) -> None:
@@ -214,6 +216,7 @@ def test_a_cancelled_consumer_keeps_only_what_it_delivered(
     wait_until(lambda: listeners == without_consumers)
 
 
+@pytest.mark.extended
 @client_only
 @pytest.mark.parametrize("cancelled", [False, True])
 def test_an_unacked_task_is_renewed(
@@ -235,6 +238,7 @@ def test_an_unacked_task_is_renewed(
     broker.run(broker.reaches("slow.q", 0, 0))
 
 
+@pytest.mark.extended
 def test_a_task_for_later_waits_at_the_broker(connect: Connect, broker: Broker) -> None:
     connection = connect(path="later")
     queue = Queue("q")(connection)
@@ -251,6 +255,7 @@ def test_a_task_for_later_waits_at_the_broker(connect: Connect, broker: Broker) 
     assert datetime.now(UTC) >= at
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("prefetch", [None, 4])
 def test_a_lost_connection_delivers_nothing_twice(
     connect: Connect, broker: Broker, prefetch: int | None
@@ -396,6 +401,7 @@ def test_nobody_listens(deployment: Deployment) -> None:
             Connection(url).transport.establish_connection()
 
 
+@pytest.mark.extended
 def test_calls_time_out_without_the_broker(tmp_path: Path) -> None:
     deployment = make_deployment(tmp_path, ["shop"])
     identity = deployment.load("shop").path

@@ -20,6 +20,8 @@ from support.pages import DOCS, commands, programs
 from support.postgres import PASSWORD, USER, Postgres, required_binaries
 from support.terminals import Terminals
 
+pytestmark = pytest.mark.extended
+
 PAYMENTS = """
 class UnknownCard(Exception): ...
 
@@ -268,7 +270,6 @@ def test_postgresql_with_migrations(terminals: Terminals, database: Database) ->
     assert database.rows("SELECT * FROM orders, invoices") == [("2 chairs", "2 chairs")]
 
 
-@pytest.mark.crash
 def test_workers_outlast_a_kill_and_their_database(
     terminals: Terminals, admin: Any, sender: Any
 ) -> None:

@@ -69,9 +69,11 @@ def test_pages_named_outside_of_the_documentation_exist() -> None:
     assert {name for name in named if not (ROOT / name).is_file()} == set()
 
 
-def test_the_readme_begins_with_two_commands() -> None:
+def test_the_readme_begins_with_the_installation_the_demo_and_the_tests() -> None:
     typed = re.findall(r"^\$ (.*?)(?: +#.*)?$", (ROOT / "README.md").read_text(), re.MULTILINE)
-    assert typed[:2] == ["make demo", "make test"]
+    assert typed[1] == "pip install ."
+    assert typed[2].startswith("pip install git+")
+    assert typed[3:5] == ["make demo", "make test"]
 
 
 def test_the_figures_of_the_readme_are_on_the_speed_page() -> None:

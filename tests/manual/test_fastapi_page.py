@@ -14,6 +14,8 @@ import pytest
 from ciphermq.testing import TemporaryBroker
 from support.pages import programs
 
+pytestmark = pytest.mark.extended
+
 
 def load(program: str) -> dict[str, Any]:
     names: dict[str, Any] = {"__name__": __name__}

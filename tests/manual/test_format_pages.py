@@ -135,6 +135,7 @@ def open_box(box: bytes, passphrase: str, where: str, head: bytes = b"") -> byte
     return AESGCM(key[:32]).decrypt(box[24:36], box[36:], box[:36] + label)
 
 
+@pytest.mark.extended
 def test_the_page_leads_from_a_passphrase_to_the_keys() -> None:
     box = from_pem("key.pass", "CIPHERMQ WRAPPED PASSWORD")
     password = open_box(box, IDENTITY["passphrase"], "key.pass").decode()
@@ -149,6 +150,7 @@ def test_the_page_leads_from_a_passphrase_to_the_keys() -> None:
         assert found.hex() == private_key
 
 
+@pytest.mark.extended
 def test_the_code_reads_the_same_identity(tmp_path: Path) -> None:
     (tmp_path / "sealing").mkdir(mode=0o700)
     for name, text in IDENTITY["files"].items():

@@ -63,6 +63,7 @@ def test_the_tutorial(terminals: Terminals) -> None:
     assert terminals.rows("billing.db", "invoices") == [(1, 1), (2, 2)]
 
 
+@pytest.mark.extended
 def test_a_client_on_another_machine(terminals: Terminals, tmp_path: Path) -> None:
     request, sign, install, connect, add, export, install_copy = commands("add-a-client")
     terminals.run(on_a_free_port("ciphermq init --no-passphrase"))

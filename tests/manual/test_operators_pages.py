@@ -20,6 +20,8 @@ from support.background import background_broker
 from support.deployment import Deployment, make_deployment, now_ms
 from support.pages import DOCS, ROOT
 
+pytestmark = pytest.mark.extended
+
 
 def commands(page: str) -> list[str]:
     found = re.findall(r"^\$ (.*)$", (DOCS / f"guides/{page}.md").read_text(), re.MULTILINE)

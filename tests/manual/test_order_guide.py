@@ -15,6 +15,8 @@ from support.databases import Database
 from support.pages import commands, programs
 from support.terminals import Terminals
 
+pytestmark = pytest.mark.extended
+
 BOOKINGS = [("ab"[cents % 2], cents) for cents in range(20)]
 
 

@@ -11,6 +11,8 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import dates
 from support.machines import SET_UP, TIMEOUT, Machines, machines
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["machines"]
 
 

@@ -29,7 +29,7 @@ from support.pages import DOCS
 from support.postgres import required_binaries
 from support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 PAGE = "restore-a-service-database"
 NAMES = ("shop", "billing", "stock")

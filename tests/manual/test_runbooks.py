@@ -24,7 +24,7 @@ from support.machines import SET_UP, Machines, machines
 
 __all__ = ["machines"]
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 TIMER = "ciphermq ca renew --passphrase-file ca.passphrase"
 BACK_UP = "ssh queue.example.org ciphermq backup /etc/ciphermq/server /var/backups/broker"

@@ -8,8 +8,12 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from support.pages import ROOT, commands, programs
 from support.terminals import Terminals
+
+pytestmark = pytest.mark.extended
 
 PAGE = "sender-and-receiver"
 FILES = {

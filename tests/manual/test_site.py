@@ -11,7 +11,9 @@ import pytest
 from docs.build_site import build
 from support.pages import DOCS, ROOT
 
-pytest.importorskip("zensical", reason="`make test` and `make site` install it")
+pytestmark = pytest.mark.extended
+
+pytest.importorskip("zensical", reason="`make test-all` and `make site` install it")
 
 
 @pytest.mark.slow

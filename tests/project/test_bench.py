@@ -29,7 +29,7 @@ from ciphermq.errors import UsageError
 from support import softhsm
 from support.postgres import required_binaries
 
-pytestmark = [pytest.mark.long, pytest.mark.crash]
+pytestmark = pytest.mark.extended
 with_nats = pytest.mark.skipif(
     shutil.which("nats-server") is None,
     reason="needs nats-server (Debian: apt install nats-server)",

@@ -6,7 +6,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from bench import everyday_counts
+
+pytestmark = pytest.mark.extended
 
 PROGRAM = """
 import sys, threading, uvloop

@@ -10,6 +10,8 @@ import pytest
 from bench import drivers
 from bench.__main__ import TOPICS, explained
 
+pytestmark = pytest.mark.extended
+
 PARTS = {"transactions": [drivers]}
 """The other modules to which a topic passes its options."""
 

@@ -13,9 +13,10 @@ from bench import transactions
 from bench.shops import SYSTEMS
 from support.postgres import required_binaries
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.soak
-@pytest.mark.crash
 @pytest.mark.timeout(500)
 def test_every_part_is_measured_for_every_system(tmp_path: Path) -> None:
     required_binaries()

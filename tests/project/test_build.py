@@ -22,11 +22,14 @@ STRICT = ("-Werror", "-Wconversion", "-Wshadow", "-pedantic")
 _ARCHIVE = "import sys; from hatchling.build import build_sdist; build_sdist(sys.argv[1])"
 _WHEEL = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
 
-pytestmark = pytest.mark.skipif(
-    os.environ.get("CI") != "true"
-    and not (shutil.which("cc") and Path(sysconfig.get_path("include"), "Python.h").exists()),
-    reason="needs a C compiler and Python's headers (on Debian: apt install gcc python3-dev)",
-)
+pytestmark = [
+    pytest.mark.skipif(
+        os.environ.get("CI") != "true"
+        and not (shutil.which("cc") and Path(sysconfig.get_path("include"), "Python.h").exists()),
+        reason="needs a C compiler and Python's headers (on Debian: apt install gcc python3-dev)",
+    ),
+    pytest.mark.extended,
+]
 
 
 @pytest.mark.parametrize("source", SOURCES, ids=lambda path: path.name)

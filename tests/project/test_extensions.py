@@ -18,6 +18,8 @@ from support.nowhere import NOWHERE, NOWHERE_PORT
 from support.parts import BUILDS_ON, PACKAGE, TESTS
 from without import copy_without
 
+pytestmark = pytest.mark.extended
+
 
 class Copy:
     """Runs Python in a folder of its own, on a package without some extensions."""

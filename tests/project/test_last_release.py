@@ -9,9 +9,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from last_release import with_todays_modules
 from support import release_differences
 from support.pages import DOCS
+
+pytestmark = pytest.mark.extended
 
 OUTCOMES = {
     "import ciphermq.client.gone": "SKIPPED",

@@ -9,6 +9,8 @@ import pytest
 
 from docs.limit_reference import PACKAGE, Limit, collect, limits_page
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def found() -> list[Limit]:

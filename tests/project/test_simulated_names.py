@@ -13,6 +13,8 @@ from typing import NamedTuple
 
 import pytest
 
+pytestmark = pytest.mark.extended
+
 SOURCE = Path(__file__).resolve().parents[2] / "src" / "ciphermq"
 CORE = ("_common", "protocol", "crypto", "transport", "client", "server", "service")
 

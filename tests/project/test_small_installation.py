@@ -9,6 +9,8 @@ import pytest
 
 from ciphermq.testing import TemporaryBroker
 
+pytestmark = pytest.mark.extended
+
 _WITHOUT_THE_REST = """\
 import re, sys
 from importlib import metadata

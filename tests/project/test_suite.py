@@ -17,6 +17,7 @@ from support.workers import slow_first
 IGNORED = "import signal; print([n for n in (1, 2, 3) if signal.getsignal(n) is signal.SIG_IGN])"
 
 
+@pytest.mark.extended
 def test_processes_of_a_suite_in_the_background_get_signals() -> None:
     suite = (
         f"import conftest, os, sys; os.execv(sys.executable, [sys.executable, '-c', {IGNORED!r}])"

@@ -38,16 +38,19 @@ def test_a_lock_has_what_pyproject_asks_for(lock: str) -> None:
         assert pins[wanted.name] in wanted.specifier, wanted
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lock", sorted(path.stem for path in versions.LOCKS.glob("*.txt")))
 def test_a_lock_is_complete_and_accepted_on_every_python(lock: str) -> None:
-    """A lock is checked where it is installed: by `make test`, `test-versions` or `fuzz`."""
+    """A lock is checked where it is installed: by `make test-all`, `test-versions` or `fuzz`."""
     pins = locked(lock)
     installed = {canonicalize_name(each.name): each for each in metadata.distributions()}
     if any(
         name not in installed or Version(installed[name].version) != pins[name] for name in pins
     ):
         if os.environ.get("CI") == "true" and Path(sys.prefix) == versions.ROOT / ".venv":
-            assert lock in ("fuzz", "lowest"), "`make test` has not installed this lock's versions"
+            assert lock in ("fuzz", "lowest"), (
+                "`make test-all` has not installed this lock's versions"
+            )
         pytest.skip(f"requirements/{lock}.txt is not installed here")
     for name in pins:
         accepted = SpecifierSet(installed[name].metadata.get("Requires-Python", ""))

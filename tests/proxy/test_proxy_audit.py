@@ -18,6 +18,8 @@ from ciphermq.testing.processes import free_port
 from support.amqp import Broker, Closed, connect
 from support.proxy import Proxy
 
+pytestmark = pytest.mark.extended
+
 
 async def test_sessions_and_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     trail, heads, page = tmp_path / "audit", tmp_path / "heads.json", free_port()

@@ -21,6 +21,7 @@ from ciphermq.proxy.model import Backend, Configuration, Farm, Target
 _SMALL = AddBackend(Backend(name="a", datacenter="d", host="h", port=1)).apply(Configuration())
 
 
+@pytest.mark.extended
 @given(configurations())
 def test_every_configuration_comes_back_from_toml_whatever_its_order(
     made: Configuration,
@@ -43,6 +44,7 @@ def test_every_configuration_comes_back_from_toml_whatever_its_order(
     assert config.diff(made, config.in_order(other)) == []
 
 
+@pytest.mark.extended
 @few
 @given(configurations(), configurations())
 def test_differences_are_empty_only_between_equals(

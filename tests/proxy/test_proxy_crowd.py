@@ -19,7 +19,7 @@ from support.proxy import Proxy
 from support.rabbitmq import wait_until
 from support.soak import sized
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.extended
 
 HELD, FAILING = sized((1500, 1600), soak=(5000, 10_000))
 MEMORY_KB = 16

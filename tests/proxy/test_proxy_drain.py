@@ -12,6 +12,8 @@ import pytest
 from support.proxy import Proxy
 from support.rabbitmq import wait_until
 
+pytestmark = pytest.mark.extended
+
 STOPS = {
     "SIGTERM": lambda proxy, seconds: (
         proxy("TIMEOUT", "SET", "drain", seconds),

@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.extended
+
 _LOADED = """\
 import sys
 import ciphermq.proxy.main, ciphermq.proxy.supervisor.supervisor, ciphermq.proxy.worker

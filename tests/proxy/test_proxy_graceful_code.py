@@ -14,6 +14,8 @@ from ciphermq.testing.processes import free_port
 from support.amqp import Broker, connect
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(("entry", "default"), [("amqpprox", 200), ("main", 320)])
 async def test_the_code_of_a_graceful_disconnect(entry: str, default: int) -> None:

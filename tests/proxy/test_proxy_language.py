@@ -28,6 +28,8 @@ from support.certificates import Certificates
 from support.proxy import Proxy
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 OLD, NEW = "amqpprox_ctl", "ciphermq-proxy-ctl"
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import socket
 
+import pytest
+
 from ciphermq.proxy.session.endpoint import Endpoint, prepare
 from ciphermq.proxy.session.liveness import PeerWatch, watch_peer
 
@@ -31,6 +33,7 @@ async def test_only_one_that_owes_an_answer_for_long_is_gone() -> None:
     far.close()
 
 
+@pytest.mark.extended
 async def test_a_peer_that_takes_nothing_is_waited_for() -> None:
     """The peer's machine answers every zero-window probe."""
     end, far = await connected()

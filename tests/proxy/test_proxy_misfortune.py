@@ -15,6 +15,8 @@ from support.amqp import HEADER, Broker, Closed, body, connect, read_method
 from support.proxy import Proxies, Proxy
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 async def test_one_of_two_backends_refuses_and_nobody_notices(proxy_pool: Proxies) -> None:
     async with Broker() as broker:

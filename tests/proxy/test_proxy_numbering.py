@@ -7,9 +7,13 @@ import subprocess
 import sys
 from itertools import pairwise
 
+import pytest
+
 from ciphermq.proxy.supervisor.numbering import SessionNumbers
 from support.amqp import Broker, connect
 from support.proxy import Proxy
+
+pytestmark = pytest.mark.extended
 
 _TAKE = """\
 import sys

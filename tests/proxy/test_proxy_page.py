@@ -5,11 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import httpx
+import pytest
 from proxy_running import command, connected_to_both, route
 
 from ciphermq.testing.processes import free_port
 from support.amqp import Broker
 from support.proxy import Proxy
+
+pytestmark = pytest.mark.extended
 
 
 async def test_it_shows_what_the_proxy_does() -> None:

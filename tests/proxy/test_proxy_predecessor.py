@@ -20,6 +20,8 @@ from support.amqp import Broker, Client, connect
 from support.proxy import Proxy
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 @asynccontextmanager
 async def running(workers: int = 1) -> AsyncIterator[tuple[Proxy, Broker, int]]:

@@ -43,6 +43,7 @@ async def test_two_workers_serve_under_one_control(proxy_pool: Proxies) -> None:
             await until_async(lambda: proxy.json("CONN") == [])
 
 
+@pytest.mark.extended
 async def test_a_worker_that_dies_takes_only_its_own_sessions_along() -> None:
     async with Broker() as broker:
         with Proxy(workers=2) as proxy:
@@ -81,6 +82,7 @@ async def test_a_busy_port_is_an_error_of_that_command_only(proxy_pool: Proxies)
             assert [one["port"] for one in proxy.json("LISTEN", "PRINT")] == [port]
 
 
+@pytest.mark.extended
 async def test_two_proxies_do_not_share_a_port_by_mistake() -> None:
     with Proxy(workers=2) as one, Proxy(workers=2) as two:
         port = one.listen()
@@ -100,6 +102,7 @@ async def test_listening_stops_and_sessions_stay(proxy_pool: Proxies) -> None:
             assert await (await connect(port)).echoed()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["EXIT", "SIGTERM"])
 async def test_the_end_is_told_to_clients(how: str) -> None:
     async with Broker() as broker:
@@ -118,6 +121,7 @@ async def test_the_end_is_told_to_clients(how: str) -> None:
             assert list(proxy.directory.glob("*.handover")) == []
 
 
+@pytest.mark.extended
 async def test_who_does_not_answer_the_close_is_cut_off_after_the_drain_time() -> None:
     async with Broker() as broker:
         with Proxy() as proxy:
@@ -130,6 +134,7 @@ async def test_who_does_not_answer_the_close_is_cut_off_after_the_drain_time() -
             assert b"stopping" in await client.reader.read()
 
 
+@pytest.mark.extended
 async def test_the_supervisor_killed_its_workers_end_by_themselves() -> None:
     async with Broker() as broker:
         with Proxy(workers=2) as proxy:
@@ -220,6 +225,7 @@ async def test_a_restart_drops_nothing(workers: int) -> None:
                 assert not proxy.socket.exists()
 
 
+@pytest.mark.extended
 async def test_sessions_that_stay_are_closed_at_the_drain_timeout() -> None:
     async with Broker() as broker:
         with Proxy("--handover-drain", "0.3") as proxy:
@@ -233,6 +239,7 @@ async def test_sessions_that_stay_are_closed_at_the_drain_timeout() -> None:
                 assert await asyncio.to_thread(proxy.process.wait, 60) == 0
 
 
+@pytest.mark.extended
 async def test_a_successor_that_fails_changes_nothing() -> None:
     async with Broker() as broker:
         with Proxy(workers=2) as proxy:
@@ -252,6 +259,7 @@ async def test_a_successor_that_fails_changes_nothing() -> None:
             assert await (await connect(port)).echoed()
 
 
+@pytest.mark.extended
 async def test_a_successor_that_is_refused_or_never_asks_changes_nothing() -> None:
     with Proxy() as proxy:
 
@@ -279,6 +287,7 @@ async def test_a_successor_that_is_refused_or_never_asks_changes_nothing() -> No
         succession.abandon()
 
 
+@pytest.mark.extended
 async def test_a_second_successor_at_a_time_is_refused() -> None:
     with Proxy() as proxy:
         succession = await Takeover.begin(proxy.socket)
@@ -287,6 +296,7 @@ async def test_a_second_successor_at_a_time_is_refused() -> None:
         succession.abandon()
 
 
+@pytest.mark.extended
 async def test_signal_usr2_starts_the_successor() -> None:
     async with Broker() as broker:
         with Proxy("--handover-drain", "60", workers=2) as proxy:
@@ -304,6 +314,7 @@ async def test_signal_usr2_starts_the_successor() -> None:
             await until_async(lambda: not proxy.socket.exists())
 
 
+@pytest.mark.extended
 async def test_nothing_to_take_over_is_said() -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "ciphermq.proxy.main", "--control", "nowhere", "--take-over",
@@ -314,6 +325,7 @@ async def test_nothing_to_take_over_is_said() -> None:
     assert b"nowhere.handover" in errors
 
 
+@pytest.mark.extended
 async def test_a_control_socket_is_not_taken_from_a_running_proxy(proxy_pool: Proxies) -> None:
     with proxy_pool.borrow() as proxy:
         process = await asyncio.create_subprocess_exec(
@@ -326,6 +338,7 @@ async def test_a_control_socket_is_not_taken_from_a_running_proxy(proxy_pool: Pr
         assert proxy.json("CONN") == []
 
 
+@pytest.mark.extended
 async def test_out_of_descriptors_it_serves_whom_it_has() -> None:
     async with Broker() as broker:
         with Proxy() as proxy:

@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 import socket
 
+import pytest
+
 from ciphermq.proxy.admission.rates import TokenBucket
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.session.endpoint import Endpoint
 from ciphermq.proxy.session.tunnel import Pump
+
+pytestmark = pytest.mark.extended
 
 FRAME = methods.HEARTBEAT_FRAME
 

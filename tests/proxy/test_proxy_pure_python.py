@@ -7,6 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.extended
+
 SESSIONS = Path(__file__).with_name("test_session_open.py")
 
 

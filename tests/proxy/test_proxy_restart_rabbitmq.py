@@ -20,6 +20,8 @@ from support.rabbitmq import Node
 from support.traffic import Consumer, Publisher
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 COUNT = 1800
 
 
@@ -125,7 +127,6 @@ async def test_a_restart_with_a_short_drain_loses_nothing(blue: Node) -> None:
         await until_async(lambda: not proxy.socket.exists())
 
 
-@pytest.mark.crash
 async def test_one_worker_killed_after_the_other_loses_nothing(blue: Node) -> None:
     with blue.vhost() as vhost, Proxy(workers=2) as proxy:
         proxy.farm("blue", blue)

@@ -24,6 +24,8 @@ from support.certificates import Certificates
 from support.proxy import Proxies, Proxy
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 # --- the authentication service ------------------------------------------------------------------
 
 Answering = Callable[[dict[str, bytes]], bytes]

@@ -116,6 +116,7 @@ def test_tables_of_killed_proxies_are_deleted(memory: Path) -> None:
     assert list(memory.iterdir()) == []
 
 
+@pytest.mark.extended
 async def test_a_limit_holds_over_all_workers_and_forgets_a_dead_one() -> None:
     async def enter() -> Client | None:
         try:
@@ -140,6 +141,7 @@ async def test_a_limit_holds_over_all_workers_and_forgets_a_dead_one() -> None:
             assert len([client for client in entered if client is not None]) == most - left
 
 
+@pytest.mark.extended
 async def test_two_workers_count_their_sessions_together(proxy_pool: Proxies) -> None:
     async with Broker() as one, Broker() as two:
         with proxy_pool.borrow(workers=2) as proxy:

@@ -298,6 +298,7 @@ async def test_a_process_that_can_not_look_at_itself_ends_no_statistics() -> Non
     assert asked >= 4
 
 
+@pytest.mark.extended
 async def test_a_scraper_that_stops_reading_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ciphermq._common.http.server.HTTP_TIMEOUT", 0.2)
     tally = StatTotals()

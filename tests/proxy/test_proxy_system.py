@@ -24,6 +24,8 @@ from support.proxy import Proxy
 from support.terminal import Terminal
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:

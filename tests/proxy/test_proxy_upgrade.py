@@ -17,6 +17,8 @@ from support.proxy import Proxy
 from support.released import TODAY
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 class Installation:
     """Imitates ``pip install --upgrade``: different code appears at the same path."""

@@ -432,6 +432,7 @@ AT_LOGIN = (reset_after_start_ok, ask_for_more)
 """The failing brokers that do answer, and then end one client's login."""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("failing", FAILING)
 async def test_a_broker_that_fails_is_passed_over(failing: Script) -> None:
     """However the broker fails, the next one serves the client, which notices nothing."""
@@ -521,6 +522,7 @@ async def test_a_client_that_never_answers_our_close_is_cut_off() -> None:
 # --- a paused vhost -----------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 async def test_a_held_client_gets_heartbeats_and_then_its_broker() -> None:
     async with Rig() as rig:
         broker = await rig.broker()

@@ -136,6 +136,7 @@ async def test_a_clients_missing_close_ok_is_not_waited_for_for_ever() -> None:
         assert rig.endings == ["graceful"]
 
 
+@pytest.mark.extended
 async def test_a_client_waits_for_its_close_ok_as_long_as_it_likes() -> None:
     """A broker that is out of memory reads neither the Close nor the messages before it."""
     async with Rig(timeouts=ProxyTimeouts(close_ok=SOON)) as rig:
@@ -419,6 +420,7 @@ async def test_a_close_of_the_clients_that_crosses_ours_is_answered() -> None:
         assert rig.endings == ["graceful"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("silent", ["client", "broker"])
 async def test_a_graceful_disconnect_does_not_wait_for_ever(silent: str) -> None:
     async with Rig(timeouts=ProxyTimeouts(close_ok=1.0)) as rig:
@@ -533,6 +535,7 @@ async def test_a_client_over_the_alarms_rate_is_logged_and_not_slowed(
 # --- a paused vhost -----------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 async def test_a_client_of_a_paused_vhost_is_held_between_two_frames() -> None:
     """The client still gets what its broker sends, and the broker still gets heartbeats."""
     async with Rig() as rig:
@@ -582,6 +585,7 @@ async def test_a_session_that_opens_while_its_vhost_is_paused_is_held() -> None:
         assert reply(await client.frame())[0] == 320
 
 
+@pytest.mark.extended
 async def test_what_a_broker_sends_stays_there_when_a_held_client_is_gone() -> None:
     """A consumer without acknowledgements would lose its whole queue while its vhost is paused."""
     async with Rig() as rig:

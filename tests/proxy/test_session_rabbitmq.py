@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 
 import aiormq
+import pytest
 
 from ciphermq.proxy.amqp import methods, properties
 from ciphermq.proxy.model import Backend
 from support.rabbitmq import Node
 from support.sessions import CAPABLE, HEADER, TUNE_OK, Peer, Rig, open_, start_ok
+
+pytestmark = pytest.mark.extended
 
 
 def backend(node: Node) -> Backend:

@@ -126,6 +126,7 @@ async def test_tls_on_both_sides_carries_everything(certificates: Certificates) 
         assert rig.endings == ["graceful"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("slow", ["client", "broker"])
 async def test_a_slow_reader_under_tls_costs_one_buffer(
     certificates: Certificates, slow: str

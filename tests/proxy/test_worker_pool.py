@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from ciphermq.proxy.messages import AskReport, Begin
 from ciphermq.proxy.model import Configuration
 from ciphermq.proxy.supervisor.workers import WorkerPool
+
+pytestmark = pytest.mark.extended
 
 
 def beginning(number: int) -> tuple[Begin, list[int]]:

@@ -8,6 +8,8 @@ from ciphermq.errors import JournalFailed
 from ciphermq.server.journal import Journal
 from ciphermq.server.storage.marker import journal_id
 
+pytestmark = pytest.mark.extended
+
 
 def test_an_unreadable_journal_is_an_error_that_names_its_place(tmp_path):
     assert journal_id(tmp_path) == ""

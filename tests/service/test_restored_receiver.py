@@ -42,6 +42,7 @@ def back_up(file):
     return lambda: copy(f"{file}.copy", file)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("earlier", [(), (9,)], ids=["first-backup", "later-backup"])
 @pytest.mark.parametrize("restarts", [True, False], ids=["restarted", "running"])
 def test_a_restored_service_reports_all_that_it_lost(restarts, earlier, backed_up, broker, shop):

@@ -17,6 +17,8 @@ from support.deployment import make_deployment
 from support.pages import DOCS
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 PRINTED = {
     page.name: block
     for page in sorted(DOCS.rglob("*.md"))

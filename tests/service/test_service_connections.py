@@ -24,6 +24,8 @@ from support.postgres import PASSWORD, USER, pgbouncer
 from support.services import Order, bill, billing_service, invoices, place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 OWN_POOLS = ("url", "url async", "url pgbouncer", "url pgbouncer async")
 
 

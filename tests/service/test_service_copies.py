@@ -14,6 +14,8 @@ from ciphermq.service.attempt_counts import FURTHER_COPY, CrashIsolation, Messag
 from support.services import Order, bill, billing_service, invoices, place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 
 def test_a_redrive_survives_a_copy_that_waits_for_its_key(file, broker, monkeypatch):
     service, repaired = billing_service(), threading.Event()

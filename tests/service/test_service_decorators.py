@@ -11,6 +11,8 @@ from ciphermq import Message, Service
 from ciphermq.errors import UsageError
 from support.services import Order, billing_service, place
 
+pytestmark = pytest.mark.extended
+
 
 def passing(function):
     @functools.wraps(function)

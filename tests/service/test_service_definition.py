@@ -205,6 +205,7 @@ def test_a_wrong_database_is_refused_without_its_password(where):
     assert "secret" not in str(caught.value)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "form", ["{}", "//{}", "psql 'postgresql://{}'", "jdbc:postgresql://{}", "'postgres://{}'"]
 )
@@ -214,6 +215,7 @@ def test_a_wrongly_pasted_url_is_refused_with_its_remedy(form):
     assert "secret" not in str(caught.value)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "where", ["psql -h h -d d", "$DB", "${{Postgres.URL}}", "{{ db }}", "DATABASE_URL", "h:5432"]
 )

@@ -25,6 +25,8 @@ from support.handler_stacks import Stack
 from support.services import place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 TABLES = TableSet("notes", ["CREATE TABLE ciphermq_notes (n text)"], failure=StoreError)
 
 

@@ -18,6 +18,8 @@ from ciphermq.testing import TemporaryBroker
 from support.services import place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 
 def count(service, table):
     return service._database.read(query(f"SELECT count(*) FROM ciphermq_outbox_{table}"))[0][0]

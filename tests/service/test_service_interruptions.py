@@ -13,6 +13,8 @@ import pytest
 from support.services import Order, billing_service, dead_letters, place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 MODULE = """
 import os, time
 import ciphermq

@@ -12,6 +12,8 @@ from ciphermq._common.telemetry.formats import ConsoleFormatter, JsonFormatter
 from support.service_processes import started
 from support.services import place
 
+pytestmark = pytest.mark.extended
+
 MODULE = """
 import logging, logging.config
 import ciphermq

@@ -15,6 +15,8 @@ from support.databases import Database, url_of
 from support.handler_stacks import Stack
 from support.postgres import pgbouncer, shared_postgres
 
+pytestmark = pytest.mark.extended
+
 STACKS = "url", "url async", "url pgbouncer", "pool psycopg", "pool psycopg async", "django"
 
 

@@ -189,6 +189,7 @@ def test_a_subclass_in_a_model_is_sent_if_its_json_is_whole(annotation, value):
     assert json.loads(encode(cls(it=value))[0]) == {"it": value.model_dump()}
 
 
+@pytest.mark.extended
 def test_a_handler_with_a_wider_class_gets_every_value(file, broker, shop):
     names = ("note", "id", "price", "who")
     narrow = make_dataclass("Order", zip(names, (str, int, float, Person), strict=True))

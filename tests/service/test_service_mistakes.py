@@ -6,6 +6,8 @@ import pytest
 
 from support.service_processes import started
 
+pytestmark = pytest.mark.extended
+
 MODULE = """import ciphermq
 service = ciphermq.Service("billing", database="billing.db")
 @service.handler(senders=["shop"])

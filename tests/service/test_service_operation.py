@@ -19,6 +19,8 @@ from support import runbooks
 from support.services import Order, bill, billing_service, place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 
 def stop(service):
     service.stop()

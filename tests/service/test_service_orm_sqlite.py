@@ -15,6 +15,8 @@ from ciphermq import Service
 from ciphermq.errors import UsageError
 from support.databases import django_connection
 
+pytestmark = pytest.mark.extended
+
 TABLES = """
     CREATE TABLE parent (id integer PRIMARY KEY); INSERT INTO parent VALUES (1);
     CREATE TABLE child (parent integer REFERENCES parent DEFERRABLE INITIALLY DEFERRED)

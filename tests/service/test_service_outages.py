@@ -36,6 +36,8 @@ from support.services import count_of, place
 from support.tenancy import ALERT, SILENCE, ProviderProxy, refusal, tenant_on
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 TEMPORARY = {
     "closed": b"",
     "silent": SILENCE,
@@ -76,7 +78,7 @@ FAILED = 'failed_attempts_total{queue="billing"}'
 
 
 def matrix(kinds, places):
-    """Each kind of error in each place. `make test` has one kind for each place, in turn."""
+    """Each kind of error in each place. `make test-all` has one kind for each place, in turn."""
     return [
         pytest.param(kind, *where, marks=[pytest.mark.soak] * (kind != chosen))
         for where, chosen in zip(places, itertools.cycle(kinds))

@@ -14,6 +14,8 @@ from support.generated_payloads import case, content, outcome, sent
 from support.released import RELEASE_B3, environment, source_of
 from support.soak import sized
 
+pytestmark = pytest.mark.extended
+
 SEEDS = range(sized(200, soak=3000))
 
 # A union that can't tell its classes apart gave the first of them, which was sometimes right.

@@ -11,6 +11,8 @@ from ciphermq.errors import UsageError
 from support.services import Order, bill, billing_service, dead_letters, invoices, place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 
 def fail(message: Message) -> None:
     raise ValueError("poison")

@@ -24,6 +24,8 @@ from support.postgres import PASSWORD, database_link
 from support.services import Order, bill, billing_service, count_of, dead_letters, invoices, place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 PATH = {"options": "-csearch_path=own"}
 SETTINGS = {"server_settings": {"search_path": "own"}}
 

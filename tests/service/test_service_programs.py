@@ -54,6 +54,7 @@ def running(
             process.kill()
 
 
+@pytest.mark.extended
 def test_it_waits_for_the_broker_serves_probes_and_ends_on_sigterm(
     tmp_path, broker, shop, free_port
 ):
@@ -82,6 +83,7 @@ def test_it_waits_for_the_broker_serves_probes_and_ends_on_sigterm(
         assert process.wait() == 0
 
 
+@pytest.mark.extended
 def test_a_hung_handler_ends_the_process(tmp_path, broker, shop):
     place(shop, 13)
     with running(broker, tmp_path, "app.py", timeout=0.2) as process:
@@ -101,6 +103,7 @@ def test_a_message_that_kills_the_process_is_one_dead_letter(tmp_path, broker, s
     assert dead_letters(broker) == [("timeout", "")]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("target", ["missing:service", "app:missing"])
 def test_a_wrong_target_is_named(target, tmp_path, broker):
     with running(broker, tmp_path, target) as process:
@@ -108,6 +111,7 @@ def test_a_wrong_target_is_named(target, tmp_path, broker):
         assert process.wait() == 2
 
 
+@pytest.mark.extended
 async def test_a_web_server_starts_without_the_broker_and_ends_with_its_service(file, broker):
     service = Service("billing", database=file, identity=broker.identity("billing"))
     app, signals = FastAPI(lifespan=service.lifespan), []

@@ -13,6 +13,8 @@ from ciphermq.errors import Unfinished
 from support.service_processes import started
 from support.services import place
 
+pytestmark = pytest.mark.extended
+
 WEB = """
 import ciphermq, fastapi
 service = ciphermq.Service("billing", database="postgresql://billing@127.0.0.1:{port}/billing")

@@ -23,6 +23,8 @@ from ciphermq.testing import InlineBroker
 from support.handler_stacks import STACKS, Stack, result_of
 from support.soak import sized
 
+pytestmark = pytest.mark.extended
+
 TABLES = (
     "CREATE TABLE effects (what text); CREATE TABLE one (x int UNIQUE); INSERT INTO one VALUES (1)"
 )

@@ -17,6 +17,8 @@ from ciphermq.service.typed.decoding import decoder_for
 from ciphermq.service.typed.encoding import encode
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 GUIDE = (Path(__file__).resolve().parents[2] / "docs/guides/change-message-type.md").read_text()
 
 

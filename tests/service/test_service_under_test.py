@@ -22,6 +22,8 @@ from ciphermq.testing import TemporaryBroker
 from support.services import Order, billing_service, place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def billing(file, broker):

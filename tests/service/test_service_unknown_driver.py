@@ -17,6 +17,8 @@ from ciphermq.client.database.private_attributes import WORKING_VERSIONS
 from ciphermq.errors import InboxError
 from support.services import Order
 
+pytestmark = pytest.mark.extended
+
 HOOKED = {
     "psycopg": (guard_hooks._PsycopgHooks, "METHODS"),
     "asyncpg": (guard_hooks._AsyncpgHooks, "ATTRIBUTES"),

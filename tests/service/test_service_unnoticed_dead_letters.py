@@ -5,6 +5,8 @@ import pytest
 from ciphermq import Message, Service
 from support.services import Order, place
 
+pytestmark = pytest.mark.extended
+
 WAYS = {
     "tries": lambda message: message.nack(),
     "invalid-payload": lambda message: message.reject("invalid-payload"),

@@ -21,6 +21,8 @@ from support.services import Order, bill, billing_service, place
 from support.sleeping_relay import sleepers
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 FOREVER = 1e5
 
 

@@ -6,6 +6,8 @@ import pytest
 
 from simulation.command import unbroken
 
+pytestmark = pytest.mark.extended
+
 EDITS = [
     ["client/sqlite.py", "PRAGMA synchronous = FULL", "PRAGMA synchronous = NORMAL"],
     ["client/inbox/sqlite_store.py", "level < needed", "False"],

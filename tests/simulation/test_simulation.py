@@ -16,6 +16,8 @@ from simulation.plan import FAULT_KINDS, plan_of
 from simulation.run import uses_openssl
 from support.soak import sized
 
+pytestmark = pytest.mark.extended
+
 FIRST_SEEDS: Final = 100
 SHARES: Final = sized(1, soak=6)
 """The seeds are divided among so many tests, which can run at the same time."""

@@ -18,6 +18,8 @@ from simulation.command import digests, simulate, started
 from simulation.plan import plan_of
 from simulation.workers import ENDS
 
+pytestmark = pytest.mark.extended
+
 RUNS: Final = """
 import os, resource, signal, threading
 from simulation import features, workers

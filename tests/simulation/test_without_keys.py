@@ -6,6 +6,8 @@ import pytest
 
 from simulation.command import unbroken
 
+pytestmark = pytest.mark.extended
+
 WITHOUT_KEYS = """
 from ciphermq import Outbox, Service
 

@@ -6,6 +6,8 @@ import pytest
 
 from simulation.command import unbroken
 
+pytestmark = pytest.mark.extended
+
 WITHOUT_BOTH = """
 from ciphermq.client.database.operations import together
 from ciphermq.client.outbox.order import key_holds

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.slow
 def test_months_pass_and_nobody_steps_in() -> None:

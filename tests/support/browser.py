@@ -21,6 +21,7 @@ import httpx
 import pytest
 
 from ciphermq.testing.processes import free_port
+from support.extended import require_extended_run
 
 _ELEMENT: Final = "element-6066-11e4-a52e-4f735466cecf"
 """The key by which WebDriver tells an element from other values."""
@@ -34,6 +35,7 @@ TAB, ENTER = "\ue004", "\ue007"
 
 def require() -> tuple[str, str]:
     """Return the paths of browser and driver. If they are missing, skip the test, except in CI."""
+    require_extended_run("Chromium")
     chromium, driver = shutil.which("chromium"), shutil.which("chromedriver")
     if chromium and driver:
         return chromium, driver

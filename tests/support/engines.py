@@ -62,9 +62,8 @@ END $$"""
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     marks = {mark.name for mark in metafunc.definition.iter_markers()}
     if "both_engines" in marks and "engine" in metafunc.fixturenames:
-        cluster = pytest.param(
-            "cluster", marks=[pytest.mark.timeout(_CLUSTER_TIMEOUT), pytest.mark.needs("cluster")]
-        )
+        needs = [pytest.mark.needs("cluster"), pytest.mark.extended]
+        cluster = pytest.param("cluster", marks=[pytest.mark.timeout(_CLUSTER_TIMEOUT), *needs])
         kinds = ["embedded"] if marks & {"differs", "embedded_only"} else ["embedded", cluster]
         metafunc.parametrize("engine", kinds, indirect=True)
 

@@ -2,7 +2,7 @@
 newer NATS for `python -m bench peers`::
 
     python -m support.newer_rabbitmq ~/newer  # in tests/, as root on Debian: a minute, 400 MB
-    NEWER_RABBITMQ=~/newer make test ARGS='-k newer'
+    NEWER_RABBITMQ=~/newer make test-all ARGS='-k newer'
 
 This installs the next Debian release, with both packages, in a folder. The node runs inside that
 folder, but shares this system's network and the test's own folder.
@@ -11,7 +11,7 @@ If `micromamba` is installed, a specific version can come from conda-forge. All 
 can use it instead of the installed one::
 
     python -m support.newer_rabbitmq ~/4.2 4.2.5  # ten seconds, 330 MB, without NATS
-    TESTED_RABBITMQ=~/4.2 make test ARGS='tests/cluster tests/proxy/migration'
+    TESTED_RABBITMQ=~/4.2 make test-all ARGS='tests/cluster tests/proxy/migration'
 """
 
 from __future__ import annotations

@@ -24,7 +24,6 @@ import pytest
 from bench import postgres as bench
 from bench.postgres import PASSWORD, USER, binaries
 from ciphermq.testing.processes import free_port
-from support.stopwatch import shared_cost
 
 __all__ = [
     "PASSWORD",
@@ -86,14 +85,9 @@ class Postgres(bench.Postgres):
         return "scratch"
 
 
+@cache
 def shared_postgres() -> Postgres:
     """Return the running server that the tests of this process share, each in its own database."""
-    with shared_cost("postgres"):
-        return _start_shared()
-
-
-@cache
-def _start_shared() -> Postgres:
     stack = contextlib.ExitStack()
     atexit.register(stack.close)
     return stack.enter_context(Postgres(required_binaries()))

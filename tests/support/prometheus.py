@@ -16,10 +16,12 @@ import httpx
 import pytest
 
 from ciphermq.testing.processes import free_port
+from support.extended import require_extended_run
 
 
 def program(name: str) -> str:
     """Return the program's path. If it is missing, skip the test, except in CI."""
+    require_extended_run(name)
     if found := shutil.which(name):
         return found
     if os.environ.get("CI") == "true":

@@ -36,7 +36,7 @@ import httpx
 import pytest
 
 from support import parts, rabbitmq_supervisor
-from support.stopwatch import shared_cost
+from support.extended import require_extended_run
 
 __all__ = [
     "Node",
@@ -234,9 +234,8 @@ class RabbitMQ:
     def start(self, name: str) -> Node:
         """Return the node of this name, and start it if it doesn't run."""
         # The supervisor answers nobody while it starts a node, so it is asked only when necessary.
-        with shared_cost(f"rabbitmq-{self._prefix}{name}"):
-            if name not in self._running or not _listens(self._running[name].management):
-                self._running[name] = self._ask("start", name)
+        if name not in self._running or not _listens(self._running[name].management):
+            self._running[name] = self._ask("start", name)
         return self._running[name]
 
     def kill(self, name: str) -> None:
@@ -309,6 +308,7 @@ def _start_supervisor(run: int) -> Path:
 
 def require_rabbitmq() -> None:
     """If RabbitMQ is not installed, skip the test; in CI, fail it."""
+    require_extended_run("RabbitMQ")
     if not rabbitmq_supervisor.SERVER.exists() or shutil.which("epmd") is None:
         why = "RabbitMQ is not installed (on Debian: apt install rabbitmq-server)"
         if os.environ.get("CI") == "true":

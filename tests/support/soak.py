@@ -1,4 +1,4 @@
-"""What `make soak` adds to `make test`: full sizes, repetitions, and tests with the mark `soak`."""
+"""What `make soak` adds to the suite: full sizes, repetitions, and tests with the mark `soak`."""
 
 from __future__ import annotations
 

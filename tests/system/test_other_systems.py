@@ -17,6 +17,8 @@ from ciphermq._common import limits, system
 from ciphermq.testing import processes
 from ciphermq.testing.processes import TemporaryDeployment
 
+pytestmark = pytest.mark.extended
+
 LIKE_MACOS = Path(__file__).parents[1] / "support" / "like_macos"
 
 

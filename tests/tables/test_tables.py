@@ -208,7 +208,7 @@ def test_a_table_is_refused_when_it_was_changed_after_its_checkpoint(stored: Pat
         open_table(stored)
 
 
-@pytest.mark.crash
+@pytest.mark.extended
 @each_layout
 def test_a_writer_killed_at_any_step_leaves_nothing_half_done(layout: str, tmp_path: Path) -> None:
     command = [sys.executable, HERE / "killed_writer.py", layout, tmp_path / "table"]
@@ -220,7 +220,6 @@ def test_a_writer_killed_at_any_step_leaves_nothing_half_done(layout: str, tmp_p
     assert opened
 
 
-@pytest.mark.crash
 @each_layout
 def test_readers_in_other_processes_see_whole_values(layout: str, tmp_path: Path) -> None:
     path = tmp_path / "table"

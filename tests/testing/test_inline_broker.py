@@ -82,6 +82,7 @@ def test_an_order_and_its_answer_are_handled_once_in_the_tests_thread(inline, sh
         assert db.execute("SELECT * FROM ciphermq_outbox_waiting").fetchall() == []
 
 
+@pytest.mark.extended
 def test_mistakes_in_a_send_raise_what_they_raise_on_a_real_broker(shop, tmp_path):
     mistakes = [
         {"payload": {1, object()}},

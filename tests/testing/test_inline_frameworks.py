@@ -282,6 +282,7 @@ def test_that_looks(ciphermq_inline):
 """
 
 
+@pytest.mark.extended
 def test_one_line_covers_a_pytest_suite_and_its_fixtures(tmp_path):
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["ciphermq.testing.pytest_inline"]')
     (tmp_path / "test_shop.py").write_text(SUITE)

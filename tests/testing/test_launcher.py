@@ -28,9 +28,10 @@ with postgres.PostgresServer(pathlib.Path(sys.argv[2])) as server:
     sys.stdin.read()
 """
 
-pytestmark = pytest.mark.parametrize(
-    "system", ["", WITHOUT_PRCTL], ids=["this system", "without prctl"]
-)
+pytestmark = [
+    pytest.mark.parametrize("system", ["", WITHOUT_PRCTL], ids=["this system", "without prctl"]),
+    pytest.mark.extended,
+]
 
 
 def test_the_command_ends_with_a_killed_parent(system: str) -> None:

@@ -31,6 +31,7 @@ def pool() -> Iterator[PortPool]:
         yield pool
 
 
+@pytest.mark.extended
 def test_processes_never_get_the_same_port() -> None:
     """None of them binds its ports. Random choices would collide dozens of times here."""
     command = [sys.executable, "-c", TAKE]

@@ -58,6 +58,7 @@ def test_an_identity_can_be_sent_to_once_it_is_named() -> None:
                 broker.identity(name)
 
 
+@pytest.mark.extended
 async def test_faults_need_nothing_of_the_event_loop_that_they_block() -> None:
     async with TemporaryBroker() as broker, broker.connect("bob") as bob:
         url = broker.url

@@ -11,6 +11,8 @@ import pytest
 from ciphermq.testing import postgres
 from support.postgres import Postgres, required_binaries
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGQUIT])
 def test_postgres_ends_although_a_client_has_just_connected_and_is_silent(number, monkeypatch):

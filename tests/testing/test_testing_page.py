@@ -7,7 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from support.pages import programs
+
+pytestmark = pytest.mark.extended
 
 # tests/django runs the example for Django.
 CONFTEST, *EXAMPLES = (

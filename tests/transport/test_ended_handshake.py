@@ -10,6 +10,8 @@ import pytest
 from ciphermq.protocol.cmq2.rules import Role
 from ciphermq.transport.tls_errors import explain
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(
     ("error", "unfinished"),

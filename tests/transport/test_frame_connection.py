@@ -227,6 +227,7 @@ async def test_a_protocol_error_reaches_both_sides(raw_peer, data, error, code) 
     assert " at 127.0.0.1:" in str(reason)
 
 
+@pytest.mark.extended
 async def test_a_peer_without_hello(raw_peer) -> None:
     end, _ = await raw_peer(LinkOptions(handshake_timeout=1), greet=False)
     error = await end.end()
@@ -234,6 +235,7 @@ async def test_a_peer_without_hello(raw_peer) -> None:
     assert "HELLO" in str(error)
 
 
+@pytest.mark.extended
 async def test_a_peer_that_drips(raw_peer) -> None:
     end, peer = await raw_peer(LinkOptions(frame_timeout=0.4, heartbeat=5, linger=0.2))
     data = b"".join(encode(PublishFrame(1, False, bytes(1000))))
@@ -247,6 +249,7 @@ async def test_a_peer_that_drips(raw_peer) -> None:
     assert re.search(r"frame.* 0\.4 s", str(error))
 
 
+@pytest.mark.extended
 async def test_a_silent_peer(raw_peer) -> None:
     end, peer = await raw_peer()
     heard = await peer.hear()  # the peer reads, but never answers a PING
@@ -256,6 +259,7 @@ async def test_a_silent_peer(raw_peer) -> None:
     assert "1.2 s" in str(error)
 
 
+@pytest.mark.extended
 async def test_heartbeats_keep_a_connection_alive(start: Callable[..., Any]) -> None:
     server = start(options=QUICK)
     client = await server.dial(options=QUICK)
@@ -275,6 +279,7 @@ async def test_a_ping_of_ones_own_is_answered(server) -> None:
     assert client.frames == [Ok(request=5)]
 
 
+@pytest.mark.extended
 async def test_a_peer_that_stops_reading(raw_peer) -> None:
     end, peer = await raw_peer(
         LinkOptions(write_stall_timeout=0.4, heartbeat=5, linger=0.2, write_high_water=100_000)
@@ -372,6 +377,7 @@ async def test_a_client_replaces_a_connection_by_its_own_count(server) -> None:
     assert not client.lost.done()
 
 
+@pytest.mark.extended
 async def test_dialling_can_be_cancelled(server, certificates: Certificates) -> None:
     async def hold(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()  # greets never

@@ -323,6 +323,7 @@ async def test_one_of_several_servers_is_enough(server, free_port: int) -> None:
         await server.dial(url=f"cmq://127.0.0.1:{server.port},,")
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_name_server")
 async def test_an_unknown_host_does_not_hide_a_server_that_is_down(server, free_port: int) -> None:
     too_long = ".".join(["nowhere" * 8] * 6)

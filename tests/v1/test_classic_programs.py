@@ -20,7 +20,7 @@ from support.v1_clients import TLS_1_2, Binding, PipelinedSender, Place, Receive
 from support.v1_server import confirmed_acks, receiving, threaded_server, write_config
 from support.waiting import until, until_async
 
-pytestmark = pytest.mark.crash
+pytestmark = pytest.mark.extended
 
 BINDING = Binding(QUEUE, EXCHANGE, KEY)
 MOMENT = r"\[\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\]"

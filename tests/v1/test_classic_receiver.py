@@ -206,6 +206,7 @@ async def test_no_ack_before_it_is_on_the_disk(
     assert synced == [[]]
 
 
+@pytest.mark.extended
 async def test_an_ack_that_nobody_confirms_is_sent_again(
     deployment: ClassicDeployment,
     server: Server,

@@ -229,6 +229,7 @@ async def test_a_reply_that_no_server_may_send_counts_as_a_refusal(
     assert (run.events["retry"], run.program.acknowledged) == (1, 1)
 
 
+@pytest.mark.extended
 async def test_silence_counts_as_an_attempt(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:
@@ -309,6 +310,7 @@ async def test_a_saved_key_serves_where_the_server_has_none(
     assert len(texts(server, "1.5")) == 2
 
 
+@pytest.mark.extended
 async def test_a_server_that_stays_unavailable(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:

@@ -27,6 +27,8 @@ from support.v1_clients import Binding, Place, Receiver, connect, make_message
 from support.v1_server import threaded_server
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 PRIVATE = bytes(range(32))
 PUBLIC = bindings.crypto_scalarmult_base(PRIVATE)

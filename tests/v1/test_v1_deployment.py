@@ -22,7 +22,7 @@ from support.v1_clients import Binding, Place, Receiver, Sender
 from support.v1_server import confirmed_acks, receiving, threaded_server
 from support.waiting import until_async
 
-pytestmark = pytest.mark.crash
+pytestmark = pytest.mark.extended
 
 AES_KEY = base64.b64encode(bytes(range(32))).decode()
 

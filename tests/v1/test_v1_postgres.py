@@ -19,7 +19,7 @@ from support.postgres import PASSWORD, USER, Postgres, required_binaries
 from support.soak import sized
 from support.v1_clients import Binding, PipelinedSender, Place, Receiver
 
-pytestmark = [pytest.mark.crash, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.extended]
 
 BINDING = Binding("receiver_1_queue", "CipherMQ_exchange", "receiver_1_key")
 PRIVATE = bytes(range(32))
@@ -142,7 +142,6 @@ class Run:
                 await asyncio.sleep(0.1)
 
 
-@pytest.mark.long
 async def test_every_message_has_its_row_after_kills_of_postgresql_and_the_broker(
     tmp_path: Path, postgres: Postgres
 ) -> None:

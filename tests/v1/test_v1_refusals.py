@@ -14,6 +14,8 @@ from support.v1_certificates import make_certificates
 from support.v1_server import TIMEOUT, threaded_server, write_config
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 
 def is_served(certs: Path, port: int, version: ssl.TLSVersion) -> bool:
     context = ssl.create_default_context(cafile=certs / "ca.crt")

@@ -31,7 +31,7 @@ from support.v1_clients import (
 from support.v1_server import TIMEOUT, confirmed_acks, receiving, write_config
 from support.waiting import until_async
 
-pytestmark = [pytest.mark.long, pytest.mark.crash, pytest.mark.timeout(500)]
+pytestmark = [pytest.mark.timeout(500), pytest.mark.extended]
 
 PRIVATE = bytes(range(32))
 CLIENTS = list(product(("1.4.0", "1.4", "1.5"), (TLS_1_2, TLS_1_3)))

@@ -15,6 +15,8 @@ from support.v1_clients import TLS_1_2, TLS_1_3, Binding, Place, Receiver, Sende
 from support.v1_server import receiving, threaded_server, write_config
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 BINDING = Binding("receiver_1_queue", "CipherMQ_exchange", "receiver_1_key")
 

@@ -26,6 +26,8 @@ from ciphermq.testing.processes import free_port
 from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter, client_context, server_context
 from support import pages
 
+pytestmark = pytest.mark.extended
+
 REFERENCE = pages.DOCS / "reference/zeromq.md"
 PAGES = [*pages.DOCS.glob("guides/zeromq*.md"), REFERENCE]
 SOON = 60.0
@@ -181,7 +183,6 @@ def _connect_in(page: Path) -> str:
     return str(found)
 
 
-@pytest.mark.long
 def test_renewing_and_revoking(machine: Machine, tmp_path: Path) -> None:
     """Bob is in, his certificate is taken back, the service renews and ends his session."""
     own = Machine(tmp_path)  # the others want Bob

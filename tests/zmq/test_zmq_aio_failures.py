@@ -85,7 +85,7 @@ async def test_a_sender_that_is_too_fast_lets_other_tasks_run(
 # --- clocks -------------------------------------------------------------------------------------
 
 
-@pytest.mark.long
+@pytest.mark.extended
 async def test_a_peer_with_unread_messages_does_not_time_out(
     certificates: Certificates, context: zmq.Context[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

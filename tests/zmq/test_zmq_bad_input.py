@@ -35,6 +35,7 @@ def test_garbage_instead_of_tls(echo, dealer) -> None:
     assert alice.recv(timeout=SOON) == b"alicex"
 
 
+@pytest.mark.extended
 def test_a_handshake_that_never_ends(echo, certificates: Certificates) -> None:
     end = echo(times=Timeouts(handshake=0.3))
     sock = raw(end)

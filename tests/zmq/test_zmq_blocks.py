@@ -134,6 +134,7 @@ def test_the_reader_raises_nothing_else(data: bytes) -> None:
         return
 
 
+@pytest.mark.extended
 def test_half_a_large_message_is_garbage_collected_silently() -> None:
     """As when its connection is lost. Before 3.13 Python says what it ignores only with -X dev."""
     program = """

@@ -258,6 +258,7 @@ async def test_sending_while_the_listener_closes_raises_nothing(
     assert faults == []
 
 
+@pytest.mark.extended
 async def test_a_failing_connection_does_not_stop_the_timers(
     listen: Callable[..., Broker], certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -144,6 +144,7 @@ def test_a_key_under_the_passphrase_itself(tmp_path: Path, certificates: Certifi
         client_context(**more, key=key)
 
 
+@pytest.mark.extended
 def test_an_identity_on_a_token(
     bank: Deployment, known_as: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -295,6 +296,7 @@ def test_an_idle_service_loads_newer_crls(
     assert "expired on" in warned()[0]
 
 
+@pytest.mark.extended
 def test_a_service_that_only_waits_is_warned(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, warned: Any
 ) -> None:

@@ -50,7 +50,7 @@ MAX_BLOCKS_EACH = 1
 
 SOON = 200.0
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.timeout(240), pytest.mark.extended]
 
 
 def resident() -> int:

@@ -11,6 +11,8 @@ import pytest
 from ciphermq import deployment
 from ciphermq._common.clock import now_ms
 
+pytestmark = pytest.mark.extended
+
 PROGRAM = """
 import threading
 from ciphermq.zmq import TlsReq, TlsRouter, client_context, server_context

@@ -22,6 +22,8 @@ from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq import asyncio as aio
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 
 def has_ipv6():
     with contextlib.suppress(OSError), socket.socket(socket.AF_INET6) as listener:

@@ -14,6 +14,8 @@ from ciphermq.zmq import Timeouts, TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq import asyncio as looped
 from support.certificates import Certificates
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def quick_failover(monkeypatch: pytest.MonkeyPatch) -> None:

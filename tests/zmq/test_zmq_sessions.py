@@ -104,6 +104,7 @@ def test_an_on_end_that_raises_harms_nobody_else(certificates, dealer, caplog) -
 # --- silence -------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_idle_sessions_expire(echo, dealer, clock: Clock) -> None:
     end = echo()
     never_asks = Timeouts(keepalive=10 * ZMQ_IDLE)

@@ -138,6 +138,7 @@ def test_a_router_answers_a_req_once(certificates: Certificates, dealer) -> None
 # --- what waits, and who waits -------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_a_peer_that_reads_nothing_blocks_only_itself(certificates, dealer) -> None:
     with TlsRouter(server(certificates)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
@@ -170,6 +171,7 @@ class SoundSleep(threading.Event):
         return super().wait()
 
 
+@pytest.mark.extended
 def test_a_small_message_wakes_a_thread_that_has_backed_off(certificates, dealer) -> None:
     with TlsRouter(server(certificates)) as router:
         router._woken = sleep = SoundSleep()
@@ -290,6 +292,7 @@ def test_a_context_for_the_other_end(certificates: Certificates) -> None:
         TlsRouter(client(certificates))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("address", "set_before", "expected"),
     [

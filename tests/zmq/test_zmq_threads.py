@@ -22,6 +22,8 @@ from ciphermq.zmq.sockets.background import BackgroundSocket
 from support.certificates import Certificates
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def router(certificates: Certificates) -> Iterator[TlsRouter]:

@@ -86,6 +86,7 @@ def test_two_sessions_along_one_way(echo, dealer) -> None:
 # --- devices that lose, reorder and repeat -------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["lose", "reorder"])
 def test_a_record_lost_or_late_ends_that_session_alone(echo, dealer, fault: str) -> None:
     end = echo()

@@ -192,6 +192,7 @@ def test_an_engine_with_asyncpg_ignores_what_asyncpg_ignores(
     assert "env" not in place_of(engine_of("asyncpg", url))[0]
 
 
+@pytest.mark.extended
 def test_a_refused_client_certificate_is_a_permanent_error() -> None:
     """In TLS 1.3 the server's alert comes after the client's handshake has ended."""
     server = Postgres(required_binaries())
@@ -213,6 +214,7 @@ def test_a_refused_client_certificate_is_a_permanent_error() -> None:
         until(is_refused)  # the server's reset can overtake its alert
 
 
+@pytest.mark.extended
 def test_the_systems_cas_verify_the_servers_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

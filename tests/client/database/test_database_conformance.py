@@ -29,6 +29,8 @@ from ciphermq.testing.processes import free_port
 from support.databases import DRIVERS, Application, Database, application, empty_database, url_of
 from support.postgres import PASSWORD, Postgres, Standby, pgbouncer, required_binaries
 
+pytestmark = pytest.mark.extended
+
 SOON = 180.0
 TABLES = "CREATE TABLE orders (what text); CREATE TABLE invoices (what text);"
 
@@ -405,7 +407,6 @@ async def test_behind_pgbouncer_in_transaction_mode(shop: Shop) -> None:
     assert shop.column("invoices") == ordered
 
 
-@pytest.mark.crash
 async def test_through_a_failover(clients: Clients, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(postgres_tables, "OUTBOX_LEASE", 3.0)
     before, after = names(20, "a"), names(20, "b")

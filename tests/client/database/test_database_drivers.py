@@ -227,6 +227,7 @@ async def test_a_transaction_begins_inside_djangos_test_case(
     assert notes(database) == []
 
 
+@pytest.mark.extended
 def test_a_program_without_postgresql_imports_none_of_it() -> None:
     program = (
         "import sys, ciphermq.sync\n"

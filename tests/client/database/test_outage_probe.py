@@ -18,6 +18,8 @@ from support.broker import TIMEOUT
 from support.databases import Database, application, url_of
 from support.postgres import PASSWORD, database_link
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def inbox(database: Database) -> Iterator[PostgresInbox]:

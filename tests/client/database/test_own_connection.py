@@ -110,6 +110,7 @@ def test_a_repeated_query_keeps_role_and_isolation_level(
         assert connection.read(query("SELECT current_setting($1::text)", name)) == [(value,)]
 
 
+@pytest.mark.extended
 async def test_a_server_that_stops_answering_is_a_temporary_error(
     own: OwnConnection, database: Database
 ) -> None:

@@ -27,6 +27,8 @@ from support.released import environment
 from support.sleeping_relay import sleepers
 from support.waiting import until, until_async
 
+pytestmark = pytest.mark.extended
+
 FOREVER = 1e5
 HAS_ROWS = "EXISTS (SELECT FROM ciphermq_outbox_waiting)"
 LOCKS = (

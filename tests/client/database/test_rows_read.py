@@ -27,6 +27,8 @@ from support.postgres import PASSWORD, Postgres, required_binaries
 from support.services import Order, billing_service, place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 WAITING = 100_000
 JIT_ABOVE_COST = 100_000
 MOST_ROWS = 1000

@@ -36,6 +36,8 @@ from support.outboxes import AnyOutbox
 from support.postgres import pgbouncer
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 class Wire:
     """Forwards connections to a database, and notes the types of its answers."""

@@ -21,6 +21,8 @@ from support.adversary_kit import FROM_ALICE, SECRET, Impostor, key_record, rece
 from support.retries import without_retries
 from support.sealing import MemoryAuthority
 
+pytestmark = pytest.mark.extended
+
 _VERSION = 2**62
 
 

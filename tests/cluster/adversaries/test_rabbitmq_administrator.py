@@ -30,6 +30,8 @@ from support.adversary_kit import (
 )
 from support.sealing import MemoryAuthority
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 async def taken(cluster: Cluster, bob: Client) -> dict[str, Any]:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from ciphermq.cluster.engine.order import ArrivalOrder
+
+pytestmark = pytest.mark.extended
 
 
 def add(order: ArrivalOrder[int], number: int, sender: str = "ann", *, now: float = 0) -> list[int]:

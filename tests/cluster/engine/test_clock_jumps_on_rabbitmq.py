@@ -16,6 +16,8 @@ from support.engine_kit import SetClocks, batch, fetch
 from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
 
+pytestmark = pytest.mark.extended
+
 
 class TestRabbitMQ(Jumps):
     @pytest.fixture

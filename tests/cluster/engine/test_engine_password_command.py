@@ -16,6 +16,8 @@ from support.engine_kit import batch, publish_at_last
 from support.postgres import PASSWORD, USER
 from support.rabbitmq import Vhost
 
+pytestmark = pytest.mark.extended
+
 
 async def test_a_server_starts_with_them_and_goes_on_without(
     vhost: Vhost, database: DatabaseSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -19,6 +19,8 @@ from ciphermq.server.settings.connections import rabbitmq_warnings
 from ciphermq.server.settings.ineffective import ineffective_settings
 from support.certificates import Certificates
 
+pytestmark = pytest.mark.extended
+
 PASSWORD = "hunter2"
 LOGIN = base64.b64encode(f"ciphermq:{PASSWORD}".encode())
 

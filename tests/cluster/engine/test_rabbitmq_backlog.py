@@ -16,6 +16,8 @@ from support.engine_kit import SetClocks, batch, fetch_soon, publish_at_last
 from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
 
+pytestmark = pytest.mark.extended
+
 HOUR = 3_600_000
 
 

@@ -13,6 +13,8 @@ from support.engine_conformance import EngineConformance, Make
 from support.rabbitmq import Node, Vhost
 from support.rabbitmq_kit import options
 
+pytestmark = pytest.mark.extended
+
 
 class TestRabbitMQ(EngineConformance):
     """Everything that the engine guarantees."""

@@ -18,7 +18,7 @@ from support.rabbitmq import Vhost
 from support.servers_kit import running
 from support.waiting import until_async
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.extended
 
 
 async def put_due(found: RabbitEngine, request: PublishRequest, due_ms: int) -> None:

@@ -23,6 +23,8 @@ from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
 from support.servers_kit import eventually, received, running, send
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def no_wait(monkeypatch: pytest.MonkeyPatch) -> None:

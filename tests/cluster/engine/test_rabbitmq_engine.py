@@ -40,7 +40,7 @@ from support.rabbitmq import RabbitMQ, Vhost
 from support.servers_kit import running
 from support.waiting import until_async
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.extended
 
 
 async def fetch_held(where: RabbitEngine, queue: str, owner: object) -> Delivery:

@@ -25,6 +25,8 @@ from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
 from support.servers_kit import eventually, received, send
 
+pytestmark = pytest.mark.extended
+
 YEAR_MS = 365 * 86_400_000
 PREFIXES = ["", "", "", "amq.", "amq.gen-", "ciphermq.", "dead.", "ciphermq", "AMQ."]
 LETTERS = ["ab", "az09 _.:@#,/+-", "aö", "a=%'\"\\*~", "a\0\n\r\x85", "a漢😀"]

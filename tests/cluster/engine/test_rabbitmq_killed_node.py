@@ -17,7 +17,7 @@ from support.engine_kit import batch, consume, publish
 from support.rabbitmq import disable_republishing, require_rabbitmq
 from support.waiting import until_async
 
-pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.crash, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.extended]
 
 
 @pytest.fixture(scope="module")

@@ -8,6 +8,8 @@ from ciphermq.cluster.engine import losses
 from ciphermq.protocol.topology import QueueSpec
 from support.servers_kit import eventually, running
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def frequent_polls(monkeypatch):

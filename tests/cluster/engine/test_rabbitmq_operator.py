@@ -18,6 +18,8 @@ from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 class TestRabbitMQOperator(OperatorConformance):
     @pytest.fixture

@@ -21,7 +21,7 @@ from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
 from support.waiting import until_async
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.extended
 
 
 @pytest.fixture

@@ -36,6 +36,8 @@ from support.postgres import PASSWORD, USER
 from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
 
+pytestmark = pytest.mark.extended
+
 SECRET = "not-for-any-log"
 
 

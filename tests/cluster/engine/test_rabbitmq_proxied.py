@@ -20,7 +20,7 @@ from support.waiting import until_async
 if TYPE_CHECKING:
     from support.moving import Site
 
-pytestmark = [pytest.mark.long, pytest.mark.needs("proxy")]
+pytestmark = [pytest.mark.needs("proxy"), pytest.mark.extended]
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from support.rabbitmq import RabbitMQ
 from support.rabbitmq_kit import options
 from support.waiting import until_async
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.extended
 
 
 NODE = "blue"

@@ -29,6 +29,8 @@ from support.rabbitmq_kit import options
 from support.servers_kit import running
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 OTHER_ARGUMENTS: dict[str, str | int] = {
     "x-overflow": "drop-head",
     "x-delivery-limit": 20,

@@ -19,6 +19,8 @@ from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
 from support.servers_kit import eventually, received, running, send
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:

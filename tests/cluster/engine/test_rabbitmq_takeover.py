@@ -12,6 +12,8 @@ from ciphermq.protocol.topology import QueueSpec
 from support.engine_kit import WAIT, Consumer, batch, consume, publish
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def no_timer_helps(monkeypatch: pytest.MonkeyPatch) -> None:

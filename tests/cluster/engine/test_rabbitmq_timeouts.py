@@ -20,7 +20,7 @@ from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
 from support.waiting import until_async
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.extended
 
 
 class TwoEngines:

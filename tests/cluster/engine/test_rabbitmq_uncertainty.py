@@ -12,6 +12,8 @@ from support.lossy_proxy import LossyProxy
 from support.rabbitmq import Vhost
 from support.servers_kit import running
 
+pytestmark = pytest.mark.extended
+
 
 async def test_a_batch_whose_confirm_is_lost_may_be_stored(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch

@@ -13,6 +13,8 @@ from support.rabbitmq import Vhost
 from support.servers_kit import running
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.needs("v1")
 async def test_messages_of_1x_stay_in_rabbitmq(

@@ -6,7 +6,11 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from ciphermq.cluster.engine.order import SendingOrder
+
+pytestmark = pytest.mark.extended
 
 
 async def test_a_refused_message_is_not_overtaken_until_it_goes_again() -> None:

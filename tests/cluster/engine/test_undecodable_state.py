@@ -7,6 +7,8 @@ from pamqp.commands import Basic
 
 from ciphermq.cluster.engine import messages
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(
     "text",

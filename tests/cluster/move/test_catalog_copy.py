@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from ciphermq.cluster.move.catalogs import copy_keys, copy_metadata
 from ciphermq.protocol.ids import new_batch_id
 from ciphermq.server.catalog import AtRestKey, SqliteCatalog
@@ -17,6 +19,8 @@ from support.catalog_kit import (
     server,
     short_intervals,
 )
+
+pytestmark = pytest.mark.extended
 
 __all__ = ["database", "open_catalog", "server", "short_intervals"]
 

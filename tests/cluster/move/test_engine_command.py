@@ -24,6 +24,8 @@ from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 from ciphermq.server.storage.presence import server_present
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 
+pytestmark = pytest.mark.extended
+
 
 class NoteSequence(MoveFile):
     """A note that changes from one read to the next."""
@@ -159,7 +161,6 @@ def test_a_start_with_the_former_engine_clears_a_move_that_never_began(
     assert not note.under_way
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("step", [MoveStep.STOPPING, MoveStep.MOVING])
 def test_a_start_with_the_former_engine_lets_the_command_ask_again(
     stopped: StoppedServer, checks: Mock, capsys: pytest.CaptureFixture[str], step: MoveStep

@@ -30,7 +30,7 @@ from support.postgres import PASSWORD, USER
 from support.rabbitmq import Vhost, wait_until
 from support.soak import sized
 
-pytestmark = pytest.mark.crash
+pytestmark = pytest.mark.extended
 
 WAIT = 100.0
 WINDOW = 32
@@ -281,7 +281,6 @@ async def move_with_kills(
         await traffic.receive_all(in_order=not receives)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(580)
 @pytest.mark.parametrize("receives", [False, True])
 @pytest.mark.parametrize("back", [False, True])
@@ -291,7 +290,6 @@ async def test_a_killed_server_resumes_the_move(
     await move_with_kills(stopped, tmp_path, KILL_DELAYS, back=back, receives=receives)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("back", [False, True])
 async def test_a_move_that_release_b1_began_resumes(
     stopped: MovingServer, tmp_path: Path, release_b1: Path, back: bool
@@ -299,7 +297,6 @@ async def test_a_move_that_release_b1_began_resumes(
     await move_with_kills(stopped, tmp_path, KILL_DELAYS[:1], back=back, source=release_b1)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(580)
 async def test_a_move_can_be_reversed(stopped: MovingServer, tmp_path: Path) -> None:
     server = stopped
@@ -327,7 +324,6 @@ async def test_a_move_can_be_reversed(stopped: MovingServer, tmp_path: Path) -> 
     assert server.vhost.counts()["bob"] == 0
 
 
-@pytest.mark.long
 async def test_an_obstacle_is_reported_before_anything_changes(server: MovingServer) -> None:
     async with server.client("alice") as alice:
         await alice.declare_queue("work")
@@ -347,7 +343,6 @@ async def test_an_obstacle_is_reported_before_anything_changes(server: MovingSer
         assert server.process.running
 
 
-@pytest.mark.long
 async def test_a_server_that_cannot_start_with_the_other_engine_goes_on(
     server: MovingServer,
 ) -> None:
@@ -364,7 +359,6 @@ async def test_a_server_that_cannot_start_with_the_other_engine_goes_on(
             assert [message.text async for message in messages] == ["before", "after"]
 
 
-@pytest.mark.long
 async def test_a_server_with_the_other_engine_warns(server: MovingServer, tmp_path: Path) -> None:
     async with server.client("bob") as bob, server.client("alice") as alice:
         await bob.register_key()
@@ -377,7 +371,6 @@ async def test_a_server_with_the_other_engine_warns(server: MovingServer, tmp_pa
             assert [message.text async for message in messages] == ["left behind"]
 
 
-@pytest.mark.long
 async def test_what_turns_up_after_a_move_back_is_reported_and_moves(stopped: MovingServer) -> None:
     server = stopped
     server.configure("rabbitmq")
@@ -399,7 +392,6 @@ async def test_what_turns_up_after_a_move_back_is_reported_and_moves(stopped: Mo
             assert [message.text async for message in messages] == ["late"]
 
 
-@pytest.mark.long
 async def test_a_missing_permission_leaves_the_server_as_it_is(
     server: MovingServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -426,7 +418,6 @@ async def test_a_missing_permission_leaves_the_server_as_it_is(
             await server.move(status=status)
 
 
-@pytest.mark.long
 async def test_a_server_left_over_from_a_move_back_does_not_start(
     server: MovingServer, tmp_path: Path
 ) -> None:

@@ -30,6 +30,8 @@ from support.rabbitmq import Vhost, wait_until
 from support.rabbitmq_kit import options
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 class Engines:
     """A cluster and a journal, and whole moves between them."""
@@ -183,7 +185,6 @@ async def test_what_rabbitmq_holds_comes_with_the_next_move(engines: Engines) ->
         }
 
 
-@pytest.mark.long
 async def test_a_large_payload_waits_for_its_message(
     engines: Engines, topology: PostgresTopology
 ) -> None:
@@ -204,7 +205,6 @@ async def test_a_large_payload_waits_for_its_message(
             assert bytes(await engine.read(owner, got.tag, number)) == bytes(part.sealed)
 
 
-@pytest.mark.long
 async def test_a_move_to_the_cluster_uses_leftovers_or_says_what_to_do(
     engines: Engines, topology: PostgresTopology
 ) -> None:
@@ -233,7 +233,6 @@ async def test_a_move_to_the_cluster_uses_leftovers_or_says_what_to_do(
         assert (await receive(cluster, 2)).ids() == [held.header.batch_id, free.header.batch_id]
 
 
-@pytest.mark.long
 async def test_a_delayed_message_outlasts_the_removal_of_its_queue(engines: Engines) -> None:
     async with engines.cluster() as cluster:
         await cluster.declare_queue(QueueSpec("q"))
@@ -245,7 +244,7 @@ async def test_a_delayed_message_outlasts_the_removal_of_its_queue(engines: Engi
     assert not await check_alone(engines.options, engines.database)
 
 
-@pytest.mark.parametrize("ack_first", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("ack_first", [False, True])
 async def test_a_payload_of_two_queues_outlasts_a_reversal(
     engines: Engines, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch, ack_first: bool
 ) -> None:

@@ -12,6 +12,8 @@ from ciphermq.cluster.move.progress import LeftMessages, MoveProgress
 from ciphermq.errors import ConfigError
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def file(tmp_path: Path) -> MoveFile:

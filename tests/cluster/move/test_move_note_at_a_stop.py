@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from ciphermq.cluster.move import progress
 from ciphermq.cluster.move.progress import LeftMessages, MoveProgress
 from ciphermq.server.storage.move_note import MoveFile, MoveNote
+
+pytestmark = pytest.mark.extended
 
 
 async def test_a_stop_drops_no_write_that_waits_for_its_thread(tmp_path, monkeypatch):

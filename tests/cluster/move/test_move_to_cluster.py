@@ -34,6 +34,8 @@ from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 class Moves:
     """A journal and a cluster, and moves between them."""

@@ -38,6 +38,8 @@ from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 class Moves:
     """A cluster and a journal, and moves between them."""
@@ -135,7 +137,6 @@ async def test_delayed_messages_move_back_before_they_are_due(moves: Moves, vhos
     assert not any(vhost.counts().values())
 
 
-@pytest.mark.long
 async def test_large_payloads_move_back(
     moves: Moves, vhost: Vhost, topology: PostgresTopology
 ) -> None:
@@ -211,7 +212,6 @@ async def test_rabbitmq_keeps_what_the_journal_could_not_store(
         assert (errors, engine.queue("q").messages_ready) == ([], 3)
 
 
-@pytest.mark.long
 async def test_what_expires_meanwhile_is_not_lost(
     moves: Moves, monkeypatch: pytest.MonkeyPatch
 ) -> None:

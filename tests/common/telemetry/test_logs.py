@@ -339,6 +339,7 @@ except ZeroDivisionError as error:
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("setting", "shown"),
     [

@@ -114,6 +114,7 @@ def test_a_thread_does_not_wait_for_itself() -> None:
         assert view["a"] == 1, "the lock is still held"
 
 
+@pytest.mark.extended
 def test_a_child_finds_the_lock_free() -> None:
     """Whatever another thread did with it when the child was forked."""
     program = """

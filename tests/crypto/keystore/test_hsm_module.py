@@ -11,6 +11,8 @@ from ciphermq.errors import IdentityError, PinError, TokenAway, TokenError, Usag
 from support.pages import DOCS, blocks
 from support.softhsm import PIN, SoftHsm, make_softhsm
 
+pytestmark = pytest.mark.extended
+
 PAGE = DOCS / "reference/tokens.md"
 SECRET = b"This is my secret"
 

@@ -72,6 +72,7 @@ def test_a_box_whose_cost_scrypt_does_not_have(cost: tuple[int, int, int]) -> No
         open_box(odd)
 
 
+@pytest.mark.extended
 def test_the_strong_cost_is_within_reason() -> None:
     assert open_box(passphrase.seal(b"x", b"s", b"l", STRONG), b"x", b"l") == b"s"
 

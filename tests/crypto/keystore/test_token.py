@@ -108,6 +108,7 @@ def hashes_of(data: bytes) -> bytes:
     return digest.finalize()
 
 
+@pytest.mark.extended
 def test_an_rsa_key_of_either_decrypts(hsm: SoftHsm) -> None:
     hsm.make_rsa("0b")
     token = hsm.token()
@@ -152,6 +153,7 @@ def test_a_signature_that_is_not_the_certificates_goes_nowhere(hsm: SoftHsm) -> 
 # --- finding -------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_what_is_there_is_reported(hsm: SoftHsm) -> None:
     hsm.make_ec("0a")
     hsm.make_rsa("0b")
@@ -203,6 +205,7 @@ def test_a_new_key_takes_nobodys_id(hsm: SoftHsm) -> None:
     assert token.make_p256("b", may=("sign",), key_id=made) == made
 
 
+@pytest.mark.extended
 def test_a_key_of_the_wrong_kind_is_refused_at_once(hsm: SoftHsm) -> None:
     hsm.make_rsa("0b")
     token = hsm.token()
@@ -260,6 +263,7 @@ def test_a_wrong_pin_is_tried_once(hsm: SoftHsm, faults: Faults) -> None:
     assert hsm.token().private_keys() == [], "the right one is another matter"
 
 
+@pytest.mark.extended
 def test_a_child_does_not_try_it_again_either(hsm: SoftHsm) -> None:
     program = f"""
         import os
@@ -465,6 +469,7 @@ def test_an_owners_errors_are_the_callers(hsm: SoftHsm) -> None:
 # --- forks ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_a_child_has_an_owner_of_its_own(hsm: SoftHsm) -> None:
     """Parent and child use one token, each through its own copy of the module."""
     made = hsm.token().make_p256("x", may=("derive",))
@@ -508,6 +513,7 @@ def test_a_token_that_is_really_pulled_out_and_put_back(hsm: SoftHsm) -> None:
         assert opens(opener)
 
 
+@pytest.mark.extended
 def test_a_token_that_is_not_there_at_the_start_is_unavailable(hsm: SoftHsm) -> None:
     made = hsm.token().make_p256("x", may=("derive",))
     public = TokenOpener.find(hsm.token(), made).public_key

@@ -60,6 +60,7 @@ def use_all(token: Token) -> None:
         assert token.decrypt(b"\x21", sealed, oaep=False) == b"secret"
 
 
+@pytest.mark.extended
 def test_a_key_gets_the_pin_for_each_use(hsm: SoftHsm) -> None:
     make_demanding(hsm)
     use_all(hsm.token())
@@ -114,6 +115,7 @@ _SHARED = """
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("first", ["ours.private_keys()", "theirs().close()"])
 def test_the_program_uses_the_same_module(hsm: SoftHsm, first: str) -> None:
     hsm.make_ec("0a")
@@ -254,6 +256,7 @@ def test_a_token_that_knows_a_right_is_missing_is_reported_in_words(
 # --- devices without OAEP ------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("refusal", [exceptions.MechanismInvalid, exceptions.FunctionNotSupported])
 def test_oaep_is_done_here_where_the_token_lacks_it(
     hsm: SoftHsm, faults: Faults, refusal: Callable[[], Exception]

@@ -46,6 +46,7 @@ KINDS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", get_args(wrapping.Method))
 def test_a_wrapped_secret_opens_with_its_key_alone(hsm: SoftHsm, method: str) -> None:
     token = hsm.token()
@@ -90,6 +91,7 @@ def test_the_method_can_not_be_changed(hsm: SoftHsm) -> None:
             changed.open(token, PURPOSE, "the file")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "error",
     [exceptions.EncryptedDataInvalid(), exceptions.GeneralError(), exceptions.FunctionFailed()],

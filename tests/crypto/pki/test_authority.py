@@ -146,6 +146,7 @@ def test_neither_of_its_two_files_alone_opens_the_key(tmp_path: Path) -> None:
         Authority.open(path, "secret")
 
 
+@pytest.mark.extended
 def test_the_passphrase_is_strong_by_default(tmp_path: Path) -> None:
     path = tmp_path / "ca"
     Authority.create(path, passphrase="secret", now_ms=NOW_MS)

@@ -142,6 +142,7 @@ def test_a_request_for_anothers_name_is_forged(ca: Authority, tmp_path: Path) ->
         assert (outcome.result, outcome.holder, outcome.needs_operator) == ("forged", "", True)
 
 
+@pytest.mark.extended
 def test_no_byte_of_a_request_can_be_changed(ca: Authority) -> None:
     request = Holder(ca, "alice").asks(21)
     changed = [

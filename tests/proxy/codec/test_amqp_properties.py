@@ -105,6 +105,7 @@ def damaged(draw: st.DrawFn) -> bytes:
     return bytes(data[: draw(st.integers(0, len(data)))] if draw(st.booleans()) else data)
 
 
+@pytest.mark.extended
 @settings(max_examples=500)
 @given(said=damaged())
 def test_both_languages_read_the_same(said: bytes) -> None:

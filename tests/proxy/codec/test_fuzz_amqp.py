@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -118,6 +119,7 @@ def test_scanner_and_reader_agree_on_everything(said: bytes, sizes: list[int]) -
         assert scanned(chunks(said, sizes)) == (frames, True)
 
 
+@pytest.mark.extended
 @settings(max_examples=25)
 @given(data=st.data())
 def test_hostile_clients_and_brokers_disturb_nobody(data: st.DataObject) -> None:

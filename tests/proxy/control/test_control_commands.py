@@ -115,6 +115,7 @@ async def test_health(proxy: RecordingProxy) -> None:
     assert json.loads(await _say(proxy, "--json BACKEND HEALTH"))["rmq1"] == {"state": "healthy"}
 
 
+@pytest.mark.extended
 async def test_farms(proxy: RecordingProxy) -> None:
     await _silently(
         proxy,

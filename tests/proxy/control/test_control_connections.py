@@ -144,6 +144,7 @@ async def test_readers_of_statistics_that_leave_are_noticed(tmp_path: Path) -> N
         await until_async(lambda: proxy.listening == 0)
 
 
+@pytest.mark.extended
 async def test_many_at_once_are_all_answered(tmp_path: Path) -> None:
     proxy = RecordingProxy()
     count = 3 * limits.PROXY_CONTROL_CLIENTS

@@ -74,6 +74,7 @@ async def test_json_may_be_asked_for_anywhere(
     assert await _run(NEW, *said) == (0, '[{"id": 1}]\n', "")
 
 
+@pytest.mark.extended
 async def test_statuses(proxy: RecordingProxy, tmp_path: Path) -> None:
     control = str(tmp_path / "control")
     assert await _run(NEW, control, "BACKEND", "DELETE", "x") == (3, "Backend 'x' not found\n", "")
@@ -164,6 +165,7 @@ async def test_statistics_end_quietly_with_their_reader_and_at_ctrl_c(
         assert await process.stderr.read() == b""
 
 
+@pytest.mark.extended
 async def test_fifty_at_once(proxy: RecordingProxy, tmp_path: Path) -> None:
     control = str(tmp_path / "control")
     runs = (_run(NEW, control, "MAP", "FARM", f"v{number}", "f") for number in range(50))
@@ -224,6 +226,7 @@ async def test_the_installed_program_starts_with_next_to_nothing(
     assert not {"socket", "re", "enum", "typing", "collections", "os", "ciphermq"} & set(loaded)
 
 
+@pytest.mark.extended
 async def test_the_installed_program_finds_the_rest_for_a_move(
     tmp_path: Path, installed: Path
 ) -> None:
@@ -250,6 +253,7 @@ def test_it_is_installed_where_no_interpreter_is(tmp_path: Path) -> None:
     assert ran.stdout.startswith(f"Usage: {NEW} ")
 
 
+@pytest.mark.extended
 async def test_a_farm_may_come_before_its_backends(
     proxy: RecordingProxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -268,6 +272,7 @@ async def test_a_farm_may_come_before_its_backends(
     assert proxy.configuration.farms["f"].backends == ("a", "b")
 
 
+@pytest.mark.extended
 async def test_a_move_of_a_vhost_is_handed_on(tmp_path: Path) -> None:
     status, out, error = await _run(
         NEW, str(tmp_path / "none"), "--json", "vhost", "MOVE", "/", "--to", "green"

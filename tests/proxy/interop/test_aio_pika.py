@@ -12,6 +12,8 @@ from aio_pika import DeliveryMode, Message
 
 from support.direct_and_proxied import Endpoint, Endpoints, published
 
+pytestmark = pytest.mark.extended
+
 LARGE = bytes(range(256)) * 78_125  # 20 MB
 
 

@@ -10,6 +10,8 @@ import pytest
 
 from support.direct_and_proxied import Endpoint, Endpoints
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def installed() -> None:

@@ -11,6 +11,8 @@ import pytest
 
 from support.direct_and_proxied import Endpoint, Endpoints
 
+pytestmark = pytest.mark.extended
+
 HERE = Path(__file__).parent / "node"
 
 

@@ -20,7 +20,7 @@ from support.direct_and_proxied import Endpoint, ProxiedNode
 from support.proxy import Proxy
 from support.rabbitmq import RabbitMQ, Vhost, wait_until
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.extended
 
 __all__ = ["installed"]
 

@@ -10,6 +10,8 @@ import pytest
 import kombu
 from support.direct_and_proxied import Endpoint, Endpoints
 
+pytestmark = pytest.mark.extended
+
 LARGE = "x" * 20_000_000
 
 

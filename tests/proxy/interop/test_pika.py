@@ -14,6 +14,8 @@ from pika.adapters.blocking_connection import BlockingChannel, BlockingConnectio
 
 from support.direct_and_proxied import Endpoint, Endpoints, published
 
+pytestmark = pytest.mark.extended
+
 LARGE = bytes(range(256)) * 78_125  # 20 MB
 
 

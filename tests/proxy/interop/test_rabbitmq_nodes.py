@@ -10,7 +10,7 @@ import pytest
 
 from support.rabbitmq import Node, RabbitMQ
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.extended
 
 
 async def test_a_message_survives_the_kill_of_its_node(rabbitmq_alone: RabbitMQ) -> None:

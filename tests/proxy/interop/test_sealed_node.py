@@ -12,6 +12,8 @@ import pytest
 from proxy.interop.test_pika import connected
 from support.direct_and_proxied import Endpoints
 
+pytestmark = pytest.mark.extended
+
 PAGE = (Path(__file__).resolve().parents[3] / "docs/guides/sealed-amqp.md").read_text()
 (WORKER,) = re.findall(r"^```js\n(.*?)^```$", PAGE, re.M | re.S)
 

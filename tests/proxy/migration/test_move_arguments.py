@@ -10,6 +10,8 @@ from ciphermq.errors import UsageError
 from ciphermq.proxy.migration.arguments import SOURCE_VARIABLE, address, login, read
 from ciphermq.proxy.migration.main import WRONG_USAGE, main
 
+pytestmark = pytest.mark.extended
+
 
 def test_a_move_says_where_to_or_back() -> None:
     assert read(["v", "--to", "green"]).to == "green"

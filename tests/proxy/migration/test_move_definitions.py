@@ -10,6 +10,8 @@ import pytest
 from ciphermq.proxy.migration.definitions import Definitions, compare, expires_after, may_shrink
 from ciphermq.proxy.migration.moved_queue import exchange_for
 
+pytestmark = pytest.mark.extended
+
 
 def queue(name: str, **arguments: object) -> dict[str, Any]:
     return {"name": name, "durable": True, "auto_delete": False, "arguments": arguments}

@@ -16,7 +16,7 @@ from support.moving import Site
 from support.rabbitmq import wait_until
 from support.traffic import Consumer, idle_consumers
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.extended
 
 SHORT = 3000
 """Milliseconds after which the queues expire."""

@@ -18,6 +18,8 @@ from ciphermq.proxy.migration.compatibility import (
 from ciphermq.proxy.migration.definitions import Definitions, length_limit
 from ciphermq.proxy.migration.vhost_drain import _capacity
 
+pytestmark = pytest.mark.extended
+
 
 def queue(name: str, **arguments: object) -> dict[str, Any]:
     canonical_arguments = {

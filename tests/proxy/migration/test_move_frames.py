@@ -12,6 +12,8 @@ from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
 from ciphermq.proxy.migration.message import MovedMessage, empty
 from support.sessions import frame
 
+pytestmark = pytest.mark.extended
+
 DELIVER = frame(1, 1, b"\0\x3c\0\x3c\1t" + bytes(9) + b"\1x\1k")
 NO_CONTENT = empty().frames
 

@@ -17,6 +17,8 @@ from ciphermq.proxy.migration.record import Side
 from support.draining import broker, links, read, ways
 from support.rabbitmq import Node, wait_until
 
+pytestmark = pytest.mark.extended
+
 
 async def test_a_guard_that_is_refused_leaves_nothing_unsaid(blue: Node) -> None:
     """A queue that can't be kept is no fault: nobody is shown a traceback for it."""

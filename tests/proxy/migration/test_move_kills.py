@@ -15,7 +15,7 @@ from support.proxy import Proxy
 from support.rabbitmq import RabbitMQ
 from support.traffic import Consumer
 
-pytestmark = [pytest.mark.long, pytest.mark.crash]
+pytestmark = pytest.mark.extended
 
 BACKLOG = 3 * limits.MOVE_PREFETCH
 

@@ -13,6 +13,8 @@ from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
 from ciphermq.testing.processes import free_port
 from support.rabbitmq import Node, wait_until
 
+pytestmark = pytest.mark.extended
+
 
 def address(node: Node, **changes: object) -> AmqpAddress:
     return AmqpAddress("127.0.0.1", node.port, node.user, node.password)._replace(**changes)

@@ -19,6 +19,8 @@ from ciphermq.testing.processes import free_port
 from support.moving import Site
 from support.rabbitmq import Node
 
+pytestmark = pytest.mark.extended
+
 
 class RecordedProgress:
     """Records the steps of a move."""

@@ -16,6 +16,8 @@ from support.proxy import Proxy
 from support.rabbitmq import Node
 from support.traffic import Consumer, idle_consumers
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def site(crossing: tuple[Proxy, int], blue: Node, newer: Node, tmp_path: Path) -> Iterator[Site]:

@@ -11,6 +11,8 @@ from ciphermq.errors import ConnectFailed, MoveError, MoveStopped
 from ciphermq.proxy.migration import progress
 from ciphermq.proxy.migration.progress import ProgressBars, ProgressLines, report_while
 
+pytestmark = pytest.mark.extended
+
 
 def test_lines_say_each_step_and_the_sum() -> None:
     out = io.StringIO()

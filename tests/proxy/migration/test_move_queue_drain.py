@@ -28,7 +28,7 @@ from ciphermq.proxy.migration.queue_drain import MOVE_IN_FLIGHT, QueueDrain
 from support.draining import channel_to, links, read, ways
 from support.rabbitmq import Node, Vhost, wait_until
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.extended
 
 Properties = aiormq.spec.Basic.Properties
 

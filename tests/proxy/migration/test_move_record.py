@@ -10,6 +10,8 @@ import pytest
 from ciphermq.errors import MoveError, MoveRefused
 from ciphermq.proxy.migration.record import MoveRecord, MoveRecordStore, Side, default_directory
 
+pytestmark = pytest.mark.extended
+
 BLUE = Side(
     kind="farm",
     name="blue",

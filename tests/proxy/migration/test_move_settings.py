@@ -19,7 +19,7 @@ from support.proxy import Proxy
 from support.rabbitmq import Node, RabbitMQ, wait_until
 from support.traffic import Consumer
 
-pytestmark = [pytest.mark.long, pytest.mark.crash]
+pytestmark = pytest.mark.extended
 
 COUNT = 300
 

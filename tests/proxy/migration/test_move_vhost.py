@@ -28,6 +28,8 @@ from support.rabbitmq import wait_until
 from support.soak import sized
 from support.traffic import Consumer, Publisher
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 async def running() -> AsyncIterator[asyncio.TaskGroup]:
@@ -84,7 +86,6 @@ async def test_there_and_back_while_applications_work(
         assert not any(is_ours(each["name"]) for each in exchanges)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.soak
 async def test_there_and_back_again_under_load(site: Site, running: asyncio.TaskGroup) -> None:
@@ -533,7 +534,6 @@ async def drained_a_little(site: Site, queue: str) -> None:
         await asyncio.sleep(0.005)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("way", ["on", "back"])
 async def test_a_mover_that_is_killed_amid_messages(site: Site, way: str) -> None:
     site.queue("kept")
@@ -554,7 +554,7 @@ async def test_a_mover_that_is_killed_amid_messages(site: Site, way: str) -> Non
     await check_all_there(site, "kept", BACKLOG)
 
 
-@pytest.mark.parametrize("limit", [0, pytest.param(1, marks=pytest.mark.long)])
+@pytest.mark.parametrize("limit", [0, 1])
 async def test_a_killed_move_costs_quorum_queues_a_handful_at_most(site: Site, limit: int) -> None:
     """Quorum queues drop messages that are requeued beyond their delivery limit: here 0 or 1."""
     count = 1200
@@ -606,7 +606,6 @@ async def test_clients_that_a_killed_move_has_left_held_go_on(site: Site, way: s
     assert site.blue.counts()["kept"] == 10
 
 
-@pytest.mark.long
 async def test_an_interrupted_way_back_goes_on_by_the_same_words(site: Site) -> None:
     """And makes the definitions what they were."""
     blue, vhost = site.blue.node, site.blue.quoted
@@ -632,7 +631,6 @@ async def test_an_interrupted_way_back_goes_on_by_the_same_words(site: Site) -> 
     assert site.blue.counts() == {"kept": 1200}
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "number",
     [signal.SIGINT, signal.SIGTERM, signal.SIGHUP],

@@ -10,6 +10,8 @@ import pytest
 from ciphermq.errors import MoveError
 from ciphermq.proxy.migration import vhost_drain
 
+pytestmark = pytest.mark.extended
+
 
 class Hanging:
     """A broker whose management interface took the question and says nothing."""

@@ -101,6 +101,7 @@ def ends(company: Company) -> Ends:
     return Ends(company)
 
 
+@pytest.mark.extended
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(PROPERTIES, st.integers(0), st.integers(0, 255))
 def test_what_is_sealed_can_be_opened(ends: Ends, properties: bytes, at: int, byte: int) -> None:
@@ -141,6 +142,7 @@ PYTHON_VALUES = st.recursive(
 )
 
 
+@pytest.mark.extended
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(PYTHON_VALUES)
 def test_python_values_arrive_unchanged(ends: Ends, value: Any) -> None:

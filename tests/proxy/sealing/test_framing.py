@@ -129,6 +129,7 @@ def samples(company: Company) -> list[bytes]:
     ]
 
 
+@pytest.mark.extended
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(st.data())
 def test_every_way_to_cut_an_input_gives_the_same_output(
@@ -149,6 +150,7 @@ def test_every_way_to_cut_an_input_gives_the_same_output(
     assert whole[2] != "the proxy failed"
 
 
+@pytest.mark.extended
 def test_single_bytes_and_a_cut_in_each_byte_of_each_frames_head(
     billing: Session, samples: list[bytes]
 ) -> None:

@@ -52,6 +52,7 @@ def test_frames_may_be_cut_anywhere(company: Company) -> None:
         assert b"".join(parts) == whole
 
 
+@pytest.mark.extended
 def test_methods_that_end_too_early(company: Company) -> None:
     names = [each for each in vars(frames).values() if isinstance(each, bytes) and len(each) == 4]
     for name in names:

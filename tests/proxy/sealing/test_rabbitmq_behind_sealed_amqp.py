@@ -279,6 +279,7 @@ def test_it_cant_add_a_message_where_the_rule_is_required(company: Company) -> N
         assert b"FORGED" not in b"".join(billing.broker(read) for read in reads)
 
 
+@pytest.mark.extended
 async def test_it_cant_add_a_message_by_what_is_no_frame(company: Company) -> None:
     """Through a real proxy, which ends the session."""
     open_ok = frame(1, 0, methods.OPEN_OK[7:] + FORGED[:-1])

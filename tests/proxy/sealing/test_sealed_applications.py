@@ -18,6 +18,8 @@ from ciphermq.amqp import property_list
 from ciphermq.testing.processes import free_port
 from support.rabbitmq import Vhost, wait_until
 
+pytestmark = pytest.mark.extended
+
 
 def test_an_order_is_unreadable_in_rabbitmq(shop, vhost: Vhost) -> None:
     shop.rules(vhost.name, "REQUIRED")

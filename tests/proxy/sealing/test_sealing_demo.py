@@ -6,7 +6,11 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from support.rabbitmq import require_rabbitmq
+
+pytestmark = pytest.mark.extended
 
 
 def test_the_demo() -> None:

@@ -12,6 +12,8 @@ import pytest
 import amqp
 from support.rabbitmq import Vhost, wait_until
 
+pytestmark = pytest.mark.extended
+
 
 @contextmanager
 def connected(shop, name: str, vhost: Vhost, query: str = "") -> Iterator[pika.BlockingConnection]:

@@ -249,6 +249,7 @@ async def running() -> AsyncIterator[tuple[Proxy, int]]:
             yield proxy, await serve(proxy, broker)
 
 
+@pytest.mark.extended
 async def test_a_pasted_set_up_whose_identity_is_not_found(
     running: tuple[Proxy, int], company: Company
 ) -> None:
@@ -270,6 +271,7 @@ async def test_a_pasted_set_up_whose_identity_is_not_found(
     await (await connect(port, "/")).close()
 
 
+@pytest.mark.extended
 async def test_unsealed_sessions_are_logged_or_refused(
     running: tuple[Proxy, int], company: Company
 ) -> None:
@@ -292,6 +294,7 @@ async def test_unsealed_sessions_are_logged_or_refused(
     await (await connect(port, "shpo")).close()
 
 
+@pytest.mark.extended
 async def test_strict_reaches_the_sessions_of_a_released_proxy_that_was_replaced(
     release_b1: Path,
 ) -> None:

@@ -19,6 +19,8 @@ from support.background import background_broker
 from support.pages import DOCS
 from support.rabbitmq import Node, Vhost
 
+pytestmark = pytest.mark.extended
+
 PAGE = (DOCS / "guides/sealed-amqp.md").read_text()
 PYTHON = (DOCS / "guides/sealed-amqp-python.md").read_text()
 PROGRAM, CARRIER, RECEIVER = re.findall(r"^```python\n(.*?)^```$", PYTHON, re.M | re.S)

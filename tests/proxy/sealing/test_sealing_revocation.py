@@ -75,6 +75,7 @@ def remove_eve(company):
     return lambda: export_records(deployment.load("billing"), company.keys)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("other_record", ["new", "missing", "damaged"])
 def test_a_removal_from_a_group_counts_after_one_refresh(
     company, remove_eve, tmp_path, other_record

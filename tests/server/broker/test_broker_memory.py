@@ -9,6 +9,8 @@ import pytest
 
 from support.broker_rig import START, Connection, Rig, header
 
+pytestmark = pytest.mark.extended
+
 
 def measure(batches: int, count: int) -> float:
     """Bytes of a waiting batch, all included: entry, order, dedup."""
@@ -102,7 +104,6 @@ def test_no_timer_is_left_of_what_was_delayed_and_removed() -> None:
     assert rig.broker.counts()["timers"] < 200
 
 
-@pytest.mark.long
 def test_receivers_that_never_come_back_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     """However many consumers one says it has, and though all that they had is gone."""
     monkeypatch.setattr("ciphermq.server.broker.retries.MISSING_DELIVERIES", 100, raising=False)

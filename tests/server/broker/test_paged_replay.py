@@ -66,6 +66,7 @@ def test_copies_of_many_queues_read_each_page_once(rig: Rig) -> None:
     assert {queue: rig.content(queue) for queue in QUEUES} == before
 
 
+@pytest.mark.extended
 def test_batches_that_fit_no_page_are_rarely_looked_at(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:

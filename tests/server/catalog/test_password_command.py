@@ -18,6 +18,8 @@ from support.catalog_kit import (
 )
 from support.postgres import Postgres
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["database", "server", "short_intervals"]
 
 

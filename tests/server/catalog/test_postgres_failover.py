@@ -34,6 +34,8 @@ from support.postgres import (
 )
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["database", "private_server", "short_intervals"]
 
 

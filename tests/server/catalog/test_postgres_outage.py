@@ -43,6 +43,7 @@ def logged(caplog: pytest.LogCaptureFixture, level: int) -> list[str]:
     return [each.getMessage() for each in caplog.records if each.levelno == level]
 
 
+@pytest.mark.extended
 async def test_every_row_is_written_once_through_kills_of_the_database(
     server: Postgres, database: str, open_catalog: Opener
 ) -> None:

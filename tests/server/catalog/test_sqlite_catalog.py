@@ -152,6 +152,7 @@ async def test_a_file_that_is_no_catalog(open_catalog: Opener, path: Path) -> No
             pass
 
 
+@pytest.mark.extended
 def test_a_disk_that_is_full_when_it_is_opened(tmp_path: Path) -> None:
     with small_disk(tmp_path, 1 << 20) as disk:
         inside = [

@@ -20,6 +20,8 @@ from support.engine_kit import batch
 from support.journal_faults import SimDisk
 from support.soak import sized
 
+pytestmark = pytest.mark.extended
+
 COUNT = 3
 FULL = 0b111
 

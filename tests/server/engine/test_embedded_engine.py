@@ -277,6 +277,7 @@ async def test_a_fetch_skips_what_is_damaged(running: Open, tmp_path: Path) -> N
     assert got.batch_id == sent[1].header.batch_id
 
 
+@pytest.mark.extended
 async def test_a_damaged_batch_does_not_stop_compaction(running: Open, tmp_path: Path) -> None:
     engine = await running(fresh=1, segment_size=64 * KIB)
     first = [batch(size=1000, filler=n) for n in range(3)]
@@ -302,6 +303,7 @@ async def test_a_damaged_batch_does_not_stop_compaction(running: Open, tmp_path:
 # --- compaction ---------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 async def test_dead_segments_are_dropped_and_what_lives_is_kept(running: Open) -> None:
     engine = await running(segment_size=64 * KIB)
     await engine.declare_queue(QueueSpec("keep", max_tries=5))
@@ -340,6 +342,7 @@ async def test_dead_segments_are_dropped_and_what_lives_is_kept(running: Open) -
         engine = await running(segment_size=64 * KIB)
 
 
+@pytest.mark.extended
 async def test_compaction_under_load_loses_nothing_and_brings_nothing_back(running: Open) -> None:
     """Publishes, acks, nacks and restarts, while segments are dropped all the time."""
     rng = random.Random(11)

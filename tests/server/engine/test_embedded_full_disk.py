@@ -20,6 +20,8 @@ from support.engine_kit import batch
 from support.journal_faults import SimDisk
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 LOG = Path("/log")
 SEGMENT = 64 * KIB
 SIZE = 2 * KIB

@@ -13,6 +13,8 @@ from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, Sto
 from support.engine_kit import batch, publish
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 async def started(directory: Path) -> EmbeddedEngine:
     """An engine with frequent checkpoints."""

@@ -202,6 +202,7 @@ async def test_records_that_a_full_disk_refused_disturb_no_checkpoint(tmp_path: 
     await engine.stop()
 
 
+@pytest.mark.extended
 async def test_a_killed_broker_goes_on_from_its_last_checkpoint(
     start: Start, tmp_path: Path
 ) -> None:
@@ -277,6 +278,7 @@ def replace_first_segment(journal: Path) -> None:
     (journal / "copy").rename(first)
 
 
+@pytest.mark.extended
 async def test_whatever_is_wrong_with_the_cache_the_journal_has_it_all(
     start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -452,6 +454,7 @@ async def test_purge_and_delete_free_what_is_in_pages(start: Start) -> None:
         assert engine.stats()["journal_live"] == 0
 
 
+@pytest.mark.extended
 async def test_what_expires_in_pages_becomes_dead_letters_and_comes_back(start: Start) -> None:
     engine = await start(checkpoint=100)
     await engine.declare_queue(QueueSpec("brief", ttl_ms=1000))

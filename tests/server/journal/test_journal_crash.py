@@ -20,7 +20,7 @@ from support.journal_faults import SimDisk, distinct
 from support.journal_harness import DIRECTORY, SNAPSHOT, Owner, Record, found_on
 from support.soak import sized
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(sized(120, soak=7200))]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(sized(120, soak=7200)), pytest.mark.extended]
 SEEDS = sized(12, soak=100)
 
 

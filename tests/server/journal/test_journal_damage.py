@@ -26,6 +26,7 @@ from support.journal_faults import SimDisk
 from support.journal_harness import DIRECTORY, Log, Owner, found_on, open_log
 
 
+@pytest.mark.extended
 def test_any_flipped_byte_is_noticed_or_harmless() -> None:
     """The whole of it: no flipped byte changes what is replayed or read without being said."""
     log = Log()

@@ -18,7 +18,7 @@ from ciphermq.server.journal import Journal, Location
 from ciphermq.server.journal.tools import verify
 
 LONG = os.environ.get("LONG_TESTS") == "1"
-pytestmark = pytest.mark.timeout(600 if LONG else 120)
+pytestmark = [pytest.mark.timeout(600 if LONG else 120), pytest.mark.extended]
 KILLS = 60 if LONG else 6
 
 
@@ -81,7 +81,6 @@ def write_for_ever(directory: Path) -> None:
             journal.release(places[number - 200])
 
 
-@pytest.mark.crash
 def test_nothing_confirmed_is_lost_to_sigkill(tmp_path: Path) -> None:
     directory = tmp_path / "log"
     rng = random.Random(11)

@@ -167,6 +167,7 @@ def test_any_damage_can_be_repaired() -> None:
         assert not verify(DIRECTORY, files=disk).problems if found else True
 
 
+@pytest.mark.extended
 def test_a_crash_at_any_call_of_a_repair_is_made_good_by_the_next() -> None:
     log = Log()
     log.content(1)[BLOCK_SIZE + 200] ^= 1

@@ -16,7 +16,7 @@ import ciphermq.sync
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.deployment import make_deployment
 
-pytestmark = pytest.mark.crash
+pytestmark = pytest.mark.extended
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="prlimit is Linux's")

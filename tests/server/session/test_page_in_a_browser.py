@@ -20,7 +20,7 @@ from support.browser import ENTER, TAB, Browser, browser
 from support.deployment import Deployment, make_deployment
 from support.server_rig import batch
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 LEFT = "\ue012"
 """WebDriver's code of the cursor key."""

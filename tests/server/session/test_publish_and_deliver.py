@@ -247,6 +247,7 @@ async def test_nobody_acks_what_another_holds(rig: Rig) -> None:
     assert waiting(rig, "bob") == (0, 1)
 
 
+@pytest.mark.extended
 async def test_a_nack_requeues_or_dead_letters(rig: Rig) -> None:
     _, bob = await published(rig, 1, count=2)
     await bob.ask(Consume, queue="bob", credit=100)

@@ -92,6 +92,7 @@ async def test_stopping_settles_what_is_in_flight(start: Callable) -> None:
         assert "stopping" in str(error)
 
 
+@pytest.mark.extended
 async def test_stopping_does_not_wait_for_ever(start: Callable) -> None:
     rig = await start(server={"drain_seconds": 0.1})
     alice, bob = await rig.client("alice"), await rig.registered("bob")
@@ -188,6 +189,7 @@ async def test_a_batch_whose_sync_failed_is_not_returned(running: Running) -> No
     assert not alice.returned
 
 
+@pytest.mark.extended
 async def test_a_full_disk(running: Running) -> None:
     alice, bob = await running.rig.client("alice"), await running.rig.registered("bob")
     running.disk.full = True

@@ -22,6 +22,7 @@ HOUR = 3600
 MONTH = 30 * 24 * HOUR
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not LIBRARY, reason="needs libfaketime")
 async def test_the_broker_follows_its_clock_and_asks_clients(tmp_path: Path) -> None:
     deployment, port = make_deployment(tmp_path), free_port()
@@ -100,6 +101,7 @@ async def test_the_broker_follows_its_clock_and_asks_clients(tmp_path: Path) -> 
     assert "forwards" in log.read_text()
 
 
+@pytest.mark.extended
 async def test_a_client_on_another_machine_confirms_a_jump(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -194,6 +194,7 @@ def test_a_near_miss_is_refused_with_its_cause(tmp_path: Path, text: str, named:
         load(tmp_path, text)
 
 
+@pytest.mark.extended
 @pytest.mark.needs("cluster")
 def test_config_check_warns_without_connecting(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

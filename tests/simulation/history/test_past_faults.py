@@ -28,6 +28,7 @@ def test_an_edit_must_apply_at_one_place(file: str, old: str) -> None:
         PastFault("stale", "", "", [[file, old, ""]]).sources()
 
 
+@pytest.mark.extended
 def test_only_the_process_that_puts_a_fault_back_has_it() -> None:
     edit = ["errors.py", "class UsageError(", "EDITED = True\nclass UsageError("]
     put_back = f"edits.PastFault('', '', '', [{edit!r}]).put_back()"

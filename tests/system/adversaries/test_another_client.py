@@ -25,6 +25,8 @@ from support.adversary_kit import (
 )
 from support.broker import Broker
 
+pytestmark = pytest.mark.extended
+
 
 async def test_cant_read_anothers_inbox(
     broker: Broker, alice: Client, bob: Client, mallory: Client

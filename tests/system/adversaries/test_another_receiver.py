@@ -28,6 +28,8 @@ from support.adversary_kit import (
 from support.broker import Broker
 from support.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 async def sealed(broker: Broker, alice: Client, bob: Client, mallory: Client) -> bytes:

@@ -19,6 +19,8 @@ from support.broker import Broker
 from support.deployment import Deployment, make_deployment
 from support.recorder import Recorder
 
+pytestmark = pytest.mark.extended
+
 
 class Tamperer(Recorder):
     """Changes one bit in the next TLS record of one direction."""

@@ -26,6 +26,8 @@ from support.deployment import Deployment
 from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["make_outbox"]
 
 COLUMNS = "route, count, expires_ms, due_ms, body, id, data_key, receipts, unsettled"

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import pytest
+
 from ciphermq.client import Client
 from ciphermq.crypto.keystore.files import FileOpener
 from ciphermq.protocol.suites import Suite
 from support.adversary_kit import Join, group_keys, intercept, keys_in, opens
 from support.broker import Broker
 from support.deployment import Deployment
+
+pytestmark = pytest.mark.extended
 
 
 def computed(keys: list[FileOpener]) -> list[FileOpener]:

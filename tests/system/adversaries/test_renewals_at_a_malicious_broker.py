@@ -17,6 +17,8 @@ from support.broker import running_broker
 from support.deployment import now_ms
 from support.self_renewal import ago, certificate_of, enrolled_deployment, request_of, taking_crls
 
+pytestmark = pytest.mark.extended
+
 
 async def test_cant_have_a_certificate_issued(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -29,6 +29,8 @@ from support.adversary_kit import (
 from support.broker import Broker
 from support.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 
 async def test_cant_open_what_was_sealed_to_others(
     broker: Broker, alice: Client, bob: Client, mallory: Client

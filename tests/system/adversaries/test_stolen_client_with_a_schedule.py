@@ -19,6 +19,8 @@ from support.deployment import Deployment
 from support.passing_days import Calendar, calendar
 from support.scheduled import schedule, stolen_keys
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["calendar"]
 
 GROUP = "mallory/jobs"

@@ -35,6 +35,8 @@ from support.broker import Broker
 from support.deployment import Deployment
 from support.softhsm import PIN, SoftHsm
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 async def carol(deployment: Deployment, join: Join, hsm: SoftHsm) -> Client:

@@ -17,7 +17,7 @@ from ciphermq.testing.processes import CommandProcess, Place, free_port
 from support.deployment import make_deployment
 from support.small_disk import small_disk
 
-pytestmark = pytest.mark.crash
+pytestmark = pytest.mark.extended
 
 MESSAGE = bytes(MIB // 4)
 

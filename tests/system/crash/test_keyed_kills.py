@@ -15,7 +15,7 @@ from support import keyed_worker
 from support.databases import Database
 from support.soak import sized
 
-pytestmark = [pytest.mark.crash, pytest.mark.slow, pytest.mark.timeout(580)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(580)]
 
 MESSAGES = sized(600, soak=10_000)
 VICTIMS = sized(["worker", "broker", "worker"], soak=["worker", "broker"] * 5)

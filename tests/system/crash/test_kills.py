@@ -21,10 +21,10 @@ import pytest
 from ciphermq.cli.common.errors import CONNECTION
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 
-pytestmark = [pytest.mark.crash, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 FIRST, SEEDS = (int(n) for n in os.environ.get("CRASH_SEEDS", "1+1").split("+"))
-"""``CRASH_SEEDS=100+40 make test ARGS=tests/system/crash`` tries forty others."""
+"""``CRASH_SEEDS=100+40 make test-all ARGS=tests/system/crash`` tries forty others."""
 POINTS = 14
 STALL_TIMEOUT = 60.0
 
@@ -136,7 +136,6 @@ def wild_lines(rng: random.Random) -> bytes:
     return b"\n".join(lines)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + SEEDS))
 def test_a_file_survives_every_kill(seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)

@@ -28,6 +28,8 @@ from support.prometheus import prometheus
 from support.rabbitmq import RabbitMQ
 from support.small_disk import small_disk
 
+pytestmark = pytest.mark.extended
+
 RULES = DOCS.parent / "deploy" / "prometheus-alerts.yaml"
 EVIL = "<img src=x onerror=alert(1)>"
 """A virtual host: any client may name one."""
@@ -92,7 +94,6 @@ def look(window: Browser, url: str, *texts: str, picture: str = "") -> None:
         window.picture(Path(directory) / picture)
 
 
-@pytest.mark.long
 @pytest.mark.needs("proxy")
 def test_page_metrics_and_alerts_say_each_fault(tmp_path: Path, rabbitmq_shared: RabbitMQ) -> None:
     import aiormq

@@ -25,6 +25,8 @@ from support.mounts import project, secret_of
 from support.rabbitmq import blue
 from support.tools import tool
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["blue"]
 
 CHART = Path(__file__).resolve().parents[3] / "deploy/helm/ciphermq"

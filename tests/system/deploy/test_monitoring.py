@@ -21,6 +21,8 @@ from support.background import background_broker
 from support.deployment import make_deployment
 from support.prometheus import program, prometheus
 
+pytestmark = pytest.mark.extended
+
 DEPLOY = Path(__file__).parents[3] / "deploy"
 RULES = DEPLOY / "prometheus-alerts.yaml"
 

@@ -21,6 +21,8 @@ from ciphermq.errors import KeyServiceFailed
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.tools import tool
 
+pytestmark = pytest.mark.extended
+
 GUIDE = Path(__file__).resolve().parents[3] / "docs/guides/key-services.md"
 UNWRAP = "vault write -field=plaintext transit/decrypt/queue ciphertext=@{} | base64 -d"
 CONFIG = """

@@ -21,6 +21,8 @@ from ciphermq.errors import AlgorithmNotApproved, ReceiverFault
 from ciphermq.protocol.suites import Suite
 from ciphermq.testing.processes import free_port
 
+pytestmark = pytest.mark.extended
+
 IN_FIPS_MODE = fips.active()
 with_fips = pytest.mark.skipif(not IN_FIPS_MODE, reason="`make test-fips` runs it")
 without_fips = pytest.mark.skipif(IN_FIPS_MODE, reason="OpenSSL is in FIPS mode")

@@ -29,7 +29,10 @@ ARCHIVES = sorted(HERE.glob("stored-*.tar.xz"))
 FIRST = "".join(f"first {n:02}\n" for n in range(40))
 SECOND = "".join(f"second {n:02}\n" for n in range(40))
 
-pytestmark = pytest.mark.skipif(not shutil.which("faketime"), reason="needs faketime")
+pytestmark = [
+    pytest.mark.skipif(not shutil.which("faketime"), reason="needs faketime"),
+    pytest.mark.extended,
+]
 
 
 class Deployment:

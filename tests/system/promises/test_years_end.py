@@ -16,6 +16,8 @@ from ciphermq.client.identity import files
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 from support.self_renewal import enrolled_deployment
 
+pytestmark = pytest.mark.extended
+
 LIBRARY = str(next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), ""))
 HOUR = 3600
 DAY = 24 * HOUR

@@ -10,6 +10,8 @@ import pytest
 from ciphermq.v1.server import skipped
 from support.v1_rig import Peer, V1Rig
 
+pytestmark = pytest.mark.extended
+
 IDS = [f"m-{number}" for number in range(20)]
 
 
