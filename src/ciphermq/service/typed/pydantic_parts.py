@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from functools import cache, partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
-from ciphermq.service.typed import records
+from ciphermq.service.typed import enum_literals, records
 from ciphermq.service.typed.misfits import Ambiguous, Misfit, misfit_of
 from ciphermq.service.typed.shapes import Kind, TypeShape, shape_of
 from ciphermq.service.typed.unions import Choices, UnionMembers
@@ -33,11 +33,12 @@ def reader(shape: TypeShape) -> Callable[[bytes], Any]:
     adapter = adapter_for(_without_field_options(shape))
     if _needs_object(adapter.core_schema):
         raise TypeError(f"{shape.name} needs an object that JSON doesn't have. {_REMEDY}")
+    validate = enum_literals.json_validator(adapter)
     if not (guard := _UnionGuard(shape)).is_needed:
-        return adapter.validate_json
+        return validate
 
     def read(data: bytes) -> Any:
-        value = adapter.validate_json(data)
+        value = validate(data)
         guard.check(shape, data, Choices(data))
         return value
 
@@ -132,7 +133,7 @@ class _UnionGuard:
         }
         self.is_needed = bool(self._unions)
         self._leading = {it for it in shapes if self._unions and self._unions.keys() & it.walk()}
-        self._adapter = cache(_member_adapter)
+        self._validator = cache(_member_validator)
 
     def check(self, shape: TypeShape, data: bytes, choices: Choices) -> None:
         """Raise `Ambiguous` if a part of this JSON fits several classes."""
@@ -169,17 +170,18 @@ class _UnionGuard:
 
     def _try(self, data: bytes, member: TypeShape) -> Any:
         try:
-            return self._adapter(member).validate_json(b"[%b]" % data)[0]
+            return self._validator(member)(b"[%b]" % data)[0]
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
             raise Misfit(misfit_of(error, member).problem) from None
 
 
-def _member_adapter(member: TypeShape) -> TypeAdapter[Any]:
+def _member_validator(member: TypeShape) -> Callable[[bytes], Any]:
     import pydantic
 
     # A class takes no settings from an adapter, but the tuple around it does.
     config = pydantic.ConfigDict(arbitrary_types_allowed=True)
-    return pydantic.TypeAdapter(tuple[member.annotation], config=config)  # type: ignore[name-defined]
+    adapter = pydantic.TypeAdapter(tuple[member.annotation], config=config)  # type: ignore[name-defined]
+    return enum_literals.json_validator(adapter)
 
 
 def _discriminators(metadata: tuple[Any, ...]) -> list[Any]:
