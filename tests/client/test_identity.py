@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import ssl
 import stat
 from pathlib import Path
@@ -314,6 +315,26 @@ def test_a_program_finds_the_environment_s_identity_by_its_name_only(
     assert load_identity("alice", None).path == alice
     with pytest.raises(IdentityNotFound, match="'bob'"):
         load_identity("bob", None)
+
+
+def test_the_variable_wins_over_a_deployment_that_nobody_has_named(
+    alice: Path, own: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog
+) -> None:
+    project = tmp_path / "project"
+    stray = shutil.copytree(alice, project / "ciphermq/identities/alice")
+    enrol.request(stray.with_name("bob"), name="bob", cost=CHEAP)
+    monkeypatch.chdir(project)
+    monkeypatch.delenv("CIPHERMQ_HOME", raising=False)
+    monkeypatch.setenv("CIPHERMQ_IDENTITY", str(alice))
+    assert load_identity("alice", None).path == alice
+    assert load_identity(stray, None).path == stray
+    assert lookup.find_for_client("bob", None).resolve() == stray.with_name("bob")
+    assert lookup.find_for_client("alice", Path("ciphermq")).resolve() == stray
+    assert "CIPHERMQ_IDENTITY" not in caplog.text
+
+    monkeypatch.setenv("CIPHERMQ_IDENTITY", str(tmp_path / "not-mounted"))
+    assert lookup.find_for_client("alice", None).resolve() == stray
+    assert "not-mounted" in caplog.text
 
 
 def test_what_is_not_found_says_where_it_was_looked_for(deployment: Deployment, own: Path) -> None:

@@ -25,14 +25,12 @@ def load_identity(selector: str | Path | None, passphrase: str | None) -> Identi
 
     It reads files and stretches a passphrase, which takes half a second.
     """
-    from ciphermq._common import textfile
     from ciphermq.client.identity import files, lookup
     from ciphermq.client.identity.identity import Identity
 
     chosen = selector or os.environ.get(IDENTITY_VARIABLE)
     home = os.environ.get(HOME_VARIABLE)
-    default = Path() if Path("ca").is_dir() else Path("ciphermq")
-    deployment = textfile.with_home(Path(home)) if home else default
+    deployment = Path(home) if home else None
     path = lookup.find_for_client(None if chosen is None else str(chosen), deployment)
     if passphrase is not None or not (path / files.WRAPPED).exists():
         return Identity.load(path, passphrase)

@@ -44,7 +44,7 @@ def load_identity(access: ConnectionOptions, *, administers: bool = False) -> Id
     selector = access.identity
     if selector is None and administers and (home / ADMINISTRATOR).is_dir():
         selector = ADMINISTRATOR
-    path = lookup.find_for_client(selector, home)
+    path = lookup.find_for_client(selector, access.home)
     encrypted = (path / WRAPPED).exists()
     pin = tokens.identity_pin(path, access.pin_file)
     identity = passphrases.unlock(

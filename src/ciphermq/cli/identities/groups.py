@@ -12,7 +12,7 @@ from ciphermq._common import limits
 from ciphermq.cli.common.connecting import connected, load_identity
 from ciphermq.cli.common.connection_options import ConnectionOptions, with_access
 from ciphermq.cli.common.loop import run
-from ciphermq.cli.common.options import DefaultsToList, JsonOption, YesOption, home_directory
+from ciphermq.cli.common.options import DefaultsToList, JsonOption, YesOption
 from ciphermq.cli.common.output import moment, print_fields, print_json, print_table, report
 from ciphermq.cli.common.values import DurationParser
 
@@ -52,7 +52,7 @@ def list_(access: ConnectionOptions, as_json: JsonOption = False) -> None:
     """List your own groups. `groups` alone does the same. The broker is not asked."""
     from ciphermq.protocol import grouprecord
 
-    files = _files(access.identity, home_directory(access.home))
+    files = _files(access.identity, access.home)
     entries = []
     for name in files.names():
         data = files.read(name)
@@ -191,7 +191,7 @@ def _files(identity: str | None, home: Path | None) -> GroupFiles:
     from ciphermq.client.identity.files import GROUPS, IdentitySettings
     from ciphermq.client.identity.group_files import GroupFiles
 
-    path = lookup.find_for_client(identity, home_directory(home))
+    path = lookup.find_for_client(identity, home)
     where, owner = IdentityDirectory(path), IdentitySettings.read(path).name
     return GroupFiles(where.state / GROUPS, owner, lambda: where.mounted_files(GROUPS))
 

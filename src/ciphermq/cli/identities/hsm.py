@@ -15,7 +15,6 @@ from ciphermq.cli.common.options import (
     JsonOption,
     PassphraseFileOption,
     complete_identities,
-    home_directory,
 )
 from ciphermq.cli.common.output import print_json, print_table
 from ciphermq.cli.common.tokens import (
@@ -204,7 +203,7 @@ def wrap(
     check_source(pin_source, "--pin-source")
     chosen = discovery.key_id(key_id)
     if identity is not None:
-        path = lookup.find_for_client(identity, home_directory(home))
+        path = lookup.find_for_client(identity, home)
         opened_token = _token_of(path, module, token, pin_file)
         needed = (path / files.WRAPPED).exists()
         phrase = passphrases.existing(passphrase_file, f"the identity {path.name!r}", needed=needed)
@@ -243,7 +242,7 @@ def unwrap(
 
     identity = _identity_unless(file, identity, out)
     if identity is not None:
-        path = lookup.find_for_client(identity, home_directory(home))
+        path = lookup.find_for_client(identity, home)
         opened_token = _token_of(path, module, None, pin_file)
         phrase = None
         if not no_passphrase:

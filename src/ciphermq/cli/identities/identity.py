@@ -163,7 +163,7 @@ def show(
     from ciphermq.cli.common import protections
     from ciphermq.client.identity import lookup
 
-    path = lookup.find_for_client(name, home_directory(home))
+    path = lookup.find_for_client(name, home)
     entry = describe(path)
     protected = protections.of_identity(path, entry)
     if as_json:

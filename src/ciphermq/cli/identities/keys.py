@@ -16,7 +16,7 @@ from ciphermq.cli.common.connecting import connected, load_identity
 from ciphermq.cli.common.connection_options import ConnectionOptions, with_access
 from ciphermq.cli.common.errors import exit_status
 from ciphermq.cli.common.loop import run
-from ciphermq.cli.common.options import JsonOption, home_directory
+from ciphermq.cli.common.options import JsonOption
 from ciphermq.cli.common.output import (
     counted,
     moment,
@@ -356,7 +356,7 @@ def _check_terminal() -> None:
 def _own_path(access: ConnectionOptions) -> Any:
     from ciphermq.client.identity import lookup
 
-    return lookup.find_for_client(access.identity, home_directory(access.home))
+    return lookup.find_for_client(access.identity, access.home)
 
 
 def _trust_file(access: ConnectionOptions) -> Any:

@@ -30,7 +30,6 @@ from ciphermq.cli.common.options import (
     JsonOption,
     PassphraseFileOption,
     complete_identities,
-    home_directory,
 )
 from ciphermq.cli.common.output import print_json
 from ciphermq.errors import IdentityNotFound, UsageError
@@ -70,7 +69,7 @@ def export(
     """Write all that a client's machine needs to one file, with a passphrase of its own."""
     from ciphermq.client.identity import enrol, files, lookup
 
-    path = lookup.find_for_client(name, home_directory(home))
+    path = lookup.find_for_client(name, home)
     name = files.IdentitySettings.read(path).name  # the directory may have any name
     file = check_new(file or Path(f"{name}.identity"))
     phrase = None
@@ -113,7 +112,7 @@ def mount(
     from ciphermq.client.identity import bundle, files, lookup
     from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory, state_name
 
-    path = lookup.find_for_client(name, home_directory(home))
+    path = lookup.find_for_client(name, home)
     # A key in a mount could never be deleted.
     rotates = files.IdentitySettings.read(path).rotation is not None
     source = IdentityDirectory(path)
@@ -363,7 +362,7 @@ def _own_place(name: str, home: Path | None, *, required: bool) -> Path:
 
     check_issuable(name)
     try:
-        return lookup.find_for_client(name, home_directory(home))
+        return lookup.find_for_client(name, home)
     except IdentityNotFound:
         if required:
             raise

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from ciphermq._common import disk, textfile
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.identity.files import SETTINGS, IdentitySettings
 from ciphermq.errors import (
+    CipherMQError,
     IdentityNotFound,
     UsageError,
 )
 from ciphermq.protocol import ids
+
+_log = get_logger("client")
 
 
 def user_directory() -> Path:
@@ -63,20 +66,44 @@ def _how_to_make(selector: str, home: Path) -> str:
     )
 
 
-def find_for_client(selector: str | None, home: Path) -> Path:
-    """As `find`, but a name that is not found may be that of the identity in ``CIPHERMQ_IDENTITY``.
+def find_for_client(selector: str | None, home: Path | None) -> Path:
+    """Do what `find` does, but a name may also be that of the identity in ``CIPHERMQ_IDENTITY``.
 
     So a program that names its identity also runs in production, where that is a mounted directory.
+    `home` is the deployment that the user has named, or None for the one in the current directory.
+    Development leaves a deployment there, and ``COPY . .`` takes it to production. So the variable
+    comes before that deployment, but after one that the user has named.
     """
+    if home is None:
+        home = Path() if Path("ca").is_dir() else Path("ciphermq")
+        return _from_variable(selector, home) or find(selector, home)
+    home = textfile.with_home(home)
     try:
         return find(selector, home)
     except IdentityNotFound:
-        if own := os.environ.get("CIPHERMQ_IDENTITY"):
-            with suppress(IdentityNotFound):
-                path = find(own, home)
-                if IdentitySettings.read(path).name == selector:
-                    return path
-        raise
+        if (path := _from_variable(selector, home)) is None:
+            raise
+        return path
+
+
+def _from_variable(name: str | None, home: Path) -> Path | None:
+    """Return the directory in ``CIPHERMQ_IDENTITY``, or None unless its identity has this name."""
+    variable = os.environ.get("CIPHERMQ_IDENTITY")
+    if not variable or name is None or name == variable:
+        return None
+    name = name.rstrip("\r\n")
+    if not ids.is_client_id(name) or (Path(name) / SETTINGS).is_file():
+        return None  # the program has given a directory
+    try:
+        path = find(variable, home)
+        return path if IdentitySettings.read(path).name == name else None
+    except (CipherMQError, OSError) as error:
+        _log.warning(
+            "CIPHERMQ_IDENTITY is ignored, because its identity can't be read",
+            wanted=name,
+            reason=str(error),
+        )
+        return None
 
 
 def known(home: Path) -> Iterator[Path]:
