@@ -31,7 +31,16 @@ PARALLEL = ("--numprocesses", "auto", "--dist", "worksteal")
 LINTERS = ("import-linter", "mypy", "ruff")
 PEERS = ("pgqueuer",)  # it needs a newer uvloop than the lowest
 # Applications bring these themselves, so only the extra `dev` names their lowest versions.
-FRAMEWORKS = ("click", "django", "flask", "kombu", "psycopg-pool", "sqlalchemy")
+FRAMEWORKS = (
+    "alembic",
+    "click",
+    "django",
+    "flask",
+    "kombu",
+    "psycopg-pool",
+    "sentry-sdk",
+    "sqlalchemy",
+)
 
 POSTGRES = (14, 18)  # as docs/reference/postgresql.md says; Django refuses older ones
 DATABASE_TESTS = (

@@ -11,8 +11,6 @@ from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
-from alembic.autogenerate import compare_metadata
-from alembic.migration import MigrationContext
 from flask import Flask, current_app, g
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import Column, Text, create_engine, event, text
@@ -93,13 +91,6 @@ def test_flasks_session_is_the_handlers_in_any_context(site, engine, broker):
     broker.wait_until_idle(allow_errors=True)
     assert calls == [(True, "billing", None)] * 2
     assert (stored(engine), heard) == (["after 2", "commit 2", "hook"], ["commit"])
-
-    names = {"Migrate": dict}
-    exec(programs("flask")[2], names)
-    with engine.connect() as connection:
-        for options in ({}, names["migrate"]):
-            context = MigrationContext.configure(connection, opts=options)
-            assert bool(compare_metadata(context, Base.metadata)) == (not options)
 
 
 def test_a_views_transaction_continues_the_views_session(site, engine, caplog):
@@ -278,7 +269,7 @@ def test_the_end_of_a_block_keeps_a_note_that_is_outside_the_session(is_joined):
 
 
 def test_the_flask_guides_test_passes(tmp_path):
-    jobs, worker, _, test = programs("flask")
+    jobs, worker, test = programs("flask")
     shutil.copytree(ROOT / "examples/flask_service/blog", tmp_path / "blog")
     (tmp_path / "blog/jobs.py").write_text(jobs)
     program = f"{worker}\n{test}\ntest_words_are_counted()"

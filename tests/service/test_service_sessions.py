@@ -6,8 +6,6 @@ import runpy
 
 import pytest
 import sqlalchemy
-from alembic.autogenerate import compare_metadata
-from alembic.migration import MigrationContext
 from sqlalchemy import event, text
 from sqlalchemy.orm import Session, registry, sessionmaker
 
@@ -57,16 +55,6 @@ def test_the_guide(database, engine, broker, tmp_path, monkeypatch):
     broker.connect_sync("shop").sender("billing").send('{"item": "milk"}')
     broker.wait_until_idle()
     assert sorted(answers) == stored(database) == [1, 2]
-
-    class Context:
-        def configure(self, *, connection, target_metadata, **options):
-            context = MigrationContext.configure(connection, opts=options)
-            assert compare_metadata(context, target_metadata) == []
-            assert compare_metadata(MigrationContext.configure(connection), target_metadata)
-
-    with engine.connect() as connection:
-        names = {"connection": connection, "target_metadata": guide["Base"].metadata}
-        exec(*programs("postgresql-migrations"), names | {"context": Context()})
 
 
 def test_after_commit_waits_for_the_real_commit(database, sessions, service, broker, shop, caplog):

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from ciphermq._common import clock, disk, greenlets, limits, ownership
+from ciphermq._common import clock, disk, greenlets, limits, old_alembic, ownership
 from ciphermq.errors import CipherMQError, UsageError
 
 _PAGE_SIZE: Final = 32 * limits.KIB
@@ -211,10 +211,7 @@ class SqliteStore:
         table = f"ciphermq_{self._name}_schema"
         if joins and self._busy():
             self._take_write_lock()
-        found = self.connection.execute(
-            "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = ?", (table,)
-        ).fetchone()
-        if found and self._version(table) == len(schema):
+        if self._has_table(table) and self._version(table) == len(schema):
             return
         with self.joined() if joins else self.transaction():
             # Another process may have done it while this one waited for the lock.
@@ -225,11 +222,18 @@ class SqliteStore:
                     f"the {self._name} in {self.place} was written by a newer CipherMQ (version "
                     f"{version} of its tables; this one knows {len(schema)}): upgrade this one"
                 )
+            is_beside_alembic = not version and self._has_table(old_alembic.VERSION_TABLE)
+            if is_beside_alembic and old_alembic.is_installed():
+                old_alembic.warn_once()
             for script in schema[version:]:
                 for statement in script.split(";"):
                     self.run(statement)
             self.run(f"DELETE FROM {table}")  # noqa: S608 - a name of our own
             self.run(f"INSERT INTO {table} VALUES (?)", (len(schema),))  # noqa: S608
+
+    def _has_table(self, table: str) -> bool:
+        query = "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = ?"
+        return bool(self.connection.execute(query, (table,)).fetchone())
 
     def _version(self, table: str) -> int:
         row = self.connection.execute(f"SELECT max(version) FROM {table}").fetchone()  # noqa: S608

@@ -13,6 +13,7 @@ import textwrap
 from collections.abc import Iterator, Sequence
 from typing import Final, Protocol, Self
 
+from ciphermq._common import old_alembic
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.errors import InboxError, StoreError, UsageError
 
@@ -117,6 +118,7 @@ class TableSet:
         found = (yield from self._found()) if schema else 0
         if not found:
             yield from self._check_none_used_instead()
+            yield from _warn_of_old_alembic()
         ((path,),) = yield Sql("SELECT current_setting('search_path')")
         if later:  # a table that an upgrade adds belongs beside the others
             yield Sql("SELECT set_config('search_path', $1::text, true)", schema)
@@ -237,3 +239,10 @@ class TableSet:
             statements = re.split(r";[ \t]*$", textwrap.dedent(script), flags=re.MULTILINE)
             yield from filter(None, map(str.strip, statements))
             yield f"INSERT INTO {self._versions} VALUES ({version})"  # noqa: S608 - our own names
+
+
+def _warn_of_old_alembic() -> Operation[None]:
+    if old_alembic.is_installed():
+        query = "SELECT 1 WHERE to_regclass($1::text) IS NOT NULL"
+        if (yield Sql(query, old_alembic.VERSION_TABLE)):
+            old_alembic.warn_once()

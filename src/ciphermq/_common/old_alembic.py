@@ -1,0 +1,39 @@
+"""Warns of an Alembic that is too old to load `ciphermq_alembic`, which protects our tables."""
+
+from __future__ import annotations
+
+import re
+from functools import cache
+from typing import Final
+
+from ciphermq._common.telemetry import get_logger
+
+VERSION_TABLE: Final = "alembic_version"
+"""The table that shows that Alembic manages a database."""
+
+_FIRST_WITH_PLUGINS: Final = (1, 18)
+
+_log = get_logger("client")
+
+
+@cache
+def is_installed() -> bool:
+    """Return whether the installed Alembic is one without plug-ins. This doesn't import Alembic."""
+    from importlib import metadata
+
+    try:
+        version = metadata.version("alembic")
+    except metadata.PackageNotFoundError:
+        return False
+    return tuple(map(int, re.findall(r"\d+", version)[:2])) < _FIRST_WITH_PLUGINS
+
+
+@cache
+def warn_once() -> None:
+    """Log that CipherMQ is creating tables which the old Alembic's autogenerate would drop."""
+    _log.warning(
+        "CipherMQ creates its tables in a database that Alembic manages, and this Alembic's "
+        "autogenerate would drop them with their messages",
+        remedy="upgrade to Alembic 1.18 or later, or exclude the tables ciphermq_* with "
+        "`include_name` in env.py",
+    )
