@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
 from traceback import walk_tb
 from types import FrameType, FunctionType, TracebackType
-from typing import Any, Final
+from typing import Final
 
 _MODULE_NAMES: Final[tuple[str, ...]] = ("__name__", "__file__", "__loader__")
 """The globals by which tools find a frame's module and its source."""
@@ -54,26 +52,3 @@ def _empty_frame(original: FrameType, line: int) -> FrameType:
     names = {name: original.f_globals[name] for name in _MODULE_NAMES if name in original.f_globals}
     frame: FrameType = FunctionType(code, names)().gi_frame
     return frame
-
-
-@contextmanager
-def hiding_the_stack() -> Iterator[None]:
-    """Keep Sentry from adding the callers' variables to a record that is logged in the block.
-
-    Its option `attach_stacktrace`, which is on by default from SDK 3, does that for a record
-    without an exception, and `add_full_stack` for the others.
-    """
-    if (new_scope := getattr(sys.modules.get("sentry_sdk"), "new_scope", None)) is None:
-        yield
-        return
-    with new_scope() as scope:
-        scope.add_event_processor(_without_variables)
-        yield
-
-
-def _without_variables(event: dict[str, Any], _hint: object) -> dict[str, Any]:
-    event["threads"] = {"values": []}  # the SDK adds the stack later, unless this key is there
-    for exception in event.get("exception", {}).get("values", ()):
-        for frame in exception.get("stacktrace", {}).get("frames", ()):
-            frame.pop("vars", None)
-    return event

@@ -22,7 +22,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from ciphermq._common.escaping import printable
-from ciphermq._common.telemetry import local_variables
+from ciphermq._common.telemetry import local_variables, sentry
 from ciphermq._common.telemetry.record import RECORD_FIELDS
 
 ROOT: Final = "ciphermq"
@@ -91,7 +91,7 @@ class Logger:
         form = printable(event).replace("%", "%%") + "%s"
         extra = {RECORD_FIELDS: (event, cleaned)}
         try:
-            with local_variables.hiding_the_stack():
+            with sentry.hiding_payloads():
                 self._logger.log(
                     level, form, text, extra=extra, exc_info=exc_info, stacklevel=_CALLER
                 )

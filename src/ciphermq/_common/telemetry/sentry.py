@@ -1,0 +1,105 @@
+"""Gives each handler call its own scope in Sentry's SDK, and keeps payloads out of the events.
+
+The SDK's default integrations collect a payload in three ways: as a local variable of a stack
+frame, in the breadcrumb of a query, request or command, and in the text of a library's exception.
+An event processor removes all three from the events of handler calls and of CipherMQ's log records.
+The application's other events stay as they are.
+
+CipherMQ never imports the SDK. This module does nothing unless the application has started it.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+SDK: Final = "sentry_sdk"
+
+_QUOTING_LIBRARIES: Final = (
+    "asyncpg",
+    "django.db",
+    "httpcore",
+    "httpx",
+    "psycopg",
+    "pydantic",
+    "sqlalchemy",
+    "urllib3",
+)
+"""The beginnings of the modules whose log records and exceptions quote the values that they get."""
+
+_QUOTING_CATEGORIES: Final = ("graphql", "httplib", "query", "redis", "subprocess")
+"""The beginnings of the categories in which the SDK records the application's calls."""
+
+_HARMLESS_DATA: Final = ("http.method", "http.request.method", "http.response.status_code")
+
+_FIRST_WORD: Final = re.compile(r"\s*([A-Za-z]*)")
+_START_OF_VALUES: Final = re.compile(r"""\n|: ["']""")
+"""Libraries quote values on the further lines of an exception's text, or after a colon."""
+
+
+def begin_call() -> None:
+    """Start a new scope and a new trace in the current context, which must be one call's own.
+
+    As in a web request, the call sees the tags that the application has set at its start, and no
+    other call sees the tags, the user or the breadcrumbs that this call adds.
+    """
+    if (sdk := _started_sdk()) is None:
+        return
+    scope = sdk.Scope.get_isolation_scope().fork()
+    scope.clear_breadcrumbs()
+    scope.set_new_propagation_context()
+    scope.add_event_processor(_without_payloads)
+    sdk.Scope.set_isolation_scope(scope)
+    sdk.Scope.set_current_scope(sdk.Scope.get_current_scope().fork())
+
+
+@contextmanager
+def hiding_payloads() -> Iterator[None]:
+    """Remove payloads from the event of a record that is logged in the block."""
+    if (sdk := _started_sdk()) is None:
+        yield
+        return
+    with sdk.new_scope() as scope:
+        scope.add_event_processor(_without_payloads)
+        yield
+
+
+def _started_sdk() -> Any:
+    """Return the SDK's module, or None if it is not started or is older than version 2."""
+    sdk = sys.modules.get(SDK)
+    get_client = getattr(sdk, "get_client", None)
+    return sdk if get_client is not None and get_client().is_active() else None
+
+
+def _without_payloads(event: dict[str, Any], _hint: object) -> dict[str, Any]:
+    # Without this key, the SDK would add the caller's stack with its variables after this step.
+    threads = event.setdefault("threads", {"values": []})
+    exceptions = event.get("exception", {}).get("values", ())
+    for owner in (*threads.get("values", ()), *exceptions):
+        for frame in (owner.get("stacktrace") or {}).get("frames", ()):
+            frame.pop("vars", None)
+    for exception in exceptions:
+        if (exception.get("module") or "").startswith(_QUOTING_LIBRARIES):
+            exception["value"] = _START_OF_VALUES.split(exception.get("value") or "")[0]
+    if isinstance(breadcrumbs := event.get("breadcrumbs"), dict):
+        breadcrumbs["values"] = [_without_values(each) for each in breadcrumbs.get("values", ())]
+    return event
+
+
+def _without_values(breadcrumb: dict[str, Any]) -> dict[str, Any]:
+    """Reduce a library's breadcrumb to the kind of call, such as INSERT.
+
+    A statement, a URL or a command line can have values in its text too. The result is a copy,
+    because the original may belong to a web request's scope.
+    """
+    if not str(breadcrumb.get("category")).startswith(_QUOTING_CATEGORIES + _QUOTING_LIBRARIES):
+        return breadcrumb
+    data = breadcrumb.get("data") or {}
+    first_word = _FIRST_WORD.match(str(breadcrumb.get("message") or ""))
+    return breadcrumb | {
+        "message": first_word[1] if first_word else "",
+        "data": {name: data[name] for name in _HARMLESS_DATA if name in data},
+    }
