@@ -5,6 +5,8 @@ from __future__ import annotations
 import configparser
 import os
 import pwd
+import re
+import shlex
 import shutil
 import subprocess
 from pathlib import Path
@@ -24,3 +26,9 @@ def verified(path: Path) -> configparser.SectionProxy:
     parser.optionxform = str  # type: ignore[assignment, method-assign]
     parser.read(path)
     return parser["Service"]
+
+
+def environment_of(path: Path) -> dict[str, str]:
+    """Return the variables that a unit sets with `Environment`."""
+    values = re.findall(r"^Environment=(.*)$", path.read_text(), re.MULTILINE)
+    return dict(word.split("=", 1) for value in values for word in shlex.split(value))

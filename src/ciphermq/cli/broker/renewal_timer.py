@@ -43,8 +43,6 @@ UMask=0077
 ReadWritePaths={writable}
 """
 
-_PASSPHRASE_COMMAND: Final = "CIPHERMQ_PASSPHRASE_COMMAND"  # noqa: S105  (the name, not the value)
-
 
 def service_unit(
     home: Path,
@@ -78,20 +76,22 @@ def service_unit(
         words += ["--mounts", str(mounts.absolute())]
     secret, command = "", systemd.command_line(words)
     if deployment.authority().encrypted:
-        secret, option = _passphrase(passphrase_file)
+        secret, option = systemd.passphrase(
+            passphrase_file, needed="the timer needs the CA's passphrase"
+        )
         command += option
         # Otherwise a wrong passphrase shows only in the journal, at the next full hour.
         if passphrase_file is not None:
             unlock_authority(deployment, passphrase_file)
         elif installs:
             _check_command(deployment)
-    user = user or _owner(deployment.ca)
+    user = user or systemd.owner(deployment.ca)
     if installs and (reason := systemd.unreachable(user, [each / "*" for each in writable])):
         raise UsageError(reason)
     protection = systemd.hardening([Path(words[0]), *writable])
     if "PrivateTmp" not in protection:
         # The run's own key needs a directory, and all others are read-only.
-        secret += f"Environment={systemd.quoted(f'TMPDIR={deployment.ca}')}\n"
+        secret += systemd.variable("TMPDIR", str(deployment.ca))
     return _SERVICE.format(
         user=user,
         secret=secret,
@@ -101,36 +101,15 @@ def service_unit(
     )
 
 
-def _passphrase(file: Path | None) -> tuple[str, str]:
-    """The unit's line that provides the CA's passphrase, and the command's option for it."""
-    if file is not None:
-        if not file.is_file() or not str(file).isprintable():
-            raise UsageError(f"--passphrase-file {str(file)!r}: there is no such file")
-        # systemd reads it as root, and shows it to this service alone.
-        line = f"LoadCredential=passphrase:{str(file.absolute()).replace('%', '%%')}\n"
-        return line, " --passphrase-file ${CREDENTIALS_DIRECTORY}/passphrase"
-    if command := os.environ.get(_PASSPHRASE_COMMAND):
-        return f"Environment={systemd.quoted(f'{_PASSPHRASE_COMMAND}={command}')}\n", ""
-    raise UsageError(
-        f"the timer needs the CA's passphrase: give --passphrase-file, or set {_PASSPHRASE_COMMAND}"
-    )
-
-
 def _check_command(deployment: Deployment) -> None:
     """Open the CA as the unit will: with the command, even if $CIPHERMQ_PASSPHRASE is set here."""
-    passphrase = key_service.fetch_secret(os.environ[_PASSPHRASE_COMMAND], _PASSPHRASE_COMMAND)
+    setting = systemd.PASSPHRASE_COMMAND
+    passphrase = key_service.fetch_secret(os.environ[setting], setting)
     try:
         deployment.open_authority(passphrase)
     except SecretDamaged:
         raise
     except PassphraseError:
         raise PassphraseError(
-            f"the first line that {_PASSPHRASE_COMMAND} has printed is not the CA's passphrase"
+            f"the first line that {setting} has printed is not the CA's passphrase"
         ) from None
-
-
-def _owner(path: Path) -> str:
-    try:
-        return path.owner()
-    except KeyError:
-        return str(path.stat().st_uid)

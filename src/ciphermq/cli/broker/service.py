@@ -1,32 +1,33 @@
-"""``ciphermq service``: systemd units for a broker, the AMQP proxy and the CA's timer."""
+"""``ciphermq service``: systemd units for a broker, a proxy, the CA's timer and applications."""
 
 from __future__ import annotations
 
+import os
 import shlex
+import stat
 import subprocess
 import sys
 from collections.abc import Iterable, Sequence
-from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Final, Protocol
 
 import typer
 
 from ciphermq._common.extensions import Seam
-from ciphermq.cli.broker import renewal_timer, systemd
+from ciphermq.cli.broker import application_unit, renewal_timer, systemd
 from ciphermq.cli.common.identities import BrokerUrlOption, MountsOption
 from ciphermq.cli.common.options import HomeOption, home_directory
 from ciphermq.errors import Unfinished, UsageError
 
 _UNITS: Final = Path("/etc/systemd/system")
 
-
-class Program(StrEnum):
-    """What the service runs."""
-
-    BROKER = "broker"
-    PROXY = "proxy"
-    RENEWAL = "renewal"
+_OWN_OPTIONS: Final = {
+    "broker": {"--config"},
+    "proxy": {"--config"},
+    "renewal": {"--url", "--passphrase-file", "--mounts", "--server-name"},
+}
+"""CipherMQ's own programs, each with the options that it takes besides the common ones."""
+_SERVICE_OPTIONS: Final = {"--url", "--passphrase-file", "--identity"}
 
 
 class UnitMaker(Protocol):
@@ -71,13 +72,23 @@ WantedBy=multi-user.target
 """
 
 service = typer.Typer(
-    name="service", no_args_is_help=True, help="Run a broker, a proxy or renewals with systemd."
+    name="service",
+    no_args_is_help=True,
+    help="Run a broker, a proxy, renewals or your own services with systemd.",
 )
 
 
 @service.command()
 def install(
-    program: Annotated[Program, typer.Argument(help="What to run.")] = Program.BROKER,
+    programs: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[PROGRAM]...",
+            help="What to run: broker, proxy, renewal, or your services, each as MODULE:NAME.  "
+            "[default: broker]",
+            show_default=False,
+        ),
+    ] = None,
     config: Annotated[
         Path | None,
         typer.Option(
@@ -91,7 +102,8 @@ def install(
         str | None,
         typer.Option(
             "--user",
-            help="The system user that runs it.  [default: ciphermq; for renewal, the CA's owner]",
+            help="The system user that runs it.  [default: ciphermq; for renewal, the CA's owner; "
+            "for a service, the current directory's owner]",
             metavar="NAME",
             show_default=False,
         ),
@@ -100,7 +112,8 @@ def install(
         str | None,
         typer.Option(
             "--name",
-            help="The unit's name.  [default: ciphermq, ciphermq-proxy or ciphermq-renewal]",
+            help="The unit's name.  [default: ciphermq, ciphermq-proxy, ciphermq-renewal or "
+            "ciphermq-IDENTITY]",
             show_default=False,
         ),
     ] = None,
@@ -118,8 +131,8 @@ def install(
     passphrase_file: Annotated[
         Path | None,
         typer.Option(
-            help="For renewal: the file with the CA's passphrase. Otherwise the unit gets "
-            "CIPHERMQ_PASSPHRASE_COMMAND.",
+            help="The file with the passphrase of the CA, for renewal, or of a service's identity. "
+            "Otherwise the unit gets CIPHERMQ_PASSPHRASE_COMMAND.",
             show_default=False,
         ),
     ] = None,
@@ -131,6 +144,15 @@ def install(
             show_default=False,
         ),
     ] = None,
+    identity: Annotated[
+        str | None,
+        typer.Option(
+            "--identity",
+            "-i",
+            help="For a service: its identity's name or directory.  [default: the module's name]",
+            show_default=False,
+        ),
+    ] = None,
 ) -> None:
     """Write a systemd unit, and print the commands that start it.
 
@@ -138,13 +160,43 @@ def install(
     /var/lib/ciphermq-proxy unless `--config` names another file. `renewal`, on the CA's machine,
     is a timer that runs `ciphermq ca renew` every hour; `--url` and `--mounts` are for that.
 
+    A service is named as for `ciphermq run`, and runs in the current directory. Its user gets the
+    service's identity. Its variables go into /etc/default/UNIT.
+
     Without `--now` it starts nothing, makes no user and changes no owner.
     """
-    name = name or ("ciphermq" if program is Program.BROKER else f"ciphermq-{program}")
-    _check_name(name, "--name")
-    if user is not None:
-        _check_name(user, "--user")
-    if program is Program.RENEWAL:
+    programs = programs or ["broker"]
+    options = {
+        "--config": config,
+        "--url": url,
+        "--passphrase-file": passphrase_file,
+        "--mounts": mounts,
+        "--server-name": server_name,
+        "--identity": identity,
+        "--name": name,
+    }
+    _check_options(programs, {option for option, value in options.items() if value is not None})
+    for option, value in {"--name": name, "--user": user}.items():
+        if value is not None:
+            _check_name(value, option)
+
+    def make_unit(program: str) -> systemd.Unit:
+        if program == "broker":
+            return _broker_unit(_broker_config(config), name or "ciphermq", user or "ciphermq")
+        if program == "proxy":
+            return _proxy_unit(config, name or "ciphermq-proxy", user or "ciphermq")
+        return application_unit.make_unit(
+            program,
+            home_directory(home),
+            name=name,
+            user=user,
+            identity=identity,
+            url=url,
+            passphrase_file=passphrase_file,
+        )
+
+    if programs == ["renewal"]:
+        name = name or "ciphermq-renewal"
         text = renewal_timer.service_unit(
             home_directory(home),
             user=user,
@@ -154,31 +206,55 @@ def install(
             mounts=mounts,
             installs=not show,
         )
-        units = {f"{name}.service": text, f"{name}.timer": renewal_timer.TIMER}
-        steps = _start(f"{name}.timer")
+        files = {f"{name}.service": text, f"{name}.timer": renewal_timer.TIMER}
+        steps = _start([f"{name}.timer"])
     else:
-        if {url, server_name, passphrase_file, mounts} != {None}:
-            raise UsageError(
-                "--url, --server-name, --passphrase-file and --mounts are only for `renewal`"
-            )
-        user = user or "ciphermq"
-        if program is Program.BROKER:
-            text, places, guarded = _broker_unit(_broker_config(config), user)
-        else:
-            needed_by = f"ciphermq service install {program}"
-            make_unit = SERVICE_UNITS.get(program, needed_by=needed_by, extension=program)
-            text, places, guarded = make_unit(name=name, user=user, config=config), [], None
-        needed = places or ([config.absolute()] if config else [])
-        _check_reach(user, needed, installs=not show and (now or directory == _UNITS))
-        units, steps = {f"{name}.service": text}, _steps(user, places, guarded, name)
+        units = [make_unit(program) for program in programs]
+        files = _unit_files(units)
+        steps = _steps(units, installs=not show and (now or directory == _UNITS))
     if show:
-        print("\n".join(units.values()), end="")
-        return
+        print("\n".join(files.values()), end="")
+    else:
+        _install(files, directory, steps, now=now)
+
+
+def _check_options(programs: Sequence[str], given: set[str]) -> None:
+    """Raise `UsageError` if the programs and the `given` options don't go together."""
+    if len(programs) > 1:
+        if own := [program for program in programs if program in _OWN_OPTIONS]:
+            raise UsageError(f"install `{own[0]}` with a command of its own")
+        if single := sorted(given & {"--identity", "--name"}):
+            raise UsageError(f"{single[0]} is for one service: install each service separately")
+    allowed = {"--name", *_OWN_OPTIONS.get(programs[0], _SERVICE_OPTIONS)}
+    if programs == ["renewal"]:
+        allowed.add("--config")  # earlier releases have accepted and ignored it
+    if wrong := sorted(given - allowed):
+        takers = [f"`{program}`" for program, own in _OWN_OPTIONS.items() if wrong[0] in own]
+        if wrong[0] in _SERVICE_OPTIONS:
+            takers.append("a service")
+        raise UsageError(f"{wrong[0]} is only for {' or '.join(takers)}")
+
+
+def _unit_files(units: Sequence[systemd.Unit]) -> dict[str, str]:
+    """Return the units' texts by the names of their files."""
+    files: dict[str, str] = {}
+    for unit in units:
+        if (file := f"{unit.name}.service") in files:
+            raise UsageError(
+                f"two of these services would get the unit {unit.name}: install each service "
+                "separately, with its own --identity or --name"
+            )
+        files[file] = unit.text
+    return files
+
+
+def _install(files: dict[str, str], directory: Path, steps: Sequence[str], *, now: bool) -> None:
+    """Write the unit files and print the steps that start them. With `now`, run the steps too."""
     if sys.platform != "linux" and directory == _UNITS:
         raise UsageError("this system has no systemd: run `ciphermq server` in a terminal instead")
-    for file, text in units.items():
+    for file, text in files.items():
         _write(directory / file, text)
-    paths = " and ".join(str(directory / file) for file in units)
+    paths = " and ".join(str(directory / file) for file in files)
     print(f"Wrote {paths}. {'Starting' if now else 'Start'} it:\n")
     for step in steps:
         print(f"  {step}", flush=True)
@@ -186,9 +262,9 @@ def install(
             _run(step)
 
 
-def _check_reach(user: str, paths: Iterable[Path], *, installs: bool) -> None:
+def _check_reach(unit: systemd.Unit, opened: Sequence[Path], *, installs: bool) -> None:
     """A unit that is only printed, or written elsewhere, may be meant for another machine."""
-    if (reason := systemd.unreachable(user, paths)) is None:
+    if (reason := systemd.unreachable(unit.user, unit.needed, opened=opened)) is None:
         return
     if installs and sys.platform == "linux":
         raise UsageError(reason)
@@ -217,8 +293,14 @@ def _broker_config(config: Path | None) -> Path:
     return config.absolute()
 
 
-def _broker_unit(config: Path, user: str) -> tuple[str, list[Path], Path | None]:
-    """Return the unit, the directories that must belong to its user, and a file that must not."""
+def _proxy_unit(config: Path | None, name: str, user: str) -> systemd.Unit:
+    needed_by = "ciphermq service install proxy"
+    make_text = SERVICE_UNITS.get("proxy", needed_by=needed_by, extension="proxy")
+    text = make_text(name=name, user=user, config=config)
+    return systemd.Unit(name, text, user, needed=[config.absolute()] if config else [])
+
+
+def _broker_unit(config: Path, name: str, user: str) -> systemd.Unit:
     from ciphermq.server.settings import load_server_settings
 
     settings = load_server_settings(config, secrets=False)
@@ -227,7 +309,7 @@ def _broker_unit(config: Path, user: str) -> tuple[str, list[Path], Path | None]
         writable.append(settings.logging.directory)
     words = [*systemd.executable("ciphermq", "ciphermq"), "server", "--config", str(config)]
     outermost = _outermost(writable)
-    unit = _BROKER.format(
+    text = _BROKER.format(
         user=user,
         command=systemd.command_line(words),
         protection=systemd.hardening([Path(words[0]), *writable]),
@@ -237,7 +319,8 @@ def _broker_unit(config: Path, user: str) -> tuple[str, list[Path], Path | None]
     broker = {config.parent, settings.storage.directory}
     places = [path for path in outermost if path in broker or not path.exists()]
     # Root's `backup` and `health` run no command from a file that the broker's user can change.
-    return unit, places, config if settings.secret_commands else None
+    guarded = config if settings.secret_commands else None
+    return systemd.Unit(name, text, user, owned=places, needed=places or [config], guarded=guarded)
 
 
 def _outermost(paths: Iterable[Path]) -> list[Path]:
@@ -256,26 +339,69 @@ def _write(path: Path, text: str) -> None:
         ) from None
 
 
-def _steps(user: str, places: Sequence[Path], guarded: Path | None, name: str) -> list[str]:
-    """Commands for a shell, which root runs after the unit was written. `places` are to belong to
-    `user`, who may only read `guarded`."""
+def _steps(units: Sequence[systemd.Unit], *, installs: bool) -> list[str]:
+    """Return the shell commands that root runs after the units were written."""
+    steps = []
+    for unit in units:
+        opened = _directories_to_open(unit)
+        _check_reach(unit, opened, installs=installs)
+        steps += _access_steps(unit, opened)
+    return [*dict.fromkeys(steps), *_start([unit.name for unit in units])]
+
+
+def _directories_to_open(unit: systemd.Unit) -> list[Path]:
+    """Return the directories of a deployment that keep the unit's user from the user's own files.
+
+    `ciphermq init` makes them private. When one server runs everything, each user must pass through
+    them. That reveals only names as long as all their entries are private too, so a directory with
+    a readable entry, such as a passphrase file, stays closed.
+    """
+    from ciphermq.deployment import Deployment
+
+    found = set()
+    for path in unit.owned:
+        for deployment in map(Deployment, path.parents[:2]):
+            if os.path.isdir(deployment.ca):  # noqa: PTH112 - `Path.is_dir` can raise
+                found |= {deployment.home, deployment.identities}.intersection(path.parents)
+    closed = [directory for directory in found if not systemd.may_enter(unit.user, directory)]
+    return list(filter(_has_only_private_entries, sorted(closed)))
+
+
+def _has_only_private_entries(directory: Path) -> bool:
+    """Return whether other users could read nothing in `directory`, and warn if they could."""
+    for entry in directory.iterdir():
+        if entry.name == "identities":
+            continue  # an earlier installation may have opened it
+        if entry.lstat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+            print(
+                f"warning: {directory} stays closed to the unit's user, since other users could "
+                f"then read {entry}: move that away, or make it private with `chmod go=`",
+                file=sys.stderr,
+            )
+            return False
+    return True
+
+
+def _access_steps(unit: systemd.Unit, opened: Sequence[Path]) -> list[str]:
+    """Return the commands that create the unit's user, and give that user the unit's files."""
     import pwd
 
-    steps = []
+    steps, user = [], unit.user
     try:
         pwd.getpwnam(user)
     except KeyError:
         steps.append(f"useradd --system --shell /usr/sbin/nologin {user}")
-    if new := [shlex.quote(str(path)) for path in places if not path.exists()]:
-        steps.append(f"install -d -m 700 -o {user} {' '.join(new)}")  # systemd makes none of them
-    if old := [shlex.quote(str(path)) for path in places if path.exists()]:
-        steps.append(f"chown -R {user}: {' '.join(old)}")
-    if guarded is not None:
-        steps += [
-            f"{command} {shlex.quote(str(guarded))}" for command in ("chown root", "chmod 640")
-        ]
-    return [*steps, *_start(name)]
+    if opened:
+        steps.append(f"chmod a+rx {shlex.join(map(str, opened))}")
+    if new := [str(path) for path in unit.owned if not path.exists()]:
+        steps.append(f"install -d -m 700 -o {user} {shlex.join(new)}")  # systemd makes none of them
+    if old := [str(path) for path in unit.owned if path.exists()]:
+        steps.append(f"chown -R {user}: {shlex.join(old)}")
+    if unit.guarded is not None:
+        guarded = shlex.quote(str(unit.guarded))
+        steps += [f"chown root {guarded}", f"chmod 640 {guarded}"]
+    return steps
 
 
-def _start(unit: str) -> list[str]:
-    return ["systemctl daemon-reload", f"systemctl enable --now {unit}"]
+def _start(units: Sequence[str]) -> list[str]:
+    return ["systemctl daemon-reload", f"systemctl enable --now {' '.join(units)}"]

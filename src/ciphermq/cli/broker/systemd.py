@@ -1,4 +1,4 @@
-"""The parts that all systemd units share: the command line, quoting and hardening."""
+"""The parts that all systemd units share: the command line, quoting, hardening and access."""
 
 from __future__ import annotations
 
@@ -8,11 +8,29 @@ import sys
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
+
+from ciphermq.errors import UsageError
+
+PASSPHRASE_COMMAND: Final = "CIPHERMQ_PASSPHRASE_COMMAND"  # noqa: S105  (the name, not the value)
 
 _HOMES: Final = (Path("/home"), Path("/root"), Path("/run/user"))
 """The directories that ``ProtectHome`` hides."""
 _SHARED_TEMPORARY: Final = (Path("/tmp"), Path("/var/tmp"))  # noqa: S108  (nothing is written there)
+
+
+class Unit(NamedTuple):
+    """The unit of a program that keeps running, and the files that its user needs."""
+
+    name: str
+    text: str
+    user: str
+    owned: Sequence[Path] = ()
+    """The directories that must belong to the user."""
+    needed: Sequence[Path] = ()
+    """The paths that the user must be able to reach."""
+    guarded: Path | None = None
+    """A file in one of the `owned` directories that the user may only read."""
 
 
 def executable(name: str, module: str) -> list[str]:
@@ -51,20 +69,45 @@ def hardening(paths: Sequence[Path]) -> str:
     return "\n".join(lines)
 
 
-def unreachable(user: str, paths: Iterable[Path]) -> str | None:
+def passphrase(file: Path | None, *, needed: str) -> tuple[str, str]:
+    """Return the unit's line that provides a passphrase, and the command's option for it.
+
+    If there is neither a file nor a key service, raises a `UsageError` that begins with `needed`.
+    """
+    if file is not None:
+        if not file.is_file() or not str(file).isprintable():
+            raise UsageError(f"--passphrase-file {str(file)!r}: there is no such file")
+        # systemd reads it as root, and shows it to this service alone.
+        line = f"LoadCredential=passphrase:{str(file.absolute()).replace('%', '%%')}\n"
+        return line, " --passphrase-file ${CREDENTIALS_DIRECTORY}/passphrase"
+    if command := os.environ.get(PASSPHRASE_COMMAND):
+        return variable(PASSPHRASE_COMMAND, command), ""
+    raise UsageError(f"{needed}: give --passphrase-file, or set {PASSPHRASE_COMMAND}")
+
+
+def variable(name: str, value: str) -> str:
+    """Return the unit's line that sets an environment variable."""
+    return f"Environment={quoted(f'{name}={value}')}\n"
+
+
+def owner(path: Path) -> str:
+    """Return the name of the user who owns `path`, or the number of a user without a name."""
+    try:
+        return path.owner()
+    except KeyError:
+        return str(path.stat().st_uid)
+
+
+def unreachable(user: str, paths: Iterable[Path], *, opened: Sequence[Path] = ()) -> str | None:
     """Why a unit that runs as `user` can't reach this installation or one of `paths`; else None.
 
-    A unit has no capabilities, so the modes of directories count for root too.
+    A unit has no capabilities, so the modes of directories count for root too. The directories
+    `opened` are not checked, because the installation changes their modes.
     """
-    import pwd
-
-    uid, groups = int(user) if user.isdigit() else None, []
-    with suppress(KeyError):  # a user that is yet to be made owns nothing
-        entry = pwd.getpwnam(user)
-        uid, groups = entry.pw_uid, os.getgrouplist(user, entry.pw_gid)
+    skipped = {directory.resolve() for directory in opened}
     for path in (*paths, Path(sys.executable), Path(__file__)):
         for directory in sorted({*path.parents, *path.resolve().parents}):
-            if not _may_enter(directory, uid, groups):
+            if directory.resolve() not in skipped and not may_enter(user, directory):
                 return (
                     f"the unit runs as {user} without privileges and can't enter {directory}, so "
                     f"it can't reach {path}: move that to a place such as /etc, /opt or /var/lib"
@@ -72,8 +115,27 @@ def unreachable(user: str, paths: Iterable[Path]) -> str | None:
     return None
 
 
-def _may_enter(directory: Path, uid: int | None, groups: list[int]) -> bool:
-    """True also if the modes don't tell: the directory is yet to be made, or has an ACL."""
+def may_enter(user: str, directory: Path) -> bool:
+    """Return whether `user` may reach the files in `directory` by their names."""
+    return _is_permitted(user, directory, stat.S_IXOTH)
+
+
+def may_write(user: str, directory: Path) -> bool:
+    """Return whether `user` may create files in `directory`."""
+    return _is_permitted(user, directory, stat.S_IWOTH)
+
+
+def _is_permitted(user: str, directory: Path, permission: int) -> bool:
+    """Return whether `user` has a permission, which is given as its mode bit for "others".
+
+    True also if the modes don't tell: the directory is yet to be made, or has an ACL.
+    """
+    import pwd
+
+    uid, groups = int(user) if user.isdigit() else None, []
+    with suppress(KeyError):  # a user that is yet to be made owns nothing
+        entry = pwd.getpwnam(user)
+        uid, groups = entry.pw_uid, os.getgrouplist(user, entry.pw_gid)
     try:
         status = directory.stat()
     except OSError:
@@ -82,8 +144,8 @@ def _may_enter(directory: Path, uid: int | None, groups: list[int]) -> bool:
         if sys.platform == "linux" and os.getxattr(directory, "system.posix_acl_access"):
             return True
     if status.st_uid == uid:
-        return bool(status.st_mode & stat.S_IXUSR)
-    return bool(status.st_mode & (stat.S_IXGRP if status.st_gid in groups else stat.S_IXOTH))
+        return bool(status.st_mode & (permission << 6))
+    return bool(status.st_mode & (permission << 3 if status.st_gid in groups else permission))
 
 
 def command_line(words: Iterable[str]) -> str:

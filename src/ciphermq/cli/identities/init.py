@@ -122,7 +122,10 @@ def init(
   ciphermq server{server}
   ciphermq identity add alice{at}
   ciphermq identity add bob{at}"""
-    if production:
+    if production and all(map(deployment.is_this_machine, hosts)):
+        care = "The renewal timer uses it every hour. Back it up."
+        steps = _one_server_steps(made.config, passphrase_file, at)
+    elif production:
         care = "Its machine must reach the broker, and should run nothing else."
         steps = _production_steps(made.server, hosts[0], passphrase_file, at)
     print(
@@ -130,7 +133,7 @@ def init(
 
   ca/           the certificate authority; {protection}.
                 {care}
-  server/       all that the broker's machine needs. Copy this there, and nothing else.
+  server/       all that the broker needs. Give it this directory, and no other.
   admin/        the administrator's identity
   identities/   will hold those that you add
 
@@ -143,10 +146,30 @@ The CA's fingerprint, to compare by telephone:
     )
 
 
+def _ca_options(passphrase_file: Path | None, at: str) -> str:
+    return f" --passphrase-file {shlex.quote(str(passphrase_file or 'FILE'))}{at}"
+
+
+def _one_server_steps(config: Path, passphrase_file: Path | None, at: str) -> str:
+    from ciphermq.crypto.pki.production import CRL_DAYS
+
+    ca = _ca_options(passphrase_file, at)
+    return f"""Remaining steps (docs/guides/one-server.md):
+  1. Make each service's identity:
+       ciphermq identity add NAME --no-passphrase{ca}
+  2. Start the broker:
+       ciphermq service install --config {shlex.quote(str(config))} --now
+  3. Start the renewal timer. Without it, no client can connect after {CRL_DAYS} days:
+       ciphermq service install renewal{ca} --now
+  4. Start each service, in your application's directory:
+       ciphermq service install MODULE --home {shlex.quote(str(config.absolute().parents[1]))} --now
+  5. Load the alert rules, and back up the CA and the broker daily."""
+
+
 def _production_steps(server: Path, host: str, passphrase_file: Path | None, at: str) -> str:
     from ciphermq.crypto.pki.production import CRL_DAYS
 
-    ca = f" --passphrase-file {shlex.quote(str(passphrase_file or 'FILE'))}{at}"
+    ca = _ca_options(passphrase_file, at)
     return f"""Remaining steps:
   1. Copy {server} to {host} as /etc/ciphermq/server, and start the broker there:
        ciphermq service install --config /etc/ciphermq/server/config.toml --now

@@ -1,0 +1,196 @@
+"""The systemd unit that runs an application's `Service` with ``ciphermq run``.
+
+Nothing here imports the application. Root installs the unit, and must not run code that the
+application's user can change. The import may also need variables that only the unit gets.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+from ciphermq.cli.broker import systemd
+from ciphermq.cli.common import passphrases
+from ciphermq.errors import IdentityNotFound, UsageError
+
+_UNIT: Final = """\
+[Unit]
+Description=CipherMQ service {description}
+# At a shutdown, the service finishes its work before a broker or database on this machine stops.
+After=network-online.target ciphermq.service postgresql.service
+Wants=network-online.target
+# Without this, systemd gives up after five quick failures.
+StartLimitIntervalSec=0
+
+[Service]
+User={user}
+WorkingDirectory={directory}
+{environment}# The application's own variables, such as DATABASE_URL, go into this file.
+EnvironmentFile=-/etc/default/{name}
+{secret}ExecStart={command}
+SyslogIdentifier={name}
+Restart=on-failure
+RestartSec=2
+# Status 2 needs a person: a wrong setting, or a PIN that a token refused. Restarting would try
+# that PIN until the token locks.
+RestartPreventExitStatus=2
+# After SIGTERM the running handlers finish, so the processes that they have started must go on.
+KillMode=mixed
+TimeoutStopSec=120
+NoNewPrivileges=yes
+# Only /usr, /boot and /etc are read-only, since handlers may write files wherever their user may.
+ProtectSystem=full
+ReadWritePaths={writable}
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+def make_unit(
+    target: str,
+    home: Path,
+    *,
+    name: str | None,
+    user: str | None,
+    identity: str | None,
+    url: str | None,
+    passphrase_file: Path | None,
+) -> systemd.Unit:
+    """Return a unit that runs the service `target`, ``MODULE:NAME``, in the current directory.
+
+    By default, the identity has the name of the module's top-level package, the unit is named after
+    the identity, and the user is the owner of the current directory.
+    """
+    from ciphermq.client.environment import HOME_VARIABLE, IDENTITY_VARIABLE
+    from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory
+    from ciphermq.client.identity.files import IdentitySettings
+    from ciphermq.transport.address import parse_url
+
+    directory, home = _working_directory(), home.absolute()
+    package = _find_package(target, directory)
+    keys = IdentityDirectory(_find_identity(identity, package, home))
+    client = IdentitySettings.read(keys.path).name
+    name = name or _default_name(client)
+    user = user or _default_user(directory)
+
+    words = [*systemd.executable("ciphermq", "ciphermq"), "run", target]
+    if identity is not None:
+        words += ["--identity", str(keys.path)]
+    if url is not None:
+        parse_url(url)
+        words += ["--url", url]
+    # Without CIPHERMQ_HOME, a development deployment in ./ciphermq would provide the identity.
+    variables = {HOME_VARIABLE: home, IDENTITY_VARIABLE: keys.path, "PYTHONUNBUFFERED": "1"}
+    owned = [keys.path]
+    if keys.mounted:
+        variables[STATE_VARIABLE] = keys.state.parent
+        owned.append(keys.state.parent)
+    secret, option = _passphrase(keys.path, passphrase_file)
+    text = _UNIT.format(
+        description=client,
+        name=name,
+        user=user,
+        directory=str(directory).replace("%", "%%"),
+        environment="".join(systemd.variable(key, str(value)) for key, value in variables.items()),
+        secret=secret,
+        command=systemd.command_line(words) + option,
+        writable=systemd.quoted(str(owned[-1])),
+    )
+    _warn_of_user(user, directory, home)
+    return systemd.Unit(name, text, user, owned=owned, needed=[*owned, directory / "*"])
+
+
+def _working_directory() -> Path:
+    directory = Path.cwd()
+    # systemd reads no quotes in WorkingDirectory.
+    if not str(directory).isprintable() or str(directory).endswith((" ", "\\")):
+        raise UsageError(f"systemd can't use {str(directory)!r} as a working directory: rename it")
+    return directory
+
+
+def _find_package(target: str, directory: Path) -> str:
+    """Return the name of the file or top-level package that `target` names, if that exists."""
+    module = target.partition(":")[0]
+    if module.endswith(".py") or "/" in module:
+        if not Path(module).with_suffix(".py").is_file():
+            raise UsageError(f"there is no file {module!r} in {directory}")
+        return Path(module).stem
+    package = module.partition(".")[0]
+    places = [str(directory), str(directory / "src")]
+    if not package or not (PathFinder.find_spec(package, places) or find_spec(package)):
+        raise UsageError(
+            f"{target!r} is not broker, proxy or renewal, and no module {package!r} is installed "
+            f"or in {directory}: for a service, run this in the application's directory"
+        )
+    return package
+
+
+def _find_identity(selector: str | None, package: str, home: Path) -> Path:
+    from ciphermq.client.identity import lookup
+    from ciphermq.deployment import ADMINISTRATOR
+
+    if selector is None and package == ADMINISTRATOR:
+        raise UsageError(
+            f"the identity {package!r} is the administrator's: name the service's with --identity"
+        )
+    try:
+        return lookup.find(selector or package, home).absolute()
+    except IdentityNotFound as error:
+        if selector is not None:
+            raise
+        raise IdentityNotFound(
+            f"{error}. If the service has another name than its module, give it with --identity"
+        ) from None
+
+
+def _default_name(client: str) -> str:
+    name = f"ciphermq-{client.replace('.', '-')}"
+    if name in ("ciphermq-proxy", "ciphermq-renewal"):
+        raise UsageError(f"{name} is the name of CipherMQ's own unit: choose another with --name")
+    return name
+
+
+def _default_user(directory: Path) -> str:
+    if directory.stat().st_uid == 0:
+        raise UsageError(
+            f"a service runs as the owner of its directory, but {directory} belongs to root: name "
+            "the application's user with --user"
+        )
+    return systemd.owner(directory)
+
+
+def _passphrase(identity: Path, file: Path | None) -> tuple[str, str]:
+    """Return the unit's line that provides the identity's passphrase, and the command's option."""
+    from ciphermq.client.identity.files import WRAPPED, IdentitySettings
+    from ciphermq.client.identity.identity import Identity
+
+    if not (identity / WRAPPED).exists():
+        return "", ""
+    what = f"the identity {identity.name!r}"
+    found = systemd.passphrase(file, needed=f"the service needs the passphrase of {what}")
+    # Otherwise a wrong passphrase shows only in the journal. A token would ask for its PIN too.
+    if file is not None and IdentitySettings.read(identity).token is None:
+        passphrases.unlock(file, what, lambda phrase: Identity.load(identity, phrase), needed=True)
+    return found
+
+
+def _warn_of_user(user: str, directory: Path, home: Path) -> None:
+    from ciphermq.deployment import Deployment
+
+    server = Deployment(home).server
+    if user == "ciphermq" or (server.is_dir() and systemd.owner(server) == user):
+        print(
+            f"warning: {user} is the broker's user too, so the broker could read this service's "
+            "keys and messages: give the service another user with --user",
+            file=sys.stderr,
+        )
+    if not systemd.may_write(user, directory):
+        print(
+            f"warning: {user} can't write to {directory}, so the service can't keep a SQLite file "
+            f"there. If it needs to, give the directory to {user}",
+            file=sys.stderr,
+        )
