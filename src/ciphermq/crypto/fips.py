@@ -2,10 +2,10 @@
 
 There may be two copies of OpenSSL: Python's, which does TLS, and that of `cryptography`, which
 seals and signs. The mode is on when both are in FIPS mode, as they are when the whole system is.
-With ``CIPHERMQ_FIPS=1`` it is required: then nothing starts unless both are.
+``CIPHERMQ_FIPS=1`` makes the mode mandatory: nothing starts unless both copies are in FIPS mode.
 
-Without this module OpenSSL would refuse the same algorithms, with errors that name neither the
-algorithm nor a way out. 1.x's cryptography is libsodium's, which no setting of OpenSSL restricts.
+OpenSSL would refuse the same algorithms without this module, but its errors name neither the
+algorithm nor a remedy. Also, CipherMQ 1.x uses libsodium, which no setting of OpenSSL restricts.
 """
 
 from __future__ import annotations
@@ -23,8 +23,11 @@ _VALUES: Final = {"": False, "0": False, "1": True}
 
 @cache
 def active() -> bool:
-    """Whether only approved algorithms may be used. Raises `ConfigError` when ``CIPHERMQ_FIPS``
-    requires that, and an OpenSSL is not in FIPS mode."""
+    """Return whether FIPS 140 mode is on, so that only approved algorithms may be used.
+
+    Raises `ConfigError` if ``CIPHERMQ_FIPS`` has an invalid value, or if it requires the mode and a
+    copy of OpenSSL is not in FIPS mode.
+    """
     value = os.environ.get(VARIABLE, "")
     required = _VALUES.get(value)
     if required is None:
@@ -39,19 +42,21 @@ def active() -> bool:
 
 
 def check() -> None:
-    """Raise `ConfigError` when FIPS 140 mode is required and not possible. Called before any use
-    of TLS."""
+    """Raise `ConfigError` if FIPS 140 mode is required but not available.
+
+    Call this before any use of TLS.
+    """
     if os.environ.get(VARIABLE):
         active()
 
 
 def default_suite() -> Suite:
-    """The suite of new sealing keys."""
+    """Return the suite to use for new sealing keys."""
     return Suite.P256 if active() else DEFAULT_SUITE
 
 
 def allows(suite: Suite) -> bool:
-    """Whether keys of this suite can be used: in FIPS 140 mode, only those of P-256."""
+    """Return whether keys of this suite can be used. FIPS 140 mode allows only P-256."""
     return suite is Suite.P256 or not active()
 
 
@@ -66,18 +71,19 @@ def check_suite(suite: Suite) -> None:
 
 
 def refuse(what: str) -> None:
-    """Raise `AlgorithmNotApproved` in FIPS 140 mode: `what` is not approved."""
+    """In FIPS 140 mode, raise `AlgorithmNotApproved` for the algorithm that `what` describes."""
     if active():
         raise AlgorithmNotApproved(f"{what} can't be used in FIPS 140 mode: it is not approved")
 
 
 def _libraries() -> dict[str, bool]:
-    """Whether each copy of OpenSSL is in FIPS mode."""
-    import _hashlib  # neither `ssl` nor `hashlib` reports it
+    """Return, for each copy of OpenSSL, whether it is in FIPS mode."""
+    import _hashlib  # neither `ssl` nor `hashlib` reports whether OpenSSL is in FIPS mode
 
     from cryptography.hazmat.backends.openssl import backend
 
     return {
         "Python's OpenSSL": bool(_hashlib.get_fips_mode()),
-        "the OpenSSL of the package cryptography": backend._fips_enabled,  # noqa: SLF001 - nothing public tells
+        # `cryptography` has no public way to ask for the mode.
+        "the OpenSSL of the package cryptography": backend._fips_enabled,  # noqa: SLF001
     }

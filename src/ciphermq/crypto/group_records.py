@@ -1,8 +1,9 @@
 """Makes and verifies group records, so that nobody need trust the directory that serves them.
 
-A group's name contains its owner's, and only the owner's certificate key can sign its record. So
-the broker can't say who owns a group or who is in it. It can withhold a record, and serve an old
-one to those who have seen no newer one, until that record expires.
+A group's name contains its owner's name, and only the owner's certificate key can sign the group's
+record. So the broker can't decide who owns a group or who is a member. The broker can withhold a
+record. It can also serve an outdated record, until that record expires, to clients that have not
+seen a newer version.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class VerifiedGroup(GroupRecord, frozen=True):
     """A group record that passed every check; only `verify` makes one."""
 
     certificate_key_sha256: bytes
-    """SHA-256 of the owner's certificate key, which others pin."""
+    """The SHA-256 of the owner's certificate key, which other clients pin."""
 
     @property
     def owner(self) -> str:
@@ -55,9 +56,9 @@ class VerifiedGroup(GroupRecord, frozen=True):
 
 
 def make(signer: Signer, record: GroupRecord) -> bytes:
-    """Sign `record`, which names the signer's certificate.
+    """Sign `record` and return it encoded. The record must name the signer's certificate.
 
-    Raises `UsageError` if every client would refuse it.
+    Raises `UsageError` if the record is invalid, so that every client would refuse it.
     """
     body = grouprecord.encode_body(record)
     return grouprecord.build(body, signer.chain, signer.sign(grouprecord.signed_bytes(body)))
@@ -68,20 +69,23 @@ def verify(
 ) -> VerifiedGroup:
     """Verify `record` at `now_ms` and return it; `expected_group` is the group that was asked for.
 
-    `ended`: accept a record of any date, also if its owner's certificate has expired since.
-    Members do, because messages that were sealed before may still wait. Raises a `KeyRecordError`
-    for each kind of fault, and `RevocationListStale` or `ClockWrong` when this machine can't check
-    the record. `check_version` and `key_records.check_pin` compare it with what was seen before.
+    With `ended`, the record's dates are not checked, and its owner's certificate may have expired
+    since the record was made. Members need that to open queued messages that were sealed while the
+    record was valid.
+
+    Raises a subclass of `KeyRecordError` for each kind of fault in the record, and
+    `RevocationListStale` or `ClockWrong` if this machine can't check the record. The caller must
+    also compare the record with earlier ones, using `check_version` and `key_records.check_pin`.
     """
     # 1. The record is well formed.
     signed = grouprecord.parse(record)
     said = signed.record
     # 2. The certificate is valid, not revoked, and issued by the trusted CA.
     signer = _signer(signed, verifier, said.not_before_ms if ended else now_ms, now_ms)
-    # 3. The record is signed with the certificate of the client that the group's name contains, so
-    # neither the broker nor a member can have made or changed it.
+    # 3. The record is signed by the owner, whose name is part of the group's name. So neither the
+    #    broker nor a member can have made or changed the record.
     _check_signature(signed, signer)
-    # 4. The record belongs to the requested group: a broker could serve another group's.
+    # 4. The record belongs to the requested group. A broker could serve another group's record.
     if said.group != expected_group:
         raise KeyRecordSwapped(
             f"the broker answered a request for the group {expected_group!r} with {said.group!r}: "
@@ -96,8 +100,10 @@ def verify(
 
 
 def check_version(record: VerifiedGroup, highest_version: int) -> None:
-    """Raise `KeyRecordRolledBack` when a higher version was seen: members that were removed since
-    would get what is sealed to this one."""
+    """Raise `KeyRecordRolledBack` if the record is older than `highest_version`, seen earlier.
+
+    Sealing to an old record would let members that have since been removed read the messages.
+    """
     if record.version < highest_version:
         raise KeyRecordRolledBack(
             f"the broker sent version {record.version} of the group {record.group!r}, although "
@@ -107,7 +113,7 @@ def check_version(record: VerifiedGroup, highest_version: int) -> None:
 
 
 def warning(record: GroupRecord, now_ms: int) -> str | None:
-    """A warning for those who send to the group; None while the record is valid for long enough."""
+    """Return a warning for senders if the group's record expires soon or has expired, else None."""
     notice_ms = (record.not_after_ms - record.not_before_ms) // 4
     what = f"the record of the group {record.group!r}"
     ending = dates.ending(what, record.not_after_ms, notice_ms, now_ms)
@@ -175,7 +181,7 @@ def _check_dates(said: GroupRecord, now_ms: int, *, ended: bool) -> None:
 
 
 def latest_revocation_ms(crls: Iterable[RevocationList]) -> int:
-    """Return the date of the latest revocation in these CRLs; 0 if they revoke nothing."""
+    """Return the date of the latest revocation in these CRLs, or 0 if they revoke nothing."""
     counted = (each for crl in crls for each in (crl, *crl.set_aside))
     return max((_latest_revocation_ms(each.der) for each in counted), default=0)
 
@@ -187,5 +193,8 @@ def _latest_revocation_ms(der: bytes) -> int:
 
 
 def predates(record: GroupRecord, revoked_ms: int) -> bool:
-    """Whether a revocation may have come after the record, by clocks that differ as allowed."""
+    """Return whether the record may be older than a revocation at `revoked_ms`.
+
+    The comparison allows for clock skew. A `revoked_ms` of 0 means that nothing is revoked.
+    """
     return revoked_ms > 0 and record.not_before_ms < revoked_ms + _SKEW_MS

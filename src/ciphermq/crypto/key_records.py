@@ -1,9 +1,13 @@
 """Makes and verifies key records, so that clients need not trust the directory that serves them.
 
-The broker that stores and serves the records is the adversary here. It can withhold a record, but
-it can't forge one (its signature), serve it as another client's (the client id) or serve an old one
-again (the version). Once a client has been seen, even the CA can't help the broker to replace the
-client's key unnoticed (the pin on the client's certificate key).
+The adversary here is the broker, which stores and serves the records. It can withhold a record, but
+each other attack meets a check:
+
+- The signature stops the broker from forging a record.
+- The client id stops it from serving one client's record as another's.
+- The version stops it from replaying an old record.
+- A sender pins a client's certificate key when it first sees the client. After that, not even the
+  CA can help the broker to replace the client's key unnoticed.
 """
 
 from __future__ import annotations
@@ -40,9 +44,8 @@ from ciphermq.protocol.signedrecord import MAX_VERSION, SignedRecord
 from ciphermq.protocol.suites import Suite
 
 KEY_RECORD_WARNING: Final = 14 * limits.DAY  # limit
-"""How long before a record's expiry senders log a warning; a quarter of its life at most.
-
-A connected client renews it earlier.
+"""How long before a key record expires its senders begin to log a warning, but at most a quarter of
+the record's lifetime. A connected client renews its record before the warnings begin.
 """
 
 
@@ -54,9 +57,9 @@ class VerifiedRecord(KeyRecord, frozen=True):
     """A key record that passed every check; only `verify` makes one."""
 
     certificate_key_sha256: bytes
-    """SHA-256 of the owner's certificate key, which senders pin."""
+    """The SHA-256 of the owner's certificate key, which senders pin."""
     certificate_serial: int
-    """The certificate's serial number, by which CRLs name it."""
+    """The certificate's serial number, which identifies it in CRLs."""
 
 
 def make(
@@ -69,7 +72,10 @@ def make(
     not_before_ms: int,
     not_after_ms: int,
 ) -> bytes:
-    """Make a signed key record. Raises `UsageError` if every client would refuse it."""
+    """Make a signed key record.
+
+    Raises `UsageError` if the record is invalid, so that every client would refuse it.
+    """
     record = KeyRecord(
         client=client,
         suite=suite,
@@ -85,8 +91,10 @@ def make(
 
 
 def next_version(last: int, now_ms: int) -> int:
-    """The version of the record that follows version `last`; it rises even when the clock is set
-    back."""
+    """Return the version for the record that follows version `last`.
+
+    The version is normally the current time, but it rises even if the clock was set back.
+    """
     version = max(last + 1, now_ms)
     if version > MAX_VERSION:
         raise UsageError(f"no version follows {last}: this identity's key records are used up")
@@ -102,12 +110,14 @@ def verify(
     highest_version: int = 0,
     pinned_key_sha256: bytes | None = None,
 ) -> VerifiedRecord:
-    """Verify `record` at `now_ms` and return it; `expected_client` is the client that was asked
-    for.
+    """Verify `record` at `now_ms` and return it.
 
-    `highest_version` is the highest version seen from that client, `pinned_key_sha256` the hash of
-    the certificate key it had (None: never seen). Raises a `KeyRecordError` for each kind of fault,
-    and `RevocationListStale` or `ClockWrong` when this machine can't check the record.
+    `expected_client` is the client whose record was requested. `highest_version` is the highest
+    version seen from that client so far. `pinned_key_sha256` is the hash of the client's pinned
+    certificate key, or None if the client has never been seen.
+
+    Raises a subclass of `KeyRecordError` for each kind of fault in the record, and
+    `RevocationListStale` or `ClockWrong` if this machine can't check the record.
     """
     # 1. The record is well formed, and its key id belongs to its key.
     signed = keyrecord.parse(record)
@@ -120,8 +130,8 @@ def verify(
     signer = _signer(signed, verifier, now_ms)
     # 3. The record is signed with that certificate, so nobody else can have made or changed it.
     _check_signature(signed, signer)
-    # 4. The record belongs to the requested client: a broker could serve another client's genuine
-    # one.
+    # 4. The record belongs to the requested client. A broker could serve another client's genuine
+    #    record.
     if said.client != expected_client:
         raise KeyRecordSwapped(
             f"the broker answered a request for the key of {expected_client!r} with that of "
@@ -142,10 +152,10 @@ def verify(
         certificate_key_sha256=signer.key_sha256,
         certificate_serial=signer.serial,
     )
-    # 6. The certificate key is the pinned one: the CA may certify a new key, but senders
-    # must notice.
+    # 6. The certificate key is the one that this sender has pinned. The CA may certify a new key
+    #    for the client, but senders must notice the change.
     check_pin(verified.client, verified.certificate_key_sha256, pinned_key_sha256)
-    # 7. The record is not an older one, whose private key others may know by now.
+    # 7. The record is not older than one seen before. An old record's private key may have leaked.
     check_version(verified, highest_version)
     return verified
 
@@ -153,8 +163,11 @@ def verify(
 def revoked_key(
     record: bytes, client: str, verifier: ChainVerifier, now_ms: int
 ) -> tuple[bytes, int] | None:
-    """The SHA-256 of the certificate key and the version of a record, if `client` has signed it
-    with a certificate that is on the CRL. None for any other record."""
+    """Identify the revoked key that signed a key record.
+
+    If `client` signed the record with a certificate that is on the CRL, return the SHA-256 of the
+    certificate's key and the record's version. For any other record, return None.
+    """
     try:
         signed = keyrecord.parse(record)
         try:
@@ -174,8 +187,10 @@ def revoked_key(
 
 
 def check_pin(client: str, key_sha256: bytes, pinned_key_sha256: bytes | None) -> None:
-    """Raise `CertificateKeyChanged` when another certificate key of `client` is pinned (None: none
-    is)."""
+    """Raise `CertificateKeyChanged` if `key_sha256` is not the pinned certificate key of `client`.
+
+    `pinned_key_sha256` is None if no key is pinned yet. Any key passes then.
+    """
     if pinned_key_sha256 is None or key_sha256 == pinned_key_sha256:
         return
     raise CertificateKeyChanged(
@@ -187,7 +202,10 @@ def check_pin(client: str, key_sha256: bytes, pinned_key_sha256: bytes | None) -
 
 
 def check_version(record: VerifiedRecord, highest_version: int) -> None:
-    """Raise `KeyRecordRolledBack` when a higher version was seen under the same certificate key."""
+    """Raise `KeyRecordRolledBack` if the record's version is below `highest_version`.
+
+    `highest_version` is the highest version seen so far under the same certificate key.
+    """
     if record.version < highest_version:
         raise KeyRecordRolledBack(
             f"the broker sent version {record.version} of the key of {record.client!r}, although "
@@ -197,7 +215,7 @@ def check_version(record: VerifiedRecord, highest_version: int) -> None:
 
 
 def is_signed_by(signed: SignedRecord[KeyRecord], certificate: x509.Certificate) -> bool:
-    """Whether the key of `certificate` has signed a record, whatever its dates."""
+    """Return whether the key of `certificate` has signed the record. No dates are checked."""
     key = certificate.public_key()
     return isinstance(key, ec.EllipticCurvePublicKey) and signatures.verifies(
         key, signed.signature, keyrecord.signed_bytes(signed.body)
@@ -205,8 +223,7 @@ def is_signed_by(signed: SignedRecord[KeyRecord], certificate: x509.Certificate)
 
 
 def warning(record: KeyRecord, now_ms: int) -> str | None:
-    """A warning for those who send to the record's client; None while the record is valid for long
-    enough."""
+    """Return a warning for senders if the record expires soon or has expired, else None."""
     notice_ms = min(KEY_RECORD_WARNING * 1000, (record.not_after_ms - record.not_before_ms) // 4)
     ending = dates.ending(f"the key of {record.client!r}", record.not_after_ms, notice_ms, now_ms)
     return ending and (
@@ -253,7 +270,7 @@ def _signer(signed: SignedRecord[KeyRecord], verifier: ChainVerifier, now_ms: in
 
 
 def _not_now(signed: SignedRecord[KeyRecord], now_ms: int, error: Exception) -> KeyRecordError:
-    """The error for an owner's certificate that has expired or is not valid yet."""
+    """Return the error for a record whose signer's certificate has expired or is not valid yet."""
     client = signed.record.client
     if now_ms < dates.to_ms(names.load(signed.chain[0]).not_valid_before_utc):
         return KeyRecordNotYetValid(f"{error}: check this machine's clock. {_if_right(client)}")

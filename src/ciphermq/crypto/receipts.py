@@ -1,7 +1,7 @@
 """Signs and verifies receipts.
 
-A receipt has a signature of its own, beside that of the batch that carries it. So a third party can
-verify it with the CA's certificate alone, without any private key.
+A receipt is signed separately from the batch that carries it. So a third party can verify the
+receipt with the CA's certificate alone, without any private key.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ class VerifiedReceipt(NamedTuple):
 
     said: Receipt
     signer: str
-    """The client id in the certificate. For a group, the caller checks that it is a member."""
+    """The signer's client id. If the receipt is for a group, the caller must check that the signer
+    is a member.
+    """
     data: bytes
 
 
@@ -45,25 +47,26 @@ def make(
 
 
 def verify(data: bytes, verifier: ChainVerifier, now_ms: int) -> VerifiedReceipt:
-    """Verify a receipt, with the revocations that hold at `now_ms`.
+    """Verify a receipt, using the revocations that are in force at `now_ms`.
 
-    Raises `ReceiptInvalid`, or `RevocationListStale` or `ClockWrong` when this machine can't check
-    it.
+    Raises `ReceiptInvalid` for a bad receipt, and `RevocationListStale` or `ClockWrong` if this
+    machine can't check the receipt.
     """
     # 1. The receipt is well formed.
     signed = receipt.parse(data)
     said = signed.record
-    # 2. The certificate is of the trusted CA, was valid at the receipt's time and is not revoked.
+    # 2. The certificate is from a trusted CA, was valid at the receipt's time and is not revoked.
     try:
         signer = verifier.check_signer(signed.chain, said.at_ms, now_ms)
     except UntrustedSender as error:
         raise ReceiptInvalid(f"the receipt's signer is not trusted: {error}") from error
-    # 3. That certificate has signed it.
+    # 3. The receipt is signed with that certificate's key.
     if said.certificate_sha256 != signer.certificate_sha256 or not signer.verifies(
         signed.signature, receipt.signed_bytes(signed.body)
     ):
         raise ReceiptInvalid(f"the receipt is forged: {signer.client_id!r} has not signed it")
-    # 4. No client signs for another. Any client of the CA can learn a message's id from another.
+    # 4. The signer is the receiver itself, unless the receiver is a group. Any other client could
+    #    have learnt the message's id, and must not be able to sign a receipt for it.
     if ids.group_owner(said.receiver) is None and said.receiver != signer.client_id:
         raise ReceiptInvalid(f"{signer.client_id!r} has signed a receipt for {said.receiver!r}")
     return VerifiedReceipt(said, signer.client_id, data)

@@ -11,14 +11,14 @@ _WIDTH = 64
 
 
 def armour(label: str, data: bytes) -> bytes:
-    """`data` as a PEM block with this label."""
+    """Return `data` as a PEM block with this label."""
     text = base64.b64encode(data).decode()
     lines = [text[at : at + _WIDTH] for at in range(0, len(text), _WIDTH)]
     return "\n".join([f"-----BEGIN {label}-----", *lines, f"-----END {label}-----", ""]).encode()
 
 
 def without_mark(text: bytes) -> bytes:
-    """`text` as UTF-8 without a byte-order mark (BOM), which some editors add."""
+    """Return `text` as UTF-8 without a byte-order mark (BOM), which some editors add."""
     if textfile.encoding_of(text) == "utf-8":
         return text
     try:
@@ -28,7 +28,7 @@ def without_mark(text: bytes) -> bytes:
 
 
 def label_of(text: bytes) -> str | None:
-    """The label of the PEM block in `text`; None when it is not PEM."""
+    """Return the label of the PEM block that begins `text`, or None if `text` is not PEM."""
     first, _, _ = without_mark(text).lstrip().partition(b"\n")
     first = first.strip()
     if not (first.startswith(b"-----BEGIN ") and first.endswith(b"-----")):
@@ -37,13 +37,13 @@ def label_of(text: bytes) -> str | None:
 
 
 def strip_armour(label: str, text: bytes) -> bytes:
-    """The data that `armour` encoded.
+    """Return the data in the PEM block `text`. This is the reverse of `armour`.
 
     Raises `ValueError` if `text` is anything but one whole block.
     """
     begin, end = f"-----BEGIN {label}-----".encode(), f"-----END {label}-----".encode()
     lines = without_mark(text).split()
-    # Splitting on white space also splits the two marker lines: join them again.
+    # Splitting on white space has also split the BEGIN and END lines into words, so rejoin them.
     joined = b" ".join(lines)
     if not joined.startswith(begin + b" ") or not joined.endswith(b" " + end):
         raise ValueError(f"not a {label}")

@@ -1,12 +1,14 @@
-"""The first half of an HPKE seal to a hybrid key, made before there is anything to seal.
+"""Precomputes the key encapsulation (KEM) of an HPKE seal to a hybrid ML-KEM and X25519 key.
 
-Most of a wrap's time goes into the KEM, which needs only the receiver's public key. A sender can do
-that while it waits for the broker. `cryptography` seals in one call only, so this module takes its
-ML-KEM and X25519, combines them as X-Wing does (the suite's KEM, `0x647A`), and goes on with
-`hpke.key_schedule`. The result is what `keys.wrap` gives, and `cryptography` opens it.
+Most of the time of wrapping a session key goes into the KEM, which needs only the receiver's public
+key. So a sender can run the KEM while it waits for the broker. `cryptography` only offers HPKE as a
+single call. This module therefore uses that library's ML-KEM and X25519 directly, combines them as
+X-Wing does (the suite's KEM, `0x647A`), and continues with `hpke.key_schedule`. The result is in
+the same format as `keys.wrap` produces, and `cryptography` opens it.
 
-The shared secret waits in memory, and opens only the wrap that is made with it later. If a fork or
-a snapshot copies it, the copies still derive different keys, since no two wraps have the same info.
+The shared secret stays in memory until it is used, and opens only the one wrap that is made with
+it. If a fork or a snapshot copies the secret, the copies still derive different keys, because no
+two wraps have the same HPKE info.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ class HybridEncapsulator:
     """Makes encapsulations for one public key of the suite MLKEM768_X25519."""
 
     def __init__(self, public_key: bytes) -> None:
-        """`keys.wrap` must have accepted `public_key`."""
+        """Load `public_key`, which an earlier call of `keys.wrap` must have validated."""
         self._mlkem = mlkem.MLKEM768PublicKey.from_public_bytes(public_key[:-_X25519_SIZE])
         self._x25519_bytes = public_key[-_X25519_SIZE:]
         self._x25519 = x25519.X25519PublicKey.from_public_bytes(self._x25519_bytes)
@@ -45,7 +47,7 @@ class HybridEncapsulator:
 
 
 class Encapsulation:
-    """A shared secret, and the bytes from which the receiver gets it."""
+    """A KEM's shared secret, and the encapsulated bytes from which the receiver recovers it."""
 
     __slots__ = ("_enc", "_secret")
 
@@ -54,6 +56,6 @@ class Encapsulation:
         self._secret = secret
 
     def wrap(self, session_key: bytes, info: bytes) -> bytes:
-        """Seal the session key, as `keys.wrap` does. Call this once."""
+        """Seal the session key, as `keys.wrap` does. Call this only once for each encapsulation."""
         key, nonce = hpke.key_schedule(self._secret, info, kem=hpke.MLKEM768_X25519)
         return self._enc + AESGCM(key).encrypt(nonce, session_key, None)

@@ -5,9 +5,10 @@ The file is one PEM block (RFC 7468) with one of two labels::
     CIPHERMQ PRIVATE KEY              u8 suite | 16 bytes key id | private key
     CIPHERMQ ENCRYPTED PRIVATE KEY    u8 suite | 16 bytes key id | box of the private key
 
-`ciphermq.crypto.keystore.passphrase` describes the box. It authenticates the bytes before it, so
-their suite and key id can't be changed. The key id is checked when the key is loaded: a damaged
-file is reported then, and not by batches that fail to open.
+A box is a secret encrypted with a passphrase; `ciphermq.crypto.keystore.passphrase` has its format.
+The box authenticates the suite and key id in front of it, so they can't be changed. Loading a key
+checks its key id. A damaged file is therefore reported at once, instead of showing up later as
+batches that fail to open.
 """
 
 from __future__ import annotations
@@ -23,11 +24,12 @@ from ciphermq.protocol.envelope import KEY_ID_SIZE
 from ciphermq.protocol.suites import Suite
 
 REFERENCE: Final = "CIPHERMQ TOKEN KEY"
-"""Label of the file that stands in for a private key on a hardware token."""
+"""The PEM label of a file that refers to a private key on a hardware token."""
 
 HSM_WRAPPED: Final = "CIPHERMQ TOKEN WRAPPED SECRET"
-"""Label of a secret encrypted with a key on a token
-(`ciphermq.crypto.keystore.pkcs11.wrapping`)."""
+"""The PEM label of a secret that is encrypted with a key on a token. See
+`ciphermq.crypto.keystore.pkcs11.wrapping`.
+"""
 
 _PLAIN: Final = "CIPHERMQ PRIVATE KEY"
 _ENCRYPTED: Final = "CIPHERMQ ENCRYPTED PRIVATE KEY"
@@ -52,7 +54,7 @@ class FileOpener:
         return f"<{self.suite.name} private key {self.key_id.hex()}>"
 
     def private_bytes(self) -> bytes:
-        """The private key, to be encrypted again."""
+        """Return the raw private key, so that the caller can encrypt it anew or derive a seed."""
         return self._bytes
 
     def unwrap(self, wrap: bytes, info: bytes) -> bytes:
@@ -60,9 +62,10 @@ class FileOpener:
 
     @classmethod
     def load(cls, path: Path, secret: bytes | None = None) -> FileOpener:
-        """The key in file `path`, decrypted with `secret` if it is encrypted.
+        """Load the key in the file `path`, and decrypt it with the passphrase `secret` if needed.
 
-        Raises `PassphraseError` when the passphrase is missing or wrong, else `IdentityError`.
+        Raises `PassphraseError` if the passphrase is missing or wrong, and `IdentityError` for any
+        other fault.
         """
         data = disk.read_private(path, limit=limits.MAX_KEY_FILE)
         return decode_key(data, str(path), secret)
@@ -74,7 +77,7 @@ def encode_key(
     secret: bytes | None = None,
     cost: passphrase.Cost = passphrase.STRONG,
 ) -> bytes:
-    """A receiver's private key as a file's content, encrypted if there is a `secret`."""
+    """Return the content of a key file, encrypted if a passphrase is given as `secret`."""
     head = bytes([suite]) + keys.key_id(suite, keys.public_bytes(suite, private_key))
     if secret is None:
         return armour(_PLAIN, head + private_key)
@@ -83,8 +86,11 @@ def encode_key(
 
 
 def decode_key(data: bytes, what: str, secret: bytes | None = None) -> FileOpener:
-    """The reverse of `encode_key`. Raises `IdentityError`, naming the file as `what`. Ignores
-    `secret` if the file is not encrypted."""
+    """Load the key from a key file's content. This is the reverse of `encode_key`.
+
+    The passphrase `secret` is ignored if the file is not encrypted. Raises `IdentityError`, whose
+    message calls the file `what`.
+    """
     encrypted = is_encrypted(data, what)
     try:
         content = strip_armour(_ENCRYPTED if encrypted else _PLAIN, data)
@@ -109,20 +115,22 @@ def decode_key(data: bytes, what: str, secret: bytes | None = None) -> FileOpene
 
 
 def is_elsewhere(data: bytes) -> bool:
-    """Whether a key file's content refers to a key on a token
-    (`ciphermq.crypto.keystore.pkcs11.key_file`)."""
+    """Return whether a key file's content only refers to a key on a token.
+
+    `ciphermq.crypto.keystore.pkcs11.key_file` describes such files.
+    """
     return label_of(data) == REFERENCE
 
 
 def is_wrapped(data: bytes) -> bool:
-    """Whether only a token can decrypt a file's content."""
+    """Return whether a file's content is a secret that only a token can decrypt."""
     return label_of(data) == HSM_WRAPPED
 
 
 def is_encrypted(data: bytes, what: str) -> bool:
-    """Whether a key file's content needs a passphrase.
+    """Return whether a key file's content needs a passphrase.
 
-    Raises `IdentityError` if it is no key file.
+    Raises `IdentityError`, whose message calls the file `what`, if `data` is not a key file.
     """
     label = label_of(data)
     if label not in (_PLAIN, _ENCRYPTED):

@@ -1,7 +1,7 @@
-"""Detects files in other formats than PEM, and says how to convert them.
+"""Detects files in formats other than PEM, and says how to convert them.
 
-OpenSSL reads certificates, CRLs and keys as PEM here. CAs and operating systems also hand them out
-in other formats, for which OpenSSL only reports that it found nothing.
+CipherMQ has OpenSSL read certificates, CRLs and keys as PEM. CAs and operating systems also hand
+them out in other formats. Given such a file, OpenSSL only reports that it found nothing.
 """
 
 from __future__ import annotations
@@ -22,12 +22,15 @@ _HEAD: Final = re.compile(rb"\x30(?:[\x00-\x7f]|\x81.|\x82..|\x83...|\x80)", re.
 _PFX: Final = b"\x02\x01\x03"
 """The version at the start of a PKCS #12 file."""
 _PKCS7: Final = b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x07\x02"
-"""The type of signed data, which contains certificates."""
+"""The object identifier of PKCS #7 signed data, the container in which CAs bundle certificates."""
 
 
 def explain(path: Path) -> str:
-    """The format of `path` if it is not PEM, after a colon, with the command that converts it;
-    ``""`` when the format is unknown or the file can't be read."""
+    """Return the end of an error message that names the file's format and how to convert it to PEM.
+
+    The text begins with a colon. It is empty if the file is PEM, has an unknown format or can't be
+    read.
+    """
     try:
         with path.open("rb") as file:
             data = file.read(limits.MAX_CRL)
@@ -41,7 +44,7 @@ def explain(path: Path) -> str:
 
 
 def is_behind_another(certificate: Path, key: Path, passphrase: str | None) -> bool:
-    """Whether the certificate of `key` is in the file, but not as its first."""
+    """Return whether the certificate for `key` comes after another in the file `certificate`."""
     secret = passphrase.encode() if passphrase is not None else None
     with suppress(OSError, ValueError, TypeError, UnsupportedAlgorithm):
         public_key = serialization.load_pem_private_key(key.read_bytes(), secret).public_key()
@@ -51,7 +54,10 @@ def is_behind_another(certificate: Path, key: Path, passphrase: str | None) -> b
 
 
 def _other_form(data: bytes) -> tuple[str, str] | None:
-    """The format of the content, and a command for it; None for PEM and unknown formats."""
+    """Return the name of the data's format and a command that converts it to PEM.
+
+    Return None if the data is already a usable PEM file, or if its format is unknown.
+    """
     encoding = textfile.encoding_of(data)
     if encoding.startswith("utf-16"):
         return "UTF-16 text", "iconv -f UTF-16 -t UTF-8 {} > NEW.pem"

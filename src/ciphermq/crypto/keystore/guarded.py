@@ -1,16 +1,16 @@
 """A map shared by threads, which can't be used without its lock.
 
-A lock beside its data does not protect against code that forgets it. Here the map is private, and
-`lock` gives a view of it for as long as the lock is held::
+A lock that is kept beside its data does not help when code forgets to take the lock. Here the map
+is private, and `lock` gives a view of it for as long as the lock is held::
 
     totals = Guarded({"signed": 0})
     with totals.lock() as view:
         view["signed"] += 1
         high = sum(number for number in view.values() if number > 100)
 
-Once the block has ended, the view and its iterators raise an error; in other threads they always
-do. Nothing can stop a mutable *value* from being used after the block, so values are immutable
-here.
+The view and its iterators raise an error if they are used after the block has ended, or by another
+thread. Nothing can stop code from using a mutable *value* after the block, so store only immutable
+values.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ V = TypeVar("V")
 class Guarded(Generic[K, V]):
     """A map that threads share, and that can be used only under its lock.
 
-    Keep its values immutable: a value that is carried out of a block is not protected.
+    Store only immutable values: the lock can't protect a value that is used after the `with` block
+    has ended.
 
     Args:
         content: The initial items, which are copied.
@@ -46,8 +47,8 @@ class Guarded(Generic[K, V]):
         """Wait for the lock, and hold it for a `with` block.
 
         Yields:
-            A mutable mapping. It and its iterators raise `RuntimeError` after the block, and in
-            other threads.
+            A mutable view of the map. The view and its iterators raise `RuntimeError` if they are
+            used after the block, or by another thread.
 
         Raises:
             RuntimeError: This thread holds the lock already, and would deadlock.
@@ -65,7 +66,7 @@ class Guarded(Generic[K, V]):
                 self.__holder = None
 
     def kept_at_forks(self) -> Self:
-        """Take the lock during each fork, so that the child never inherits another thread's lock.
+        """Hold the lock during each fork, so that a child never inherits it from another thread.
 
         This can't be undone, so use it only for maps that live as long as the process.
 
@@ -77,8 +78,8 @@ class Guarded(Generic[K, V]):
         )
         return self
 
-    # A thread that forks inside a block of `lock` holds the lock already, and keeps it in both
-    # processes.
+    # A thread that forks inside a `with lock()` block already holds the lock, and keeps it in both
+    # processes. So these two fork hooks do nothing in that thread.
 
     def __hold(self) -> None:
         if self.__holder != threading.get_ident():
@@ -93,7 +94,7 @@ class Guarded(Generic[K, V]):
 
 
 class View(MutableMapping[K, V]):
-    """A `Guarded` map while its lock is held. Raises `RuntimeError` afterwards."""
+    """Access to a `Guarded` map while its lock is held. Later use raises `RuntimeError`."""
 
     __slots__ = ("__map", "__thread")
 
@@ -118,7 +119,8 @@ class View(MutableMapping[K, V]):
         return key in self.__alive()
 
     def __iter__(self) -> Iterator[K]:
-        # Checked at each step: an iterator that left the block must not go on without the lock.
+        # An iterator can outlive the `with` block, so check at each step that the lock is still
+        # held.
         steps = iter(self.__alive())
         while True:
             self.__alive()
@@ -132,7 +134,7 @@ class View(MutableMapping[K, V]):
         return "<a locked view>" if self.__map is not None else "<a view whose lock is released>"
 
     def release(self) -> None:
-        """End the view's use."""
+        """Invalidate the view, so that any further use raises `RuntimeError`."""
         self.__map = None
 
     def __alive(self) -> dict[K, V]:

@@ -4,7 +4,7 @@
 does the ECDH, and this module does the rest (RFC 9180, base mode, sections 4.1 and 5.1), with
 HKDF-SHA256 and AES-256-GCM. Tests compare it with the RFC's vectors and with `cryptography`.
 
-`encapsulation` uses the key schedule too, with another KEM.
+The module `encapsulation` also uses `key_schedule`, with another KEM.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from ciphermq.errors import WrapRefused
 
 POINT_SIZE: Final = 65
-"""An uncompressed P-256 point, as sent: 0x04, x, y."""
+"""The size of an uncompressed P-256 point: the byte 0x04, then x and y."""
 
 DHKEM_P256: Final = 0x0010
 MLKEM768_X25519: Final = 0x647A
@@ -38,8 +38,8 @@ _MODE_BASE: Final = b"\x00"
 def check_point(point: bytes) -> bytes:
     """Return `point` if it is on the curve, or raise `WrapRefused`.
 
-    Checked before the token gets the point: a token that does not check it reveals its key to an
-    attacker who sends points on other curves.
+    Call this before passing a point to a token. Some tokens don't check the point themselves, and
+    an attacker can learn their private key by sending points on other curves.
     """
     try:
         if len(point) != POINT_SIZE:
@@ -61,10 +61,11 @@ def open_sealed(
     aad: bytes = b"",
     aead: int = AES_256_GCM,
 ) -> bytes:
-    """The plaintext of `sealed` (``enc | ciphertext``).
+    """Decrypt `sealed` (``enc | ciphertext``) and return the plaintext.
 
-    `shared`: the x-coordinate from ECDH of the receiver's private key with enc, 32 bytes;
-    `public_key`: the receiver's, uncompressed. Raises `WrapRefused` when it does not open.
+    `shared` is the 32-byte x-coordinate that results from ECDH of the receiver's private key with
+    ``enc``. `public_key` is the receiver's public key as an uncompressed point. Raises
+    `WrapRefused` if the ciphertext does not decrypt.
     """
     enc, ciphertext = sealed[:POINT_SIZE], sealed[POINT_SIZE:]
     key, nonce = key_schedule(shared_secret(shared, enc, public_key), info, aead)
@@ -77,7 +78,7 @@ def open_sealed(
 
 
 def shared_secret(shared: bytes, enc: bytes, public_key: bytes) -> bytes:
-    """DHKEM's ExtractAndExpand (section 4.1)."""
+    """Derive the KEM's shared secret: DHKEM's ExtractAndExpand (RFC 9180, section 4.1)."""
     prk = _extract(_KEM, b"", b"eae_prk", shared)
     return _expand(_KEM, prk, b"shared_secret", enc + public_key, 32)
 
@@ -85,8 +86,10 @@ def shared_secret(shared: bytes, enc: bytes, public_key: bytes) -> bytes:
 def key_schedule(
     secret: bytes, info: bytes, aead: int = AES_256_GCM, *, kem: int = DHKEM_P256
 ) -> tuple[bytes, bytes]:
-    """Key and base nonce (section 5.1, base mode). The first message uses the base nonce as it
-    is."""
+    """Derive the AEAD key and the base nonce (RFC 9180, section 5.1, base mode).
+
+    The first message uses the base nonce unchanged.
+    """
     suite, start = _suite(kem, aead)
     context = start + _extract(suite, b"", b"info_hash", info)
     prk = _extract(suite, secret, b"secret", b"")
@@ -96,18 +99,19 @@ def key_schedule(
 
 @cache
 def _suite(kem: int, aead: int) -> tuple[bytes, bytes]:
-    """The suite's id, and the start of its key schedule's context."""
+    """Return the HPKE suite id, and the constant start of the key schedule's context."""
     suite = b"HPKE" + kem.to_bytes(2, "big") + b"\x00\x01" + aead.to_bytes(2, "big")
     return suite, _MODE_BASE + _extract(suite, b"", b"psk_id_hash", b"")
 
 
 def _extract(suite: bytes, salt: bytes, label: bytes, material: bytes) -> bytes:
-    """LabeledExtract (section 4)."""
+    """Compute LabeledExtract (RFC 9180, section 4)."""
     return hmac.digest(salt or bytes(32), _VERSION + suite + label + material, "sha256")
 
 
 def _expand(suite: bytes, prk: bytes, label: bytes, info: bytes, size: int) -> bytes:
-    """LabeledExpand (section 4), limited to HKDF's first block of 32 bytes."""
-    assert size <= 32  # noqa: S101 - depends on this module only
+    """Compute LabeledExpand (RFC 9180, section 4), limited to HKDF's first block of 32 bytes."""
+    # The sizes come from constants in this module, never from input.
+    assert size <= 32  # noqa: S101
     labelled = size.to_bytes(2, "big") + _VERSION + suite + label + info
     return hmac.digest(prk, labelled + b"\x01", "sha256")[:size]

@@ -8,13 +8,13 @@ from ciphermq.protocol.suites import Suite
 
 
 class Opener(Protocol):
-    """The private half of one of a receiver's keys: it opens session keys."""
+    """One of a receiver's private keys, which decrypts the session keys of batches."""
 
     @property
     def suite(self) -> Suite: ...
     @property
     def key_id(self) -> bytes:
-        """`ciphermq.crypto.keystore.keys.key_id` of the suite and the public key."""
+        """The key's id, as `ciphermq.crypto.keystore.keys.key_id` computes it."""
 
     @property
     def public_key(self) -> bytes: ...
@@ -23,10 +23,10 @@ class Opener(Protocol):
         """Whether `unwrap` waits for a device, and so must not be called in an event loop."""
 
     def unwrap(self, wrap: bytes, info: bytes) -> bytes:
-        """The session key in `wrap`, if it was made for this key with the same `info`.
+        """Decrypt the session key in `wrap`, which must have been sealed to this key with `info`.
 
-        Raises `WrapRefused` when it does not open, which is the batch's fault; `ReceiverFault` when
-        the key can't be used now, for example because its token was unplugged.
+        Raises `WrapRefused` if the wrap does not decrypt, which is the batch's fault. Raises
+        `ReceiverFault` if the key can't be used now, for example because its token was unplugged.
         """
 
 
@@ -35,7 +35,7 @@ class Signer(Protocol):
 
     @property
     def chain(self) -> tuple[bytes, ...]:
-        """The certificate, then its issuers' certificates towards the CA (DER)."""
+        """The certificate, followed by its issuers' certificates towards the CA, each in DER."""
 
     @property
     def certificate_sha256(self) -> bytes:
@@ -46,8 +46,7 @@ class Signer(Protocol):
         """Whether `sign` waits for a device, and so must not be called in an event loop."""
 
     def sign(self, data: bytes) -> bytes:
-        """The ECDSA signature over `data`, in the form that `ciphermq.crypto.keystore.signatures`
-        defines.
+        """Return the ECDSA signature over `data`, encoded as `keystore.signatures` prescribes.
 
         Raises `ReceiverFault` when the key can't be used now, for example because its token was
         unplugged.

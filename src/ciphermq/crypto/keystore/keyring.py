@@ -1,4 +1,4 @@
-"""All private keys of one identity: the current one and those that it replaced."""
+"""All private keys of one identity: the current key and the keys that it has replaced."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from ciphermq.errors import KeyMissing
 
 
 class Keyring:
-    """Finds the opener for a batch's key id."""
+    """A collection of private keys (openers), looked up by the key id that a batch names."""
 
     def __init__(self, openers: Iterable[Opener] = ()) -> None:
         self._openers: dict[bytes, Opener] = {}
@@ -17,17 +17,17 @@ class Keyring:
             self.add(opener)
 
     def add(self, opener: Opener) -> None:
-        """Add `opener`, in place of any with the same key id."""
+        """Add `opener`, replacing any opener with the same key id."""
         self._openers[opener.key_id] = opener
 
     def remove(self, key_id: bytes) -> None:
-        """Remove a key that no batch can use any more. No error when it is not here."""
+        """Remove a key that no batch needs any more. Do nothing if the keyring lacks it."""
         self._openers.pop(key_id, None)
 
     def find(self, key_id: bytes) -> Opener:
-        """Return the opener for that key.
+        """Return the opener with this key id.
 
-        Raises `KeyMissing`, which stops a receiver, if there is none.
+        Raises `KeyMissing` if the keyring has no such key. That error stops a receiver.
         """
         opener = self._openers.get(key_id)
         if opener is None:

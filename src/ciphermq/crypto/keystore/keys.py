@@ -48,13 +48,13 @@ _HPKE: Final = {
 
 
 def key_id(suite: Suite, public_key: bytes) -> bytes:
-    """The key id: the 16 bytes that identify this key in batches and key records."""
+    """Return the key id: the 16 bytes that identify this key in batches and key records."""
     digest = hashlib.sha256(_KEY_ID_LABEL + bytes([suite]) + public_key).digest()
     return digest[:KEY_ID_SIZE]
 
 
 def generate(suite: Suite) -> bytes:
-    """A new private key's bytes."""
+    """Generate a private key of this suite, and return its bytes."""
     fips.check_suite(suite)
     if suite is Suite.P256:
         key = ec.generate_private_key(_P256)
@@ -66,8 +66,11 @@ def generate(suite: Suite) -> bytes:
 
 
 def derive(suite: Suite, secret: bytes, info: bytes) -> bytes:
-    """A private key's bytes from a secret, by HKDF-SHA256. For P-256 it draws 48 bytes, and the
-    scalar is 1 + these modulo (the curve's order - 1), as in FIPS 186-5, A.2.1."""
+    """Derive a private key's bytes from `secret` with HKDF-SHA256.
+
+    For P-256, HKDF yields a number of 48 bytes, and the private scalar is
+    ``number % (order - 1) + 1``, as in FIPS 186-5, A.2.1.
+    """
     size = suite.private_key_size
     if suite is not Suite.P256:
         return HKDF(hashes.SHA256(), size, None, info).derive(secret)
@@ -76,7 +79,7 @@ def derive(suite: Suite, secret: bytes, info: bytes) -> bytes:
 
 
 def load_private(suite: Suite, data: bytes) -> PrivateKey:
-    """Decode a private key. Raises `IdentityError` if `data` is no private key of `suite`."""
+    """Decode a private key. Raises `IdentityError` if `data` is not a private key of `suite`."""
     fips.check_suite(suite)
     if len(data) != suite.private_key_size:
         raise IdentityError(
@@ -97,7 +100,10 @@ def load_private(suite: Suite, data: bytes) -> PrivateKey:
 
 
 def public_bytes(suite: Suite, private_key: bytes) -> bytes:
-    """The public half of a private key's bytes. Raises `IdentityError` as in `load_private`."""
+    """Return the encoded public key for an encoded private key.
+
+    Raises `IdentityError` if `private_key` is not a private key of `suite`.
+    """
     key = load_private(suite, private_key)
     if isinstance(key, ec.EllipticCurvePrivateKey):
         return key.public_key().public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
@@ -112,8 +118,8 @@ def public_bytes(suite: Suite, private_key: bytes) -> bytes:
 def load_public(suite: Suite, data: bytes) -> PublicKey:
     """Decode a public key.
 
-    Raises `KeyRecordMalformed` if `data` is no public key of `suite`. Cached, because a sender
-    seals to the same few keys again and again.
+    Raises `KeyRecordMalformed` if `data` is not a public key of `suite`. Results are cached,
+    because a sender seals to the same few keys again and again.
     """
     fips.check_suite(suite)
     if len(data) != suite.public_key_size:
@@ -134,18 +140,21 @@ def load_public(suite: Suite, data: bytes) -> PublicKey:
 
 
 def wrap(suite: Suite, public_key: bytes, session_key: bytes, info: bytes) -> bytes:
-    """Seal the session key so that only the owner of `public_key` can open it. Raises
-    `KeyRecordMalformed` when that key can't be used."""
+    """Seal the session key so that only the owner of `public_key` can open it.
+
+    Raises `KeyRecordMalformed` if the public key can't be used.
+    """
     key = load_public(suite, public_key)
     try:
         return _HPKE[suite].encrypt(session_key, key, info)
     except ValueError as error:
-        # With a public key of low order, anyone could compute the shared secret.
+        # The library refuses a public key of low order, because anyone could compute its shared
+        # secret.
         raise KeyRecordMalformed(f"nothing can be sealed to this {suite.name} key") from error
 
 
 def unwrap(suite: Suite, private_key: PrivateKey, wrapped: bytes, info: bytes) -> bytes:
-    """The session key that `wrap` sealed. Raises `WrapRefused` if it does not open."""
+    """Decrypt a session key that `wrap` sealed. Raises `WrapRefused` if it does not decrypt."""
     try:
         session_key = _HPKE[suite].decrypt(wrapped, private_key, info)
     except (InvalidTag, ValueError):

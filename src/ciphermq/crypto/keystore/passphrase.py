@@ -1,14 +1,14 @@
 """Encrypts secrets with a passphrase: scrypt (RFC 7914), then AES-256-GCM.
 
-::
+An encrypted secret is called a box::
 
     box = magic "CMQP" | u8 version = 1 | u8 log2 n | u8 r | u8 p | salt[16] | nonce[12] | sealed
 
-The header up to the nonce and the caller's label are authenticated: neither can be changed, and a
-box made for one purpose does not open for another.
+The header, including the nonce, and the caller's label are authenticated. So neither can be
+changed, and a box made for one purpose does not open for another.
 
-FIPS 140 mode excludes scrypt. There a box has version 2 and PBKDF2 with HMAC-SHA256, with 2^n
-rounds and r = p = 0.
+FIPS 140 mode excludes scrypt. In that mode a box has version 2, its key comes from PBKDF2 with
+HMAC-SHA256 and n rounds, and r and p are 0.
 """
 
 from __future__ import annotations
@@ -30,16 +30,19 @@ from ciphermq.crypto import fips
 from ciphermq.errors import PassphraseError, SecretDamaged
 
 MAX_SCRYPT_MEMORY: Final = 1024 * limits.MIB
-"""Memory for opening a file with a passphrase, eight times what our own files need. A file from
-somebody else must not take all memory."""
+"""The most memory that scrypt may use to open a passphrase-protected file. It is eight times what
+CipherMQ's own files need, and keeps a file from elsewhere from exhausting memory.
+"""
 
 MAX_SCRYPT_PASSES: Final = 16
-"""Maximum number of scrypt's passes over that memory, so that a file from somebody else can't take
-unbounded time."""
+"""The most scrypt passes (its parameter p) that a passphrase-protected file may ask for, so that a
+file from elsewhere can't take unbounded time to open.
+"""
 
 MAX_PBKDF2_LOG: Final = 24
-"""Files of FIPS 140 mode may ask for at most 2 to this power PBKDF2 rounds, 16 times what our own
-need."""
+"""A passphrase-protected file of FIPS 140 mode may ask for at most 2 to this power PBKDF2 rounds.
+That is 16 times what CipherMQ's own files need.
+"""
 
 
 _HEAD: Final = struct.Struct(">4s B B B B 16s 12s")
@@ -50,8 +53,11 @@ _TAG: Final = 16
 
 
 class Cost(NamedTuple):
-    """The cost of one guess at a passphrase: n and r for memory (128 * n * r bytes), p passes.
-    `iterations` is for PBKDF2."""
+    """The parameters that set the cost of one guess at a passphrase.
+
+    scrypt uses 128 * `n` * `r` bytes of memory and makes `p` passes. PBKDF2 runs `iterations`
+    rounds.
+    """
 
     n: int
     r: int
@@ -60,14 +66,14 @@ class Cost(NamedTuple):
 
 
 STRONG: Final = Cost(n=1 << 17, r=8, p=1, iterations=1 << 20)
-"""128 MiB and about half a second a guess; the strongest that OWASP recommends."""
+"""A guess costs 128 MiB and about half a second. This is the strongest that OWASP recommends."""
 
 CHEAP: Final = Cost(n=1 << 4, r=8, p=1, iterations=1 << 10)
 """Only for tests, and where the "passphrase" is 32 random bytes, which can't be guessed."""
 
 
 def seal(passphrase: bytes, secret: bytes, label: bytes, cost: Cost = STRONG) -> bytes:
-    """Encrypt `secret`; only `passphrase` with the same `label` decrypts it."""
+    """Encrypt `secret` into a box that only `passphrase` with the same `label` opens."""
     salt, nonce = os.urandom(16), os.urandom(12)
     _check_not_empty(passphrase)
     if fips.active():
@@ -81,8 +87,11 @@ def seal(passphrase: bytes, secret: bytes, label: bytes, cost: Cost = STRONG) ->
 
 
 def open_box(passphrase: bytes, box: bytes, label: bytes, what: str) -> bytes:
-    """The secret that `seal` encrypted. Raises `PassphraseError`, which calls the box `what`;
-    `SecretDamaged` when another passphrase would not help."""
+    """Decrypt a box that `seal` made, and return the secret.
+
+    Raises `PassphraseError` if the passphrase is wrong, and `SecretDamaged` if no passphrase would
+    open the box. The messages call the box `what`.
+    """
     if len(box) < _HEAD.size + _TAG:
         raise SecretDamaged(f"{what} is cut short: copy it again from where it was made")
     magic, version, log_n, r, p, salt, nonce = _HEAD.unpack_from(box)
@@ -103,7 +112,7 @@ def open_box(passphrase: bytes, box: bytes, label: bytes, what: str) -> bytes:
 
 
 def open_with(phrase: str, box: bytes, label: bytes, what: str) -> bytes:
-    """Like `open_box`, with a typed passphrase: tries each of its `spellings`."""
+    """Open a box like `open_box`, trying each of the `spellings` of the typed `phrase`."""
     *others, last = spellings(phrase)
     for each in others:
         with suppress(PassphraseError):
@@ -112,17 +121,23 @@ def open_with(phrase: str, box: bytes, label: bytes, what: str) -> bytes:
 
 
 def to_bytes(phrase: str) -> bytes:
-    """A typed passphrase as bytes, the same from every keyboard (RFC 8265 section 4.2) and file: a
-    byte-order mark and surrounding white space are invisible, so they are removed."""
+    """Encode a typed passphrase, so that every keyboard and every file gives the same bytes.
+
+    The text is normalised as in RFC 8265, section 4.2. A byte-order mark and surrounding white
+    space are removed, because users can't see them.
+    """
     phrase = phrase.removeprefix(textfile.MARK).strip()
     _check_not_empty(phrase)
     return unicodedata.normalize("NFC", phrase).encode()
 
 
 def spellings(phrase: str) -> tuple[bytes, ...]:
-    """The forms in which `phrase` may have encrypted a box: as `to_bytes` gives it, or with the
-    white space and the byte-order mark of a passphrase file. So a user can also type a passphrase
-    that came from a file."""
+    """Return each encoding of `phrase` that may have been used to encrypt a box.
+
+    The first is the result of `to_bytes`. The others keep the surrounding white space or add the
+    byte-order mark that a passphrase file may have had. So a user can also type a passphrase that
+    originally came from a file.
+    """
     _check_not_empty(phrase)
     exact = unicodedata.normalize("NFC", phrase.removeprefix(textfile.MARK))
     plain = exact.strip()
@@ -131,7 +146,7 @@ def spellings(phrase: str) -> tuple[bytes, ...]:
 
 
 def _check_not_empty(passphrase: bytes | str) -> None:
-    # A box encrypted with the empty passphrase would look protected, and anyone could open it.
+    # A box encrypted with an empty passphrase would look protected, but anyone could open it.
     if not passphrase:
         raise PassphraseError(
             "the passphrase is empty: give one, or choose explicitly to have none"
@@ -148,7 +163,8 @@ def _scrypt_of_box(passphrase: bytes, salt: bytes, log_n: int, r: int, p: int, w
     try:
         return _scrypt(passphrase, salt, 1 << log_n, r, p)
     except (MemoryError, ValueError) as error:
-        # OpenSSL raises the same error for combinations that scrypt does not allow.
+        # OpenSSL reports parameters that scrypt does not allow with the same error as a lack of
+        # memory, so the message names both causes.
         raise SecretDamaged(
             f"{what} asks for scrypt n=2^{log_n} r={r} p={p}, which can't be done here: it is "
             "damaged, or there is too little memory"

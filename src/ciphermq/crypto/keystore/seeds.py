@@ -1,4 +1,4 @@
-"""Sealing keys that follow from a seed: one for each day, and no way back to an earlier one.
+"""Derives a sealing key for each day from a seed. A later seed does not reveal earlier keys.
 
 Days count from 1970-01-01 in UTC. HKDF is HKDF-SHA256 (RFC 5869) without a salt::
 
@@ -8,8 +8,9 @@ Days count from 1970-01-01 in UTC. HKDF is HKDF-SHA256 (RFC 5869) without a salt
     check         HKDF(seed(d), info "CipherMQ/2 seed check" | 0 | u8 suite | u32 d), 16 bytes
 
 A seed gives the keys of its day and of all later days. So all copies of an identity have the same
-keys without a message between them, and to replace a seed by a later one deletes the keys before
-it. A schedule only chooses the days whose keys are registered, so it can change at any time.
+keys without exchanging a message, and replacing a seed with a later one deletes the earlier keys. A
+rotation schedule only chooses the days whose keys are registered, so the schedule can change at any
+time.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ _SHA256: Final = hashes.SHA256()
 
 @dataclass(frozen=True, slots=True)
 class KeySeed:
-    """The seed of one day."""
+    """The secret from which the sealing keys of one day and all later days are derived."""
 
     suite: Suite
     day: int
@@ -45,30 +46,35 @@ class KeySeed:
 
     @classmethod
     def create(cls, suite: Suite, day: int) -> KeySeed:
-        """A random seed, which no earlier key or seed gives."""
+        """Make a random seed, which can't be derived from any earlier key or seed."""
         fips.check_suite(suite)
         return cls(suite, day, secrets.token_bytes(_SEED_SIZE))
 
     @classmethod
     def of_key(cls, key: FileOpener) -> KeySeed:
-        """The seed of day 0 for all who have this private key."""
+        """Derive the seed of day 0 from a private key. Each copy of the key gives this seed."""
         return cls(key.suite, 0, _derive(key.private_bytes(), _FIRST_LABEL + bytes([key.suite])))
 
     def advanced_to(self, day: int) -> KeySeed:
-        """The seed of `day`; this one if `day` is not later."""
+        """Return the seed of `day`, or an equal copy of this seed if `day` is not later."""
         secret = self.secret
         for each in range(self.day + 1, day + 1):
             secret = _derive(secret, _NEXT_LABEL + each.to_bytes(4))
         return KeySeed(self.suite, max(day, self.day), secret)
 
     def opener(self) -> FileOpener:
-        """The private key of this day. Raises `AlgorithmNotApproved` in FIPS 140 mode, for a suite
-        that it excludes."""
+        """Return the private key of this seed's day.
+
+        Raises `AlgorithmNotApproved` if FIPS 140 mode is on and excludes the seed's suite.
+        """
         info = _KEY_LABEL + bytes([self.suite])
         return FileOpener(self.suite, keys.derive(self.suite, self.secret, info))
 
     def check(self) -> bytes:
-        """A value that shows damage to a stored seed, which would give other keys unnoticed."""
+        """Return a checksum to store with the seed.
+
+        Without it, a damaged seed would silently give wrong keys.
+        """
         info = _CHECK_LABEL + bytes([self.suite]) + self.day.to_bytes(4)
         return _derive(self.secret, info, _CHECK_SIZE)
 

@@ -1,11 +1,10 @@
-"""The ECDSA signatures of batches and key records: one hash for each curve, one encoding for each
-signature.
+"""Makes and verifies the ECDSA signatures of batches and key records, in a canonical encoding.
 
 The hash is as strong as the curve: SHA-256 with P-256, SHA-384 with P-384, SHA-512 with P-521. A
 signature is DER, with the lower of the two possible values of `s`. Anyone can turn an ECDSA
 signature (r, s) into the equally valid (r, n - s) without the key, so a broker could produce a
-second encoding of a batch. Since only the lower value is accepted, every byte of a batch is its
-sender's.
+second encoding of a batch. Accepting only the lower value ensures that nobody but the sender can
+change any byte of a batch.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ def sign(key: ec.EllipticCurvePrivateKey, data: bytes) -> bytes:
 
 
 def verifies(key: ec.EllipticCurvePublicKey, signature: bytes, data: bytes) -> bool:
-    """Whether `signature` is valid, and in the form that `sign` produces."""
+    """Return whether `signature` is valid, and in the canonical form that `sign` produces."""
     algorithm = _ALGORITHMS.get(key.curve.name)
     if algorithm is None:
         return False
@@ -53,7 +52,7 @@ def verifies(key: ec.EllipticCurvePublicKey, signature: bytes, data: bytes) -> b
 
 
 def canonical(signature: bytes, curve: ec.EllipticCurve) -> bytes:
-    """`signature` with the lower `s`. Raises `ValueError` if it is not DER."""
+    """Return `signature` with the lower of its two possible `s`. Raises `ValueError` unless DER."""
     r, s = decode_dss_signature(signature)
     return encode_dss_signature(r, min(s, curve.group_order - s))
 
@@ -64,8 +63,10 @@ class FileSigner:
     blocking: Final = False
 
     def __init__(self, private_key: ec.EllipticCurvePrivateKey, chain: tuple[bytes, ...]) -> None:
-        """Raises `CertificateError` if the key does not match the chain's first certificate, or is
-        on an unsupported curve.
+        """Pair the private key with its certificate chain.
+
+        Raises `CertificateError` if the key does not match the chain's first certificate, or is on
+        an unsupported curve.
         """
         if not chain:
             raise CertificateError("a signer needs its certificate")

@@ -1,17 +1,16 @@
-"""The certificate authority (CA): a directory that is only needed to issue certificates, and best
-kept offline.
+"""The certificate authority (CA), which is a directory of files.
 
-::
+The directory is only needed to issue certificates and CRLs, and is best kept offline::
 
     ca.crt          its certificate, which everybody trusts
     ca.key          its private key (P-384), PEM encrypted with a random password
-    ca.pass         that password, encrypted with scrypt of the passphrase; absent: no encryption
+    ca.pass         that password, encrypted with the passphrase (scrypt); absent without one
     crl.pem         the newest CRL; each has a higher number than the one before
     policy.json     its owner's choices for everything that it issues
-    renewal.json    whose certificates renew themselves
-    renewal.log     what became of their requests
+    renewal.json    the clients and servers whose certificates renew themselves
+    renewal.log     the outcome of each renewal request
     issued/         every certificate it has issued, by a rising number and the serial number
-    issued.index    whose they are; may be deleted
+    issued.index    a cache of each certificate's holder and expiry; may be deleted
     revoked/        revoked certificates that issued/ lacks, so that their keys stay revoked
 
 The newest CRL is valid at least as long as every issued certificate, unless the owner has chosen a
@@ -66,14 +65,15 @@ MOST_DAYS: Final = limits.CA_LIFETIME // limits.DAY
 class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
     """The owner's choices for everything that a CA issues.
 
-    Unknown members are ignored: they come from a later version.
+    Unknown fields in the file are ignored, because a later release may have added them.
     """
 
     list_days: Annotated[int, msgspec.Meta(ge=0, le=MOST_DAYS)] = 0
-    """The days that a CRL is valid; 0: as long as the issued certificates."""
+    """How many days a CRL is valid, or 0 to keep it valid as long as the issued certificates."""
     old_usage: bool = False
-    """Whether certificates that may sign have the old usage, which every release of CipherMQ 2
-    knows, instead of the new one, which programs in Go can read too."""
+    """Whether signing certificates get `names.OLD_SIGNING_USAGE` instead of `names.SIGNING_USAGE`.
+    Every release of CipherMQ 2 knows the old usage, but programs in Go can read only the new one.
+    """
 
     @classmethod
     def read(cls, authority: Path) -> Policy:
@@ -82,7 +82,8 @@ class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
         try:
             return msgspec.json.decode(path.read_bytes(), type=cls)
         except FileNotFoundError:
-            # An older release has made it, so its clients may only know the old usage.
+            # A CA without this file was made by an older release, so its clients may know only the
+            # old signing usage.
             return cls(old_usage=True)
         except (OSError, *UNDECODABLE) as error:
             raise AuthorityError(f"{path} can't be read: {error}") from error
@@ -121,11 +122,12 @@ class CaDirectory:
         return (self.path / _WRAPPED).exists()
 
     def revocation_list(self) -> RevocationList:
-        """The newest CRL. Raises `AuthorityError` if it is missing or not this CA's."""
+        """Return the newest CRL. Raises `AuthorityError` if it is missing or not this CA's."""
         path = self.path / REVOCATION_LIST
         try:
             text = path.read_bytes()
-            # Each new certificate asks for it several times, and checking its signature takes time.
+            # Issuing one certificate reads the CRL several times, and checking its signature is
+            # slow. So the parsed CRL is cached until the file changes.
             if self._crl is None or self._crl[0] != text:
                 crl = x509.load_pem_x509_crl(text)
                 self._crl = text, RevocationList(crl.public_bytes(_DER), [self.certificate])
@@ -138,8 +140,10 @@ class CaDirectory:
 
     @contextmanager
     def newest_crl(self) -> Iterator[RevocationList]:
-        """The newest CRL, locked so that no other is issued until the block ends: for commands that
-        copy it. Raises the errors of `revocation_list`."""
+        """Lock the CA and yield its newest CRL. No other CRL can be issued until the block ends.
+
+        Commands that copy the CRL use this. Raises the same errors as `revocation_list`.
+        """
         with self._locked():
             yield self.revocation_list()
 
@@ -157,56 +161,66 @@ class CaDirectory:
 
     @property
     def enrolment(self) -> Enrolment:
-        """Whose certificates renew themselves."""
+        """The clients and servers whose certificates renew themselves."""
         return Enrolment.read(self.path)
 
     def enrol(self, change: Callable[[Enrolment], Enrolment]) -> Enrolment:
-        """Change the enrolment, and return the new one. Clients learn of it from the next CRL."""
+        """Apply `change` to the enrolment, store the result and return it.
+
+        Clients learn from the next CRL whether the CA renews certificates.
+        """
         with self._locked():
             new = change(self.enrolment)
             new.write(self.path)
         return new
 
     def is_enrolled(self, certificate: x509.Certificate) -> bool:
-        """Whether the holder of a certificate is enrolled."""
+        """Return whether the certificate's holder is enrolled for self-renewal."""
         own, enrolment = issued_as(certificate), self.enrolment
         if own.is_client:
             return own.name in enrolment.clients
         return enrolment.has_server(names.server_hosts(certificate))
 
     def revocations(self) -> list[x509.RevokedCertificate]:
-        """The entries of the newest CRL, with date and reason. Raises the errors of
-        `revocation_list`."""
+        """Return the entries of the newest CRL, each with its date and reason.
+
+        Raises the same errors as `revocation_list`.
+        """
         return list(x509.load_der_x509_crl(self.revocation_list().der))
 
     def revoked_keys(self) -> RevokedKeys:
-        """The keys that the newest CRL revokes. Raises `AuthorityError` for an unreadable file."""
+        """Return the keys that the newest CRL revokes.
+
+        Raises `AuthorityError` if one of the CA's files can't be read.
+        """
         crl = self.revocation_list()
         if self._revoked_keys is None or self._revoked_keys[0] is not crl:
             self._revoked_keys = crl, RevokedKeys(self.path, self._issued, self.revocations())
         return self._revoked_keys[1]
 
     def keep_revoked(self, certificate: x509.Certificate) -> None:
-        """Store a revoked certificate that `issued` lacks, so that its key counts as revoked."""
+        """Store a revoked certificate that ``issued/`` lacks, so that its key counts as revoked."""
         store_unrecorded(self.path, certificate)
         self._revoked_keys = None
 
     def issued_serials(self) -> set[int]:
-        """The serial numbers of `issued`."""
+        """Return the serial numbers of all certificates in ``issued/``."""
         return self._issued.serials()
 
     def issued(self) -> list[Issued]:
-        """Every certificate ever issued, oldest first."""
+        """Return every certificate ever issued, oldest first."""
         return self._issued.all()
 
     def issued_to(self, name: str | None) -> list[Issued]:
-        """Every certificate ever issued to client `name`, or with None to servers, oldest first."""
+        """Return the certificates of client `name`, or of all servers for None, oldest first."""
         return self._issued.of(name)
 
     def newest(self, name: str, *, only_connects: bool = False) -> Issued | None:
-        """The last certificate issued to client `name`, or None if there is none or it is revoked.
-        With `only_connects` it is the last one that is only for TLS, otherwise the last of the
-        others."""
+        """Return the last certificate of client `name`, or None if it is revoked or there is none.
+
+        With `only_connects`, consider only the client's TLS-only certificates. Otherwise consider
+        only its other certificates.
+        """
         revoked = self.revocation_list().serials
         for item in reversed(self.issued_to(name)):
             if item.only_connects == only_connects:
@@ -214,7 +228,7 @@ class CaDirectory:
         return None
 
     def newest_of_all(self) -> list[Issued]:
-        """The `newest` certificate of each client that has one, by name."""
+        """Return the `newest` certificate of each client that has one, sorted by name."""
         return [item for name in self._issued.clients() if (item := self.newest(name))]
 
 
@@ -230,8 +244,11 @@ class Authority(CaDirectory):
 
     @classmethod
     def open(cls, path: Path, passphrase: str | None) -> Authority:
-        """Open the CA in `path`. Raises `PassphraseError` for a wrong or missing passphrase, else
-        `AuthorityError`."""
+        """Open the CA in `path`.
+
+        Raises `PassphraseError` for a wrong or missing passphrase, and `AuthorityError` if the
+        directory holds no usable CA.
+        """
         directory = CaDirectory(path)
         password = keyfile.read_password(path / _WRAPPED, passphrase, _PURPOSE)
         return cls(directory.path, keyfile.read_key(path / KEY, password))
@@ -242,7 +259,8 @@ class Authority(CaDirectory):
     ) -> Authority:
         """Make a CA in the new directory `path`, with its first CRL.
 
-        Without a `passphrase` its key is not encrypted, which is for demonstrations and tests.
+        Without a `passphrase` the CA's key is stored unencrypted, which suits only demonstrations
+        and tests.
         """
         key = keyfile.new_key(ec.SECP384R1())
         certificate = profiles.ca_certificate(key, now_ms)
@@ -259,11 +277,11 @@ class Authority(CaDirectory):
         now_ms: int,
         cost: Cost = STRONG,
     ) -> Authority:
-        """Like `create`, for a CA that was made elsewhere and never issued a CRL.
+        """Make a CA directory like `create`, but for an existing CA that has never issued a CRL.
 
-        The certificates that it has issued so far are not known here, so their names can be issued
-        again. Raises `AuthorityError` when `key` does not belong to `certificate`, and
-        `CertificateError` when that is not a CA's.
+        The new directory has no record of the certificates that the CA issued before, so their
+        names can be issued again. Raises `AuthorityError` if `key` does not belong to
+        `certificate`, and `CertificateError` if `certificate` is not a CA's.
         """
         if key.public_key() != certificate.public_key():
             raise AuthorityError(
@@ -285,8 +303,8 @@ class Authority(CaDirectory):
         *,
         new: bool,
     ) -> Authority:
-        # A CA from elsewhere may have receivers that would deliver the CRL number's header to the
-        # application.
+        # Only a new CA asks clients to put the CRL's number into each batch. An adopted CA may have
+        # older receivers, which would pass that header on to the application.
         issuer = profiles.Issuer(certificate, key)
         first = profiles.revocation_list(issuer, 1, (), now_ms, number_in_batches=new)
         with disk.new_directory(path) as directory:
@@ -314,17 +332,22 @@ class Authority(CaDirectory):
         replace: bool = False,
         only_connects: bool = False,
     ) -> x509.Certificate:
-        """Issue a client's certificate; `lifetime` is in seconds, by default a year or that of
-        enrolled clients.
+        """Issue a client's certificate.
 
-        `only_connects`: issue a second certificate for the same name, which is only for TLS and
-        can't sign. It is for clients whose signing key is where TLS can't use it. The last key of a
-        name is tracked separately for each kind.
+        `lifetime` is in seconds. It defaults to a year, or to the enrolment's lifetime if the
+        client is enrolled.
 
-        Raises `AuthorityError` when the last certificate of `name`, even an expired one, is for
-        another key and is not revoked: otherwise another client could take over the name. `replace`
-        allows it. Always raises it when `public_key` was revoked: otherwise a thief of the key
-        could have the name again.
+        With `only_connects`, issue a second certificate for the same name, which is only for TLS
+        and can't sign. Clients need one if their signing key is stored where TLS can't use it. The
+        CA tracks a name's last key separately for the two kinds of certificate.
+
+        Raises `AuthorityError` in two cases:
+
+        - The last certificate of `name`, even an expired one, is for another key and is not
+          revoked. This stops another client from taking over the name. `replace` overrides this
+          check.
+        - `public_key` has been revoked. This stops a thief of the key from regaining the name, and
+          nothing overrides it.
         """
         with self._locked():
             last = self.newest(name, only_connects=only_connects)
@@ -358,8 +381,10 @@ class Authority(CaDirectory):
         now_ms: int,
         lifetime: int | None = None,
     ) -> x509.Certificate:
-        """Issue a server's certificate for these host names and addresses. Raises `AuthorityError`
-        when `public_key` was revoked."""
+        """Issue a server's certificate for these host names and addresses.
+
+        Raises `AuthorityError` if `public_key` has been revoked.
+        """
         spelt = tuple(map(profiles.spell_host, hosts))
         with self._locked():
             if found := self.revoked_keys().find(None, public_key):
@@ -374,13 +399,19 @@ class Authority(CaDirectory):
             return self.keep(issued, now_ms)
 
     def successor(self, certificate: x509.Certificate, now_ms: int) -> x509.Certificate:
-        """Sign the next certificate of an enrolled holder. The caller must `keep` it."""
+        """Sign the renewal of an enrolled holder's certificate.
+
+        The caller must store the result with `keep`.
+        """
         lifetime = self.enrolment.lifetime(enrolled=True)
         return profiles.successor(self._issuer, certificate, now_ms, lifetime)
 
     def agent_certificate(self, public_key: _PublicKey, now_ms: int) -> x509.Certificate:
-        """Sign the certificate for one run of ``ciphermq ca renew``. It is not kept: it lasts for
-        an hour, and its key ends with the run."""
+        """Sign the certificate with which one run of ``ciphermq ca renew`` connects.
+
+        The certificate is not stored, because it is valid for an hour and its key is discarded when
+        the run ends.
+        """
         return profiles.agent_certificate(self._issuer, public_key, now_ms)
 
     def sign_request(
@@ -407,10 +438,10 @@ class Authority(CaDirectory):
         now_ms: int,
         replace: bool = False,
     ) -> x509.Certificate:
-        """Issue the second certificate, only for TLS, that goes with that of `request`.
+        """Issue the TLS-only certificate that `companion` asks for, once `request` is signed.
 
-        Raises `CertificateError` when `request` does not name the key of `companion`, and
-        `AuthorityError` when the name has no certificate for the key of `request`.
+        Raises `CertificateError` if `request` does not name the key of `companion`, and
+        `AuthorityError` if the client has no certificate for the key of `request`.
         """
         name, key = check_companion(request, companion)
         first = self.newest(name)
@@ -429,20 +460,25 @@ class Authority(CaDirectory):
         reason: x509.ReasonFlags = x509.ReasonFlags.unspecified,
         number_in_batches: bool | None = None,
     ) -> RevocationList:
-        """Issue the next CRL: the entries of the last one, and the serial numbers `revoke`.
-        `number_in_batches`: see `names.NUMBER_IN_BATCHES`; None: as the last CRL.
+        """Issue the next CRL, with the last CRL's entries and the serial numbers in `revoke`.
 
-        Entries that exist keep their date, and their reason unless the new one is keyCompromise.
-        The CRL is completely written and synced when this returns.
+        `number_in_batches` says whether the CRL has the extension `names.NUMBER_IN_BATCHES`. None
+        keeps the last CRL's setting.
 
-        Raises `RevocationListStale` when it would be too long to use.
+        Existing entries keep their date. They also keep their reason, unless the new reason is
+        keyCompromise. The CRL is completely written and synced when this returns.
+
+        Raises `RevocationListStale` if the CRL would be too large to use.
         """
         with self._locked():
             return self._next_crl(now_ms, revoke, reason, number_in_batches=number_in_batches)
 
     def catch_up(self, found: RevocationList, now_ms: int) -> RevocationList:
-        """Issue a CRL that follows both the last one and `found`, which this CA has signed too: a
-        CA from a backup has forgotten the later ones. Raises as `issue_crl` does."""
+        """Issue a CRL that supersedes both the CA's last CRL and `found`, with the entries of both.
+
+        `found` is a CRL that this CA signed but no longer has, because the CA was restored from a
+        backup. Raises the same errors as `issue_crl`.
+        """
         with self._locked():
             return self._next_crl(now_ms, found=found)
 
@@ -483,14 +519,17 @@ class Authority(CaDirectory):
         return new
 
     def _crl_expiry(self, now_ms: int, covers_ms: int) -> int:
-        """The expiry of a CRL issued at `now_ms`, when a certificate valid until `covers_ms` is
-        about to be issued."""
+        """Return the expiry for a CRL that is issued at `now_ms`.
+
+        `covers_ms` is the expiry of a certificate that is about to be issued, or 0 if there is
+        none.
+        """
         if days := self.policy.list_days:
             return now_ms + days * dates.DAY_MS
         return max(now_ms + CRL_LIFETIME * 1000, covers_ms, self._issued.last_end_ms())
 
     def _check_key_not_revoked(self, name: str, public_key: _PublicKey) -> None:
-        """Raise `AuthorityError` when this key is revoked, or all its certificates for `name`."""
+        """Raise `AuthorityError` if the key, or each of its certificates for `name`, is revoked."""
         serials = {
             item.certificate.serial_number
             for item in self.issued_to(name)
@@ -505,13 +544,14 @@ class Authority(CaDirectory):
             )
 
     def keep(self, certificate: x509.Certificate, now_ms: int) -> x509.Certificate:
-        """Store a new certificate in ``issued/``. The caller holds the lock of `newest_crl`."""
-        # The CRL is renewed first: if the command is stopped in between, that CRL is only valid for
-        # longer than necessary.
+        """Store a new certificate in ``issued/``. The caller must hold the CA's lock."""
+        # Renew the CRL before storing the certificate. If the command is stopped in between, the
+        # only effect is a CRL that is valid for longer than necessary.
         end_ms = needed_ms = dates.to_ms(certificate.not_valid_after_utc)
         if days := self.policy.list_days:
-            # Such a CRL may expire before every certificate. Each new CRL must reach all
-            # identities, so many certificates share one.
+            # With a fixed lifetime, a CRL may expire before any certificate does. Each new CRL must
+            # reach all identities, so issue one only when a tenth of that lifetime has passed, not
+            # for every certificate.
             needed_ms = min(end_ms, now_ms + days * dates.DAY_MS * 9 // 10)
         if self.revocation_list().next_update_ms < needed_ms:
             self._next_crl(now_ms, covers_ms=end_ms)
@@ -520,7 +560,10 @@ class Authority(CaDirectory):
 
 
 def _add_entry(entries: dict[int, x509.RevokedCertificate], new: x509.RevokedCertificate) -> None:
-    """A theft may be noticed after the certificate was revoked for another reason."""
+    """Add `new` to `entries`. An existing entry only changes if the new reason is keyCompromise.
+
+    That happens when a theft is noticed after the certificate was revoked for another reason.
+    """
     serial, stolen = new.serial_number, x509.ReasonFlags.key_compromise
     old = entries.setdefault(serial, new)
     if reason_in(new) is stolen and reason_in(old) is not stolen:
@@ -544,8 +587,7 @@ def load_request(data: bytes) -> x509.CertificateSigningRequest:
 
 
 def load_companion(data: bytes) -> x509.CertificateSigningRequest | None:
-    """Read the second request in `data`, for a certificate only for TLS; None when there is
-    none."""
+    """Return the second request in `data`, for a TLS-only certificate, or None if absent."""
     found = pem.blocks("CERTIFICATE REQUEST", data)
     if len(found) > 2:
         raise CertificateError(f"a file has one request or two, this one has {len(found)}")
@@ -555,14 +597,14 @@ def load_companion(data: bytes) -> x509.CertificateSigningRequest | None:
 def check_companion(
     request: x509.CertificateSigningRequest, companion: x509.CertificateSigningRequest
 ) -> tuple[str, _PublicKey]:
-    """Check that `companion` is the second request that `request` names, and return its name and
-    key.
+    """Check that `request` names the key of `companion`, and return the client id and that key.
 
-    Raises `CertificateError`. Without this check, somebody who passes the file on could put a key
-    of their own beside a genuine request, and connect as the client.
+    Raises `CertificateError` if the two requests don't belong together. Without this check,
+    somebody who forwards the file could put their own key beside a genuine request, and then
+    connect as the client.
     """
-    # This checks the signature of `request`, without which the named digest could have been
-    # replaced.
+    # Verify the signature of `request` first. Otherwise somebody could have replaced the digest by
+    # which it names its companion's key.
     request_key(request)
     name, key = names.request_name(request), request_key(companion)
     if names.request_name(companion) != name or companion_named(request) != key_digest(key):
@@ -574,7 +616,7 @@ def check_companion(
 
 
 def companion_named(request: x509.CertificateSigningRequest) -> str | None:
-    """The digest of the second key, for TLS, that `request` names; None when it names none."""
+    """Return the digest of the second, TLS-only key that `request` names, if it names one."""
     try:
         return request.attributes.get_attribute_for_oid(names.COMPANION).value.decode()
     except (x509.AttributeNotFound, *names.UNREADABLE):
@@ -582,15 +624,15 @@ def companion_named(request: x509.CertificateSigningRequest) -> str | None:
 
 
 def key_digest(key: _PublicKey) -> str:
-    """The digest by which a request names the key of its companion."""
+    """Return the digest by which a request names the key of its companion request."""
     return key_sha256(key).hex()
 
 
 def request_key(request: x509.CertificateSigningRequest) -> _PublicKey:
-    """The public key of `request`.
+    """Return the public key of `request`.
 
-    Raises `CertificateError` if the request is not signed with it, or if such a key may not sign
-    batches.
+    Raises `CertificateError` if the request is not signed with that key, or if the key is not on
+    one of the curves that may sign batches.
     """
     try:
         key, proven = request.public_key(), request.is_signature_valid
@@ -606,5 +648,8 @@ def request_key(request: x509.CertificateSigningRequest) -> _PublicKey:
 
 
 def key_beneath(directory: Path) -> Path | None:
-    """Find a CA's private key anywhere in `directory`; a broker must not have one."""
+    """Return the path of a CA's private key anywhere below `directory`, or None if there is none.
+
+    A broker's directory must not contain one.
+    """
     return next(directory.rglob(KEY), None)

@@ -1,8 +1,9 @@
-"""A certificate's file, and beside it the certificate that its last renewal has replaced.
+"""Manages a certificate's file, and a copy of the certificate from before the last renewal.
 
-If the clocks of CA and holder were both ahead at a renewal, the new certificate is not valid yet
-when they are right again. The holder then uses the former one. Only its own clock decides that, and
-nothing is written, so a broker can't bring a former certificate back.
+If the clocks of the CA and the holder were both ahead during a renewal, the new certificate is not
+valid yet once the clocks are corrected. The holder then falls back to the former certificate. That
+choice depends only on the holder's own clock and writes nothing, so a broker can't bring a former
+certificate back into use.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from ciphermq.crypto.pki.renewal_request import holder_of
 
 
 def in_use(path: Path, now_ms: int) -> Path:
-    """Return `path`, or the former certificate's file while the one in `path` is not valid yet."""
+    """Return `path`, or the former certificate's file if the one in `path` is not valid yet."""
     former = _read(_former_path(path))
     if former is None or (present := _read(path)) is None:
         return path
@@ -27,12 +28,16 @@ def in_use(path: Path, now_ms: int) -> Path:
 
 
 def replace(path: Path, new: x509.Certificate) -> None:
-    """Write `new` to `path`, and keep the former certificate of that holder. Raises `OSError`."""
+    """Write `new` to `path`, and keep the replaced certificate as the former one.
+
+    The replaced certificate is kept only if it has the same holder. Raises `OSError`.
+    """
     present, former = _read(path), _read(_former_path(path))
     if present is not None and present != new and holder_of(present) == holder_of(new):
         begin_ms, end_ms = dates.validity_ms(present)
         served_ms = dates.validity_ms(new)[0] - begin_ms
-        # A second renewal by the same wrong clock must not push the valid certificate out.
+        # If a wrong clock causes two renewals in quick succession, the former certificate is the
+        # only valid one. So a certificate replaces it only after having been in use for a while.
         has_served = served_ms >= min(dates.DAY_MS, (end_ms - begin_ms) // 4)
         if has_served or former is None or holder_of(former) != holder_of(new):
             _write(_former_path(path), present)
@@ -40,7 +45,10 @@ def replace(path: Path, new: x509.Certificate) -> None:
 
 
 def set_former(path: Path, former: x509.Certificate) -> list[Path]:
-    """Make `former` stand in for the certificate in `path`; return the file if it has changed."""
+    """Store `former` as the fallback for the certificate in `path`.
+
+    Return a list with the fallback's file if that file has changed, or else an empty list.
+    """
     target = _former_path(path)
     if _read(target) == former:
         return []
@@ -53,7 +61,10 @@ def _former_path(path: Path) -> Path:
 
 
 def _read(path: Path) -> x509.Certificate | None:
-    """None if the file is unusable, which is for the user of the certificate to report."""
+    """Return the certificate in `path`, or None if the file is missing or unusable.
+
+    The code that uses the certificate reports that fault.
+    """
     try:
         return names.readable(x509.load_pem_x509_certificate(path.read_bytes()))
     except (OSError, *names.UNREADABLE):

@@ -1,8 +1,8 @@
 """Reads CRLs and checks their signature, dates and scope.
 
 An unusable CRL is the fault of the machine that has it, not of the certificate that is checked. So
-it raises `RevocationListStale` or `ClockWrong`, which stop a receiver and leave its queue alone;
-other errors would send good batches to the dead letters.
+this module raises `RevocationListStale` or `ClockWrong`, which stop a receiver and leave its queue
+alone. Any other error would send good batches to the dead letters.
 """
 
 from __future__ import annotations
@@ -37,8 +37,9 @@ class RevocationList:
         try:
             crl = x509.load_der_x509_crl(der)
             self.issuer = _signer(crl, authorities)
-            # The byte before the signature counts its unused bits, and is not signed. If it is
-            # changed, `cryptography` still accepts the CRL, but TLS refuses every certificate.
+            # The byte before the signature counts the signature's unused bits, and is not itself
+            # signed. If that byte is changed, `cryptography` still accepts the CRL, but TLS then
+            # refuses every certificate.
             if not der.endswith(b"\0" + crl.signature):
                 raise RevocationListStale("the CRL's signature is malformed")
             self.number = _number(crl)
@@ -47,12 +48,17 @@ class RevocationList:
             )
             """Whether the CA asks clients to put this CRL's number into each batch."""
             self.grace_days = _grace_days(crl)
-            """The grace period of expired certificates; None: the CA renews none on request."""
+            """For how many days after its expiry a certificate can still be renewed, or None if the
+            CA does not renew certificates on request.
+            """
             self.renews_early = any(each.oid == names.EARLY_RENEWAL for each in crl.extensions)
-            """Whether clients may ask for their renewals early enough for weekly runs."""
+            """Whether the CA accepts renewal requests early enough for clients that run only
+            weekly.
+            """
             self.points = _points(crl)
-            """The distribution points that this CRL is restricted to: it only covers certificates
-            that name one of them. Empty: no restriction."""
+            """The distribution points that this CRL is restricted to, or an empty set if it is
+            unrestricted. A restricted CRL covers only certificates that name one of its points.
+            """
             self.serials = frozenset(entry.serial_number for entry in crl)
             this_update, next_update = crl.last_update_utc, crl.next_update_utc
         except UNREADABLE as error:
@@ -61,33 +67,35 @@ class RevocationList:
             raise RevocationListStale("the CRL has no date when it expires")
         self.der = der
         self.issuer_sha256 = sha256(self.issuer.public_bytes(Encoding.DER)).digest()
-        """Identifies the CA: only numbers of its own CRLs can be compared."""
+        """The hash that identifies the CA. CRL numbers can only be compared within one CA."""
         self.issuer_id = self.issuer_sha256.hex()[:16]
-        """The CA as batches and HELLO name it."""
+        """The short id by which batches and HELLO frames name the CA."""
         self.this_update_ms = dates.to_ms(this_update)
         self.next_update_ms = dates.to_ms(next_update)
 
         self.set_aside: tuple[RevocationList, ...] = ()
-        """Other CRLs of this CA whose revocations are among `serials`; see `crl_merge`."""
+        """Other CRLs of this CA that are not in use, but whose revocations are included in
+        `serials`. `crl_merge` explains when a CRL is set aside.
+        """
         self._alone: RevocationList | None = None
 
     @property
     def parts(self) -> tuple[RevocationList, ...]:
-        """This CRL as its CA signed it, and those that are set aside."""
+        """This CRL as its CA signed it, followed by the CRLs in `set_aside`."""
         return (self._alone or self, *self.set_aside)
 
     @property
     def ders(self) -> list[bytes]:
-        """The DER of each of `parts`."""
+        """The DER encoding of each CRL in `parts`."""
         return [part.der for part in self.parts]
 
     @property
     def latest(self) -> RevocationList:
-        """The one of `parts` with the highest number."""
+        """The CRL in `parts` with the highest number."""
         return max(self.parts, key=lambda part: part.number)
 
     def joined(self, set_aside: Sequence[RevocationList]) -> RevocationList:
-        """This CRL, with the revocations of `set_aside` too. Only `crl_merge` calls this."""
+        """Return this CRL with the revocations of `set_aside` added. Only for `crl_merge`."""
         if not set_aside:
             return self
         both = copy(self)
@@ -96,16 +104,19 @@ class RevocationList:
         return both
 
     def is_postdated(self, now_ms: int) -> bool:
-        """Whether its date is in the future. TLS allows no clock skew, so neither does this."""
+        """Return whether the CRL's date is in the future. Like TLS, this allows no clock skew."""
         return now_ms < self.this_update_ms
 
     def has_expired(self, now_ms: int) -> bool:
-        """Whether the date of its next update has passed."""
+        """Return whether the date of the CRL's next update has passed."""
         return now_ms > self.next_update_ms
 
     def check_current(self, now_ms: int, *, skew: int = limits.CLOCK_SKEW) -> None:
-        """Raise `RevocationListStale` if the CRL has expired, `ClockWrong` if its date is more than
-        `skew` seconds in the future."""
+        """Check the CRL's dates.
+
+        Raises `RevocationListStale` if the CRL has expired, and `ClockWrong` if its date is more
+        than `skew` seconds in the future.
+        """
         if now_ms > self.next_update_ms:
             then = _RENEWAL if self.grace_days is None else TIMER_STOPPED
             raise RevocationListStale(
@@ -119,8 +130,10 @@ class RevocationList:
             )
 
     def warning(self, now_ms: int, then: str | None = None) -> str | None:
-        """A warning that the CRL expires soon, with what to do `then`; None while it is valid for
-        long enough."""
+        """Return a warning if the CRL expires soon or has expired, else None.
+
+        The warning ends with advice on what to do, which `then` replaces if given.
+        """
         notice_ms = dates.crl_notice_ms(self.this_update_ms, self.next_update_ms)
         what = f"CRL {self.number}"
         said = dates.ending(what, self.next_update_ms, notice_ms, now_ms)
@@ -158,7 +171,10 @@ def _points(crl: x509.CertificateRevocationList) -> frozenset[str]:
 
 
 def _has_all_clients(found: x509.ExtensionType) -> bool:
-    """Whether the extension only names the CRL's address, or excludes CAs' certificates."""
+    """Return whether `found` is an issuing distribution point that still covers all clients.
+
+    That is so if the extension only names the CRL's address, or only excludes CAs' certificates.
+    """
     return isinstance(found, x509.IssuingDistributionPoint) and not (
         found.only_contains_ca_certs
         or found.only_contains_attribute_certs
@@ -171,8 +187,8 @@ def _has_all_clients(found: x509.ExtensionType) -> bool:
 def _number(crl: x509.CertificateRevocationList) -> int:
     number = None
     for extension in crl.extensions:
-        # Otherwise a delta CRL, or one that covers only some certificates, would be taken for a
-        # complete one.
+        # An unknown critical extension can mark a delta CRL, or a CRL that covers only some
+        # certificates. Refuse it, so that it is not mistaken for a complete CRL.
         restricts = extension.critical and extension.oid not in _KNOWN_CRITICAL
         if restricts and not _has_all_clients(extension.value):
             raise RevocationListStale(
@@ -188,5 +204,5 @@ def _number(crl: x509.CertificateRevocationList) -> int:
 
 @lru_cache(maxsize=8)
 def crl_digest(der: bytes) -> bytes:
-    """The SHA-256 of a CRL. It is cached because every client polls, and a CRL can have 4 MiB."""
+    """Return a CRL's SHA-256, cached because every client polls and a CRL can be 4 MiB."""
     return sha256(der).digest()

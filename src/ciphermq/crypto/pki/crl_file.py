@@ -18,7 +18,7 @@ _LABEL: Final = "X509 CRL"
 
 
 def read(path: Path, authorities: Sequence[x509.Certificate]) -> list[RevocationList]:
-    """Return the file's CRLs that one of `authorities` has signed; none if there is no file.
+    """Return the file's CRLs that one of `authorities` has signed, or [] if there is no file.
 
     Raises `IdentityError` if the file can't be read or is damaged.
     """
@@ -36,7 +36,7 @@ def read(path: Path, authorities: Sequence[x509.Certificate]) -> list[Revocation
 def signed_by(
     ders: Iterable[bytes], authorities: Sequence[x509.Certificate]
 ) -> list[RevocationList]:
-    """Return the CRLs that one of `authorities` has signed; others may be of former CAs."""
+    """Return the CRLs that one of `authorities` has signed. The others may be from former CAs."""
     found = []
     for der in ders:
         with contextlib.suppress(RevocationListStale):
@@ -47,7 +47,7 @@ def signed_by(
 def write(path: Path, crls: Iterable[RevocationList]) -> None:
     """Make the file hold exactly `crls`, durably; raise `IdentityError` if that fails."""
     text = b"".join(pem.block(_LABEL, crl.der) for crl in crls)
-    # A full disk is no obstacle if the file is right already.
+    # Skip the write if the file is already up to date, so that a full disk causes no error then.
     with contextlib.suppress(OSError):
         if path.read_bytes() == text:
             return

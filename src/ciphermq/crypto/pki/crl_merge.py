@@ -1,18 +1,19 @@
-"""Decides which CRL of a CA is in use, and whose revocations count. It does no I/O.
+"""Decides which CRL of each CA to use, and which other CRLs' revocations count too. Does no I/O.
 
 Clients, brokers and ZeroMQ contexts get CRLs from files, caches, peers and a database. Each reads
 them, calls `merge`, and stores the result. For each CA:
 
-1. No CRL with a lower number than one that has been in use counts, whatever the clock says. An
-   attacker could replay an old CRL, and a clock that is set back makes the newest look postdated.
-2. Of the others, a valid CRL is used before an expired one, and an expired one before a postdated
-   one. So a CA with a wrong clock can't stop a machine whose clock is right.
-3. Among equals the highest number is used, and then the latest date. A CA that was restored from a
-   backup can issue one number twice.
-4. A CRL that is not used, but whose number is at least that of the one in use, is set aside: its
-   revocations count too. So only a CRL with a higher number can end a revocation.
-5. The newest postdated CRL is set aside even if it revokes nothing more, so that it is used when
-   its date has come. Nobody may send it again before the one in use expires.
+1. Once a CRL has been in use, CRLs with a lower number are ignored, whatever the clock says. An
+   attacker could replay an old CRL, and a clock that is set back makes the newest CRL look
+   postdated (dated in the future).
+2. Of the remaining CRLs, a valid CRL is used before an expired one, and an expired one before a
+   postdated one. So a CA with a wrong clock can't stop a machine whose clock is right.
+3. Among equally valid CRLs the highest number wins, and then the latest date. The date matters
+   because a CA that was restored from a backup can issue one number twice.
+4. An unused CRL whose number is not below the number of the CRL in use is *set aside*: it is kept,
+   and its revocations count too. So only a CRL with a higher number can end a revocation.
+5. The newest postdated CRL is set aside even if it adds no revocations, so that it can be used when
+   its date comes. It might not arrive again before the CRL in use expires.
 """
 
 from __future__ import annotations
@@ -25,11 +26,12 @@ from ciphermq.crypto.pki.crl import RevocationList
 def merge(
     used: Iterable[RevocationList], arrived: Iterable[RevocationList], now_ms: int
 ) -> tuple[RevocationList, ...]:
-    """Return the CRL to use of each CA, joined with those that are set aside.
+    """Return the CRL to use for each CA, joined with the CRLs that are set aside.
 
-    `used`: CRLs that have been in use on this machine. `arrived`: any others. Both may be earlier
-    results, so a CRL that was set aside is used once its date has come. Where nothing changes for
-    a CA, the result has the object from `used`.
+    `used` are CRLs that have been in use on this machine, and `arrived` are any others. Both may
+    contain earlier results of this function, which is how a CRL that was set aside comes into use
+    once its date has come. If nothing changes for a CA, the result contains the same object as
+    `used`.
     """
     used = list(used)
     lowest = {ca: max(crl.number for crl in crls) for ca, crls in _by_ca(used).items()}
@@ -54,13 +56,16 @@ def _merge_one(crls: Sequence[RevocationList], lowest: int, now_ms: int) -> Revo
 
 
 def revoking_more(in_use: RevocationList, others: Iterable[RevocationList]) -> list[RevocationList]:
-    """Return those of `others` whose revocations count besides those of `in_use`, newest first."""
+    """Return the CRLs in `others` that add revocations to `in_use`, newest first.
+
+    Only CRLs of the same CA whose number is not lower count.
+    """
     own = (crl for crl in others if crl.issuer_sha256 == in_use.issuer_sha256)
     return _adding_to(in_use, (crl for crl in own if crl.number >= in_use.number))
 
 
 def without_redundant(crls: Iterable[RevocationList]) -> list[RevocationList]:
-    """Return the newest CRL of each CA, and the others that revoke something more."""
+    """Return the newest CRL of each CA, and any older CRLs that revoke further certificates."""
     found = []
     for own in _by_ca(crls).values():
         newest = max(own, key=_recency)
@@ -78,8 +83,11 @@ def _adding_to(first: RevocationList, crls: Iterable[RevocationList]) -> list[Re
 
 
 def _recency(crl: RevocationList) -> tuple[int, ...]:
-    """Sorts the newer CRL last. Dates have whole seconds, so the entries decide the rest, in the
-    same way on each server of a cluster."""
+    """Return a sort key that puts newer CRLs last.
+
+    Dates have only whole seconds, so CRLs can tie. Their entries break the tie, in the same way on
+    each server of a cluster.
+    """
     return crl.number, crl.this_update_ms, len(crl.serials), hash(crl.serials)
 
 

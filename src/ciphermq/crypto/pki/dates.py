@@ -13,11 +13,14 @@ CERTIFICATE_WARNING: Final = 30 * limits.DAY  # limit
 """How long before a certificate's expiry the warnings begin."""
 
 CA_WARNING: Final = 180 * limits.DAY  # limit
-"""How long before a CA's expiry the warnings begin. A CA takes longer to replace."""
+"""How long before a CA's expiry the warnings begin. Replacing a CA takes longer than replacing a
+certificate.
+"""
 
 CRL_WARNING: Final = 10 * limits.DAY  # limit
-"""How long before a CRL's expiry the warnings begin. A CRL of a few days is warned about in the
-last third of its lifetime."""
+"""How long before a CRL's expiry the warnings begin. For a CRL that is valid for only a few days,
+they begin in the last third of its lifetime.
+"""
 
 
 DAY_MS: Final = limits.DAY * 1000
@@ -34,12 +37,12 @@ def from_ms(ms: int) -> datetime:
 
 
 def validity_ms(certificate: x509.Certificate) -> tuple[int, int]:
-    """When `certificate` becomes valid, and when it expires."""
+    """Return the times at which `certificate` becomes valid and expires."""
     return to_ms(certificate.not_valid_before_utc), to_ms(certificate.not_valid_after_utc)
 
 
 def has_begun(certificate: x509.Certificate, now_ms: int) -> bool:
-    """Whether `certificate` is valid or expired, and not dated in the future."""
+    """Return whether the certificate's validity has begun. It may also have ended."""
     return to_ms(certificate.not_valid_before_utc) <= now_ms
 
 
@@ -49,23 +52,27 @@ def to_text(ms: int) -> str:
 
 
 def certificate_warning(certificate: x509.Certificate, what: str, now_ms: int) -> str | None:
-    """A warning that `certificate`, called `what`, expires soon; None while it is valid for long
-    enough.
+    """Return a warning if `certificate` expires soon or has expired, else None.
 
-    Programs renew certificates of a few hours or days when a third of their lifetime is left. So
-    these are only warned about in their last quarter, when the renewal has failed."""
+    The warning calls the certificate `what`. Programs renew a certificate that lasts only hours or
+    days when a third of its lifetime is left. So its warnings begin only in the last quarter, when
+    that renewal must have failed.
+    """
     begin_ms, end_ms = validity_ms(certificate)
     return ending(what, end_ms, certificate_notice_ms(begin_ms, end_ms), now_ms)
 
 
 def certificate_notice_ms(begin_ms: int, end_ms: int) -> int:
-    """How long before its expiry a certificate with these dates is warned about."""
+    """Return how long before its expiry the warnings begin for a certificate with these dates."""
     return min(CERTIFICATE_WARNING * 1000, (end_ms - begin_ms) // 4)
 
 
 def ca_warning(certificate: x509.Certificate, now_ms: int) -> str | None:
-    """Like `certificate_warning`, for a CA. It is warned about early, because its certificates
-    expire with it, and replacing it takes a change at every client."""
+    """Return a warning if the CA's certificate expires soon or has expired, else None.
+
+    The warnings begin early, because all of a CA's certificates expire with it, and replacing the
+    CA needs a change at every client.
+    """
     end_ms = to_ms(certificate.not_valid_after_utc)
     said = ending("the CA", end_ms, CA_WARNING * 1000, now_ms)
     return said and (
@@ -75,12 +82,12 @@ def ca_warning(certificate: x509.Certificate, now_ms: int) -> str | None:
 
 
 def crl_notice_ms(begin_ms: int, end_ms: int) -> int:
-    """How long before its expiry a CRL with these dates is warned about, in milliseconds."""
+    """Return how long before its expiry the warnings begin for a CRL with these dates."""
     return min(CRL_WARNING * 1000, (end_ms - begin_ms) // 3)
 
 
 def ending(what: str, end_ms: int, notice_ms: int, now_ms: int) -> str | None:
-    """A sentence if `what` has expired or expires within `notice_ms`; else None."""
+    """Return a warning if `what` has expired or expires within `notice_ms`, else None."""
     left_ms = end_ms - now_ms
     if left_ms <= 0:
         return f"{what} expired on {to_text(end_ms)}"

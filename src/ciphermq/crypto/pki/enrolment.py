@@ -1,6 +1,7 @@
 """The CA's ``renewal.json``: whose certificates renew themselves, and for how long.
 
-It is apart from ``policy.json``, from which an older release drops what it doesn't know.
+These settings are not in ``policy.json``, because an older release drops unknown fields when it
+rewrites that file.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ RENEWAL_GRACE: Final = 30 * limits.DAY  # limit
 operator chooses another time."""
 
 MOST_DAYS: Final = limits.CERTIFICATE_LIFETIME // limits.DAY
-"""The longest lifetime, and the longest grace period."""
+"""The upper limit, in days, for both the certificates' lifetime and the grace period."""
 
 
 class Enrolment(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -31,16 +32,16 @@ class Enrolment(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     clients: tuple[str, ...] = ()
     hosts: tuple[str, ...] = ()
-    """A server's certificate is renewed if all its host names and addresses are here."""
+    """The enrolled host names and addresses. A server is enrolled if all of its own are listed."""
     days: Annotated[int, msgspec.Meta(ge=1, le=MOST_DAYS)] = MOST_DAYS
-    """The lifetime of their certificates."""
+    """The lifetime, in days, of the certificates of enrolled clients and servers."""
     grace_days: Annotated[int, msgspec.Meta(ge=0, le=MOST_DAYS)] = RENEWAL_GRACE // limits.DAY
     recovered_ms: int = 0
     """When the operator last ran ``ca renew --recover``."""
 
     @classmethod
     def read(cls, authority: Path) -> Enrolment:
-        """Read that of the CA in this directory. Raises `AuthorityError` if that fails."""
+        """Read the enrolment of the CA in this directory. Raises `AuthorityError` if that fails."""
         path = authority / ENROLMENT
         try:
             return msgspec.json.decode(textfile.decode(textfile.read_config(path)), type=cls)
@@ -59,18 +60,19 @@ class Enrolment(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return bool(self.clients or self.hosts)
 
     def has_server(self, hosts: Iterable[str]) -> bool:
-        """Whether a server with these hosts, as `names.server_hosts` spells them, is enrolled."""
+        """Return whether a server is enrolled. `hosts` are spelt as by `names.server_hosts`."""
         wanted = {host.lower() for host in hosts}
         return bool(wanted) and wanted <= {host.lower() for host in self.hosts}
 
     def lifetime(self, *, enrolled: bool) -> int:
-        """The seconds for which a new certificate is valid."""
+        """Return the lifetime of a new certificate, in seconds."""
         return self.days * limits.DAY if enrolled else limits.CERTIFICATE_LIFETIME
 
     def recovers(self, expired_ms: int) -> bool:
-        """Whether the operator's last recovery covers a certificate that expired then.
+        """Return whether the last ``ca renew --recover`` covers an expiry at `expired_ms`.
 
-        It covers the following day too: a client that was cut off by the broker's expiry may expire
-        before the timer's next run.
+        A recovery also covers certificates that expire during the following day. A client that
+        could not connect because the broker's certificate had expired may itself expire before the
+        renewal timer next runs.
         """
         return expired_ms <= self.recovered_ms + dates.DAY_MS

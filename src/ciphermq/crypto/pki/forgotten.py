@@ -1,7 +1,8 @@
-"""Certificates that a CA has signed and forgotten, because it was restored from a backup.
+"""Handles certificates that a CA signed but has no record of, after a restore from a backup.
 
-The broker shows them, and may choose any. So they can only add revocations: the CA renews none of
-them before its operator has certified that key again.
+The CA learns of these certificates from the broker, which is not trusted and could present any
+certificate. So they can only lead to further revocations. The CA renews none of them until its
+operator has certified their key again.
 """
 
 from __future__ import annotations
@@ -20,9 +21,10 @@ from ciphermq.crypto.pki.renewing import history_of, is_known, name_of
 def revoke_for_revoked_keys(
     authority: Authority, shown: Iterable[x509.Certificate], now_ms: int
 ) -> list[x509.Certificate]:
-    """Revoke those certificates that this CA has signed for a revoked key, and return them."""
+    """Revoke the certificates in `shown` that this CA signed for a revoked key, and return them."""
     shown, revoked = dict.fromkeys(shown), authority.revocation_list().serials
-    # Of a key that was certified and revoked after the backup, the CRL has only a serial number.
+    # If a key was both certified and revoked after the backup, the CA knows only the serial number
+    # on the CRL. Store the certificate, so that the CA knows the key too.
     unrecorded = revoked - authority.issued_serials()
     for each in shown:
         if each.serial_number in unrecorded and names.issued_by(each, authority.certificate):
@@ -34,7 +36,8 @@ def revoke_for_revoked_keys(
             continue
         own = issued_as(each)
         why = keys.find(own.name if own.is_client else None, each.public_key())
-        # Without the signature, a broker could put a revoked key beside anybody's serial number.
+        # Check the signature too. Otherwise a broker could get anybody revoked, by inventing a
+        # certificate with a revoked key and the victim's serial number.
         if why is not None and names.issued_by(each, authority.certificate):
             found.setdefault(why.reason, []).append(each)
     for reason, certificates in found.items():
@@ -46,7 +49,7 @@ def revoke_for_revoked_keys(
 def needing_renewal_by_hand(
     authority: CaDirectory, shown: Iterable[x509.Certificate], now_ms: int
 ) -> list[x509.Certificate]:
-    """Those valid certificates whose holders' next requests the CA would refuse as unknown."""
+    """Return the valid certificates in `shown` that the CA would refuse to renew as unknown."""
     known = authority.issued_serials() | authority.revocation_list().serials
     return [
         each
@@ -61,8 +64,12 @@ def needing_renewal_by_hand(
 def may_have_been_renewed(
     authority: CaDirectory, certificates: Iterable[Issued], now_ms: int
 ) -> list[str]:
-    """The holders of `certificates` whose last recorded one is due, so the timer may have renewed
-    it. A CA can't tell that it was restored, only that a renewal is absent."""
+    """Return the names of the holders of `certificates` whose recorded certificate is due.
+
+    If a holder's last recorded certificate is due for renewal, the timer may have renewed it after
+    the last backup. A CA can't tell that it was restored, only that it has no record of a renewal
+    that was due.
+    """
     last = {name_of(each.certificate): each for each in certificates}
     return [
         name

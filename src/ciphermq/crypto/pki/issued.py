@@ -1,12 +1,13 @@
 """The certificates that a CA has issued, and an index of their names.
 
-The directory ``issued/`` contains a file for each certificate, which never changes. To read ten
-thousand of them takes seconds, and the CA must know which certificates a name has before it issues
-another. So ``issued.index`` contains a line of JSON for each: file name, client, and expiry.
+The directory ``issued/`` contains a file for each certificate, which never changes. Reading ten
+thousand of these files takes seconds, and the CA must know which certificates a name has before it
+issues another. So ``issued.index`` contains a line of JSON for each certificate: file name, client,
+and expiry.
 
-The index is only a cache. A file that has no line, because an older release wrote it or the machine
-failed, is read itself, and gets its line with the next certificate. A line without its file is
-ignored.
+The index is only a cache. A file can lack its line, because an older release wrote the file or the
+machine crashed. Such a file is read directly, and its line is added when the next certificate is
+issued. A line without a file is ignored.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class Issued(NamedTuple):
 
 
 def issued_as(certificate: x509.Certificate) -> Issued:
-    """An issued certificate with the name of its holder."""
+    """Return `certificate` together with the name of its holder."""
     try:
         return Issued(names.client_id_of(certificate), True, certificate)
     except CertificateError:
@@ -63,7 +64,7 @@ class _IndexLine(NamedTuple):
 
     file: str
     client: str | None
-    """None: the certificate is a server's."""
+    """The client id, or None if the certificate is a server's."""
     not_after_ms: int
 
 
@@ -73,7 +74,7 @@ _decode = msgspec.json.Decoder(_IndexLine).decode
 class IssuedCertificates:
     """The issued certificates of the CA in a directory.
 
-    Only the holder of the CA's lock may call `add`. The others may be called at any time.
+    Only the holder of the CA's lock may call `add`. The other methods may be called at any time.
     """
 
     def __init__(self, authority: Path) -> None:
@@ -86,38 +87,39 @@ class IssuedCertificates:
         self._seen: tuple[int, int] | None = None
 
     def all(self) -> list[Issued]:
-        """Every certificate, oldest first.
+        """Return every certificate, oldest first.
 
         Raises `AuthorityError` for a file that can't be read.
         """
         return [self._read(name) for name in _certificates(self._directory)]
 
     def of(self, client: str | None) -> list[Issued]:
-        """Every certificate of this client, or with None of all servers, oldest first."""
+        """Return the certificates of `client`, or of all servers if it is None, oldest first."""
         self._refresh()
         return [self._read(name) for name in self._of_client.get(client, ())]
 
     def with_serials(self, serials: Collection[int]) -> list[Issued]:
-        """The certificates with these serial numbers, oldest first."""
+        """Return the certificates with these serial numbers, oldest first."""
         files = _certificates(self._directory) if serials else []
         return [self._read(name) for name in files if self._serial(name) in serials]
 
     def serials(self) -> set[int]:
-        """The serial numbers of all certificates."""
+        """Return the serial numbers of all certificates."""
         return set(map(self._serial, _certificates(self._directory)))
 
     def _serial(self, name: str) -> int:
         if found := _FILE_NAME.fullmatch(name):
             return int(found[1], 16)
-        return self._read(name).certificate.serial_number  # somebody else has put it there
+        # The CA did not name this file, so the serial number must be read from its content.
+        return self._read(name).certificate.serial_number
 
     def clients(self) -> list[str]:
-        """The names of all clients, sorted."""
+        """Return the names of all clients, sorted."""
         self._refresh()
         return sorted(name for name in self._of_client if name is not None)
 
     def last_end_ms(self) -> int:
-        """When the last of all certificates expires; 0 without any."""
+        """Return the latest expiry of any certificate, or 0 if there are no certificates."""
         self._refresh()
         return max((entry.not_after_ms for entry in self._entries.values()), default=0)
 
@@ -128,7 +130,7 @@ class IssuedCertificates:
         text = certificate.public_bytes(Encoding.PEM)
         disk.write_file(self._directory / name, text, mode=disk.PUBLIC)
         self._know(_line_of(name, issued_as(certificate)))
-        # The newline comes first, so that a torn last line spoils no other.
+        # Each line begins with its newline, so that a line torn by a crash can't spoil the next.
         lines = b"".join(b"\n" + msgspec.json.encode(entry) for entry in self._without_line)
         with suppress(OSError):
             descriptor = ownership.open_file(
@@ -140,10 +142,10 @@ class IssuedCertificates:
         self._seen = self._state()
 
     def _refresh(self) -> None:
-        """Learn what other processes have issued since the last call."""
-        # The index grows with each certificate, so its size reveals every one that this release has
-        # issued, however quickly. The directory's time reveals those that older releases have
-        # issued.
+        """Reload the index if other processes have issued certificates since the last call."""
+        # Two values reveal a change. The index grows with each certificate that this release
+        # issues, however quickly they follow each other. Older releases don't write the index, but
+        # their certificates change the directory's modification time.
         state = self._state()
         if state is not None and state == self._seen:
             return
@@ -161,7 +163,7 @@ class IssuedCertificates:
         if not has_line:
             self._without_line.append(entry)
         number = entry.file.partition("-")[0]
-        if number.isdecimal():  # not of a file that somebody else has put there
+        if number.isdecimal():  # a file that the CA did not name may have no number
             self._last = int(number)
 
     def _state(self) -> tuple[int, int] | None:
@@ -189,12 +191,13 @@ class IssuedCertificates:
 
 
 def _certificates(directory: Path) -> list[str]:
-    """The names of the certificates' files, in the order of their numbers."""
+    """Return the names of the certificate files in `directory`, in the order of their numbers."""
     try:
-        found = os.listdir(directory)  # noqa: PTH208 - a path for each takes four times as long
+        # Making a `Path` for each file would take four times as long.
+        found = os.listdir(directory)  # noqa: PTH208
     except FileNotFoundError:
         return []
-    # More digits are a greater number.
+    # Sort by the number of digits first, so that 1000000 comes after 999999.
     return sorted(
         (name for name in found if name.endswith(".crt")), key=lambda name: (name.find("-"), name)
     )

@@ -1,10 +1,9 @@
-"""Stores certificate keys as PKCS #8 PEM, encrypted with a random password, which the passphrase
-encrypts.
+"""Stores a certificate's private key as PKCS #8 PEM, protected by a passphrase in two steps.
 
-The PEM format derives its key from a passphrase with a few thousand rounds of PBKDF2, and a
-graphics card tries millions of passphrases a second. So the PEM password is 256 random bits, which
-are stored in a file of their own, encrypted with the passphrase through scrypt. OpenSSL and
-Python's ``ssl`` can read the PEM file unchanged.
+The PEM format derives its key from a password with only a few thousand rounds of PBKDF2, so a
+graphics card can try millions of passwords a second. The PEM file is therefore encrypted with a
+password of 256 random bits. That password is stored in a file of its own, encrypted with the user's
+passphrase through scrypt. OpenSSL and Python's ``ssl`` can read the PEM file unchanged.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ _WRAPPED_LABEL: Final = "CIPHERMQ WRAPPED PASSWORD"
 
 
 def new_password() -> bytes:
-    """A random password of 256 bits, in printable characters that every PEM reader accepts."""
+    """Return a random 256-bit password, in printable characters that every PEM reader accepts."""
     return base64.urlsafe_b64encode(os.urandom(32)).rstrip(b"=")
 
 
@@ -44,9 +43,9 @@ def write_password(
 
 
 def read_password(path: Path, phrase: str | None, purpose: str) -> bytes | None:
-    """Read the password in `path` with the passphrase `phrase`; None when there is no such file.
+    """Decrypt the password in `path` with `phrase`, or return None if there is no such file.
 
-    Raises `PassphraseError` when `phrase` is wrong, or is missing although it is needed.
+    Raises `PassphraseError` if the file exists and `phrase` is wrong or missing.
     """
     if not path.exists():
         return None
@@ -63,7 +62,7 @@ def read_password(path: Path, phrase: str | None, purpose: str) -> bytes | None:
 
 
 def new_key(curve: ec.EllipticCurve) -> ec.EllipticCurvePrivateKey:
-    """Generate a key: clients and servers have P-256 (`client.enrol.KEY_CURVE`), CAs P-384."""
+    """Generate a key. Clients and servers use P-256 (`client.enrol.KEY_CURVE`), CAs use P-384."""
     return ec.generate_private_key(curve)
 
 

@@ -1,11 +1,12 @@
 """Reads from a certificate the client id of its holder, and what its key may do.
 
 A client's certificate has one CN, the client id. If it also has a URI ``ciphermq:NAME`` among its
-alternative names, both must agree. Certificates of other CAs may have another kind of name as CN,
-or none. Then the id is that URI's NAME, or derived from a SPIFFE id or an e-mail address, or a
-single DNS name: see `client_id_of`. The extended key usage contains clientAuth, and also
-`SIGNING_USAGE` when the key may sign batches and key records: a key that is only for TLS can't
-sign.
+alternative names, both must agree. Certificates from other CAs may have a CN that is not a client
+id, or no CN. The id then comes from an alternative name: that URI, a SPIFFE id, an e-mail address
+or a single DNS name. `client_id_of` has the rules.
+
+The extended key usage contains clientAuth, and also `SIGNING_USAGE` if the key may sign batches
+and key records. A key that is only for TLS lacks that usage.
 """
 
 from __future__ import annotations
@@ -25,39 +26,49 @@ from ciphermq.protocol import ids
 SIGNING_USAGE: Final = x509.ObjectIdentifier(
     "1.2.840.113556.1.8000.2554.52462.49138.34864.17454.44566.7199977.8724048"
 )
-"""The extended key usage of keys that may sign CipherMQ batches and key records. It is in an arc
-that needs no registration (Microsoft's, for a UUID in seven parts) and has small numbers, because
-programs in Go can't read an identifier with a number of 2³¹ or more, nor a certificate that has
-one."""
+"""The extended key usage of keys that may sign CipherMQ batches and key records.
+
+The identifier is a UUID split into seven parts, under an arc of Microsoft's that needs no
+registration. The parts are small because programs in Go can't read an identifier that contains a
+number of 2³¹ or more, nor a certificate with such an identifier.
+"""
 
 OLD_SIGNING_USAGE: Final = x509.ObjectIdentifier("2.25.272402170948052064726047398667311455824")
-"""The signing usage for releases older than `SIGNING_USAGE`, which know no other: its UUID as one
-number (ITU-T X.667)."""
+"""The signing usage that older releases use and the only one that they know. It is the same UUID as
+in `SIGNING_USAGE`, written as a single number (ITU-T X.667).
+"""
 
 _SIGNING_USAGES: Final = frozenset({SIGNING_USAGE, OLD_SIGNING_USAGE})
 
 COMPANION: Final = x509.ObjectIdentifier(f"{OLD_SIGNING_USAGE.dotted_string}.1")
-"""The attribute of a certificate request with the SHA-256, in hexadecimal, of another key, for
-which the same client wants a certificate only for TLS."""
+"""An attribute of a certificate request. It holds the hexadecimal SHA-256 of a second key, for
+which the same client wants a TLS-only certificate.
+"""
 
 NUMBER_IN_BATCHES: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.1")
-"""An extension of a CRL, with the value NULL: clients put the CRL's number into each batch. As a
-part of the CRL, this setting reaches every client, and the broker can't change it."""
+"""A CRL extension that tells clients to put the CRL's number into each batch. Its value is NULL.
+Because the setting is part of the CRL, it reaches every client and the broker can't change it.
+"""
 
 NUMBERING: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.2")
-"""An extension of a CA's certificate, with the value NULL: its clients number their messages by
-default. Released clients ignore it, and would refuse a new key in ``identity.toml``."""
+"""An extension of a CA's certificate that tells its clients to number their messages by default.
+Its value is NULL. The setting is kept here because older clients ignore an unknown extension, but
+would refuse an unknown key in ``identity.toml``.
+"""
 
 SELF_RENEWAL: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.3")
-"""An extension of a CRL: the CA renews certificates on request. Its value, an INTEGER, is the grace
-period in days."""
+"""A CRL extension that says that the CA renews certificates on request. Its value, an INTEGER, is
+the grace period in days.
+"""
 
 RENEWAL_AGENT_USAGE: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.4")
-"""The extended key usage with which the CA's own command collects requests at a broker."""
+"""The extended key usage that lets ``ciphermq ca renew`` collect renewal requests from a broker."""
 
 EARLY_RENEWAL: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.5")
-"""An extension of a CRL, with the value NULL: the CA answers a client's request before the last
-third of its certificate. Earlier releases refuse such a request, and fail their timer's run."""
+"""A CRL extension that says that the CA accepts a client's renewal request before the last third of
+the certificate's lifetime. Its value is NULL. Clients ask early only if they see this extension,
+because a CA of an earlier release refuses such a request, and its ``ca renew`` run then fails.
+"""
 
 URI_SCHEME: Final = "ciphermq:"
 
@@ -67,7 +78,7 @@ _TELLING: Final = 39
 UNREADABLE: Final = (
     ValueError,
     TypeError,
-    KeyError,  # before version 50: a name with text of an unknown type
+    KeyError,  # `cryptography` before version 50 raises this for a name with an unknown string type
     x509.InvalidVersion,
     x509.DuplicateExtension,
     x509.UnsupportedGeneralNameType,
@@ -88,7 +99,8 @@ def load(der: bytes) -> x509.Certificate:
 def readable(certificate: x509.Certificate) -> x509.Certificate:
     """Return `certificate`, or raise one of `UNREADABLE` now if its names or dates can't be read.
 
-    `cryptography` decodes them at their first use, which may be in the text of another error.
+    `cryptography` decodes these fields lazily. Without this check, decoding could fail later, for
+    example while the message of another error is being built.
     """
     _ = certificate.subject.rfc4514_string(), certificate.issuer.rfc4514_string()
     _ = certificate.not_valid_before_utc, certificate.not_valid_after_utc
@@ -102,8 +114,7 @@ def format_serial(serial: int) -> str:
 
 
 def check_issuable(name: str) -> str:
-    """Return `name` if a certificate and a directory may be made for it; else raise
-    `UsageError`."""
+    """Return `name` if it is valid as client id and directory name, or raise `UsageError`."""
     ids.check_client_id(name)
     if not name.strip("."):
         raise UsageError(f"{name!r} can't be a client id: it would name a directory's parent")
@@ -111,14 +122,19 @@ def check_issuable(name: str) -> str:
 
 
 def client_id_of(certificate: x509.Certificate | bytes, *, usage_required: bool = True) -> str:
-    """The client id that `certificate` (or its DER) authenticates.
+    """Return the client id that `certificate` (an object or DER) authenticates.
 
-    `usage_required` is False where certificates of CipherMQ 1.x are accepted, which have no
-    extended key usage. A certificate that has one must still name clientAuth. If the CN is a client
-    id, that is the result. Otherwise it is the first of these kinds of alternative name that the
-    certificate has exactly once: a URI ``ciphermq:NAME``; a SPIFFE id or an e-mail address, from
-    which an id is `derived`; or, without a CN, a DNS name. Raises `CertificateError` with the rule
-    that the certificate breaks.
+    If the CN is a valid client id, the CN is the result. Otherwise the id comes from the first of
+    these kinds of alternative name that the certificate has exactly once:
+
+    1. a URI ``ciphermq:NAME``
+    2. a SPIFFE id, which `derived` turns into a client id
+    3. an e-mail address, likewise
+    4. a DNS name, but only if there is no CN
+
+    Pass ``usage_required=False`` to accept certificates of CipherMQ 1.x, which have no extended key
+    usage. A certificate that has one must still name clientAuth. Raises `CertificateError`, which
+    names the rule that the certificate breaks.
     """
     if isinstance(certificate, bytes):
         certificate = load(certificate)
@@ -132,15 +148,18 @@ def client_id_of(certificate: x509.Certificate | bytes, *, usage_required: bool 
 
 
 def derived(name: str) -> str:
-    """Derive a client id from a SPIFFE id or an e-mail address: its most descriptive part, and 24
-    digits of its SHA-256, so that two of them can't become one client."""
+    """Derive a client id from a SPIFFE id or an e-mail address.
+
+    The id is the name's most descriptive part, followed by 24 digits of the whole name's SHA-256.
+    The hash keeps two different names from becoming the same client.
+    """
     part = name.partition("@")[0] if "@" in name else name.rpartition("/")[2]
     telling = re.sub(r"[^A-Za-z0-9._-]+", "-", part)[:_TELLING].strip(".-") or "client"
     return f"{telling}-{hashlib.sha256(name.encode()).hexdigest()[:24]}"
 
 
 def _other_name(certificate: x509.Certificate) -> str | None:
-    """The client id from an alternative name; None when the CN applies."""
+    """Return the client id from the alternative names, or None if the CN decides the id."""
     common = [str(each.value) for each in certificate.subject.get_attributes_for_oid(_CN)]
     if len(common) > 1 or (common and ids.is_client_id(common[0])):
         return None
@@ -164,12 +183,12 @@ def _other_name(certificate: x509.Certificate) -> str | None:
 
 
 def check_not_server(certificate: bytes, server: x509.Certificate) -> None:
-    """Raise `CertificateError` if a client's `certificate` (DER) has the key of `server`'s
-    certificate or one of its host names.
+    """Raise `CertificateError` if a client's certificate shares a key or a host name with `server`.
 
     Certificates of CipherMQ 1.x have no extended key usage. So the server's own certificate could
     be used to connect as the client ``localhost``, and a client with the server's name could pose
-    as the server."""
+    as the server.
+    """
     try:
         presented = load(certificate)
         same_key = presented.public_key() == server.public_key()
@@ -186,7 +205,7 @@ def check_not_server(certificate: bytes, server: x509.Certificate) -> None:
 
 
 def _hosts(certificate: x509.Certificate) -> set[str]:
-    """All host names and addresses in the certificate."""
+    """Return all host names and addresses in the certificate, including its CN."""
     found = {
         str(name.value).lower()
         for name in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
@@ -201,23 +220,28 @@ def _hosts(certificate: x509.Certificate) -> set[str]:
 
 
 def may_sign(certificate: x509.Certificate) -> bool:
-    """Whether the certificate's key may sign batches and key records."""
+    """Return whether the certificate's key may sign batches and key records."""
     return _allows_signing(certificate) is True
 
 
 def only_connects(certificate: x509.Certificate) -> bool:
-    """Whether this is a client's second certificate: its extended key usage allows TLS and not
-    signing. A certificate of CipherMQ 1.x has no extended key usage, so it is not one."""
+    """Return whether this is a TLS-only certificate, whose extended key usage excludes signing.
+
+    A certificate of CipherMQ 1.x has no extended key usage at all, and does not count as TLS-only.
+    """
     return _allows_signing(certificate) is False
 
 
 def is_renewal_agent(certificate: x509.Certificate) -> bool:
-    """Whether this is the certificate of a run of ``ciphermq ca renew``."""
+    """Return whether this is the certificate of a run of ``ciphermq ca renew``."""
     return RENEWAL_AGENT_USAGE in (_extended_usages(certificate) or ())
 
 
 def same_usages(one: x509.Certificate, other: x509.Certificate) -> bool:
-    """Whether two certificates allow the same. The old signing usage counts as the new one."""
+    """Return whether two certificates have the same extended key usages.
+
+    The old and the new signing usage count as equal.
+    """
 
     def allowed(certificate: x509.Certificate) -> set[x509.ObjectIdentifier]:
         usages = _extended_usages(certificate) or ()
@@ -227,7 +251,7 @@ def same_usages(one: x509.Certificate, other: x509.Certificate) -> bool:
 
 
 def server_hosts(certificate: x509.Certificate) -> list[str]:
-    """The host names and addresses among a certificate's alternative names."""
+    """Return the host names and addresses among a certificate's alternative names."""
     try:
         found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
@@ -245,7 +269,10 @@ def _allows_signing(certificate: x509.Certificate) -> bool | None:
 
 
 def request_name(request: x509.CertificateSigningRequest) -> str:
-    """The client id that `request` asks for: its only CN. Everything else in it is ignored."""
+    """Return the client id that `request` asks for, which is its only CN.
+
+    Everything else in the request is ignored.
+    """
     try:
         return check_issuable(_one_common_name(request.subject))
     except UNREADABLE as error:
@@ -275,8 +302,8 @@ def _check_is_client(certificate: x509.Certificate, name: str, usage_required: b
         if usage_required:
             raise CertificateError(f"the certificate of {name!r} names no usage (clientAuth)")
         return
-    # Vault and step-ca issue certificates for both usages by default; `check_not_server` refuses a
-    # broker's own.
+    # serverAuth is tolerated beside clientAuth, because Vault and step-ca issue certificates with
+    # both by default. `check_not_server` refuses a broker's own certificate.
     if ExtendedKeyUsageOID.CLIENT_AUTH not in usages:
         if ExtendedKeyUsageOID.SERVER_AUTH in usages:
             raise CertificateError(f"{name!r} has a server's certificate, which is no client's")
@@ -312,7 +339,7 @@ def check_issued_by(certificate: x509.Certificate, authorities: Iterable[x509.Ce
 
 
 def issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
-    """Whether `authority` has issued `certificate` directly."""
+    """Return whether `authority` has issued `certificate` directly."""
     try:
         certificate.verify_directly_issued_by(authority)
     except (InvalidSignature, *UNREADABLE):
@@ -321,14 +348,14 @@ def issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> boo
 
 
 def addresses(found: Iterable[x509.GeneralName]) -> frozenset[str]:
-    """The URIs among these names."""
+    """Return the URIs among these names."""
     return frozenset(
         each.value for each in found if isinstance(each, x509.UniformResourceIdentifier)
     )
 
 
 def crl_addresses(certificate: x509.Certificate) -> frozenset[str]:
-    """The URIs at which, according to the certificate, its CRL is published."""
+    """Return the URIs of the certificate's CRL distribution points."""
     try:
         points = certificate.extensions.get_extension_for_class(x509.CRLDistributionPoints).value
     except x509.ExtensionNotFound:
@@ -337,7 +364,7 @@ def crl_addresses(certificate: x509.Certificate) -> frozenset[str]:
 
 
 def is_ca(certificate: x509.Certificate) -> bool:
-    """Whether this is a CA's certificate."""
+    """Return whether this is a CA's certificate."""
     try:
         extension = certificate.extensions.get_extension_for_class(x509.BasicConstraints)
     except x509.ExtensionNotFound:

@@ -16,7 +16,7 @@ def block(label: str, der: bytes) -> bytes:
 
 
 def blocks(label: str, text: bytes) -> tuple[bytes, ...]:
-    """The content of each PEM block with this label; other text around them is skipped."""
+    """Return the content of each PEM block with this label. Text around the blocks is skipped."""
     pattern = rf"-----BEGIN {label}-----([A-Za-z0-9+/=\s]*)-----END {label}-----".encode()
     try:
         return tuple(

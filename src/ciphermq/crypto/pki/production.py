@@ -1,4 +1,4 @@
-"""A CA of ``ciphermq init --production``: short lifetimes, and self-renewal for each new client."""
+"""Sets up a CA for ``ciphermq init --production``: short lifetimes, and self-renewal by default."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from ciphermq.crypto.pki.authority import Authority, CaDirectory
 CERTIFICATE_DAYS: Final = 30
 CRL_DAYS: Final = 7
 
-# A file of its own: an older release drops unknown members of policy.json, and refuses those of
-# renewal.json.
+# The marker is a separate file, because an older release drops unknown fields from policy.json and
+# refuses unknown fields in renewal.json.
 _MARKER: Final = "production"
 _EXPLANATION: Final = (
     b"While this file exists, new identities are enrolled and rotate their keys.\n"
@@ -32,7 +32,7 @@ def switch_on(authority: Authority, hosts: Iterable[str], now_ms: int) -> None:
 
 
 def is_on(authority: CaDirectory) -> bool:
-    """Whether `init --production` has made this CA."""
+    """Return whether ``ciphermq init --production`` has made this CA."""
     return (authority.path / _MARKER).exists()
 
 
@@ -43,7 +43,7 @@ def enrol_hosts(authority: CaDirectory, hosts: Iterable[str]) -> None:
 
 
 def enrol_client(authority: CaDirectory, name: str) -> None:
-    """Enrol `name`, unless it has a certificate already: then the operator's choice stands."""
+    """Enrol a new client. A client that already has a certificate stays as the operator set it."""
     if authority.newest(name) is None:
         authority.enrol(
             lambda old: structs.replace(old, clients=tuple(sorted({*old.clients, name})))

@@ -1,7 +1,7 @@
 """Builds the CA's, clients' and servers' certificates, and CRLs.
 
-All of them are valid from `limits.CLOCK_SKEW` before now, because TLS does not tolerate a slow
-clock.
+All of them are backdated by `limits.CLOCK_SKEW`. TLS allows no clock skew, so a machine with a slow
+clock would otherwise refuse them as not valid yet.
 """
 
 from __future__ import annotations
@@ -23,13 +23,14 @@ from ciphermq.crypto.pki import dates, names
 from ciphermq.errors import AuthorityError, UsageError
 
 CRL_LIFETIME: Final = limits.CERTIFICATE_LIFETIME + 30 * limits.DAY  # limit
-"""How long a CRL is valid at least, unless the operator sets another time. A certificate that is
-issued within 30 days of the CRL expires before the CRL does, so an unattended deployment works as
-long as its certificates."""
+"""The minimum lifetime of a CRL, unless the operator sets another. It is 30 days longer than a
+certificate's, so the CRL outlives every certificate issued within 30 days of it. An unattended
+deployment therefore works as long as its certificates do.
+"""
 
 
 SERVER_COMMON_NAME: Final = "CipherMQ server"
-"""Contains a space, so that it can't be a client id."""
+"""The CN of every server's certificate. It contains a space, so it can't be a client id."""
 
 RENEWAL_AGENT: Final = "ciphermq-renewal"
 """The client id under which ``ciphermq ca renew`` connects."""
@@ -49,7 +50,7 @@ class Issuer(NamedTuple):
 
 
 def ca_certificate(key: ec.EllipticCurvePrivateKey, now_ms: int) -> x509.Certificate:
-    """Make a CA's self-signed certificate, with a random name so that no two are confused."""
+    """Make a CA's self-signed certificate. Its name is random, so that CAs can't be confused."""
     subject = _name(_CA_NAME + secrets.token_hex(4))
     now = dates.from_ms(now_ms)
     builder = (
@@ -66,7 +67,7 @@ def ca_certificate(key: ec.EllipticCurvePrivateKey, now_ms: int) -> x509.Certifi
 
 
 def is_own_ca(certificate: x509.Certificate) -> bool:
-    """Whether `ca_certificate` has made this one."""
+    """Return whether the certificate has the kind of name that `ca_certificate` gives a CA."""
     return certificate.subject.rfc4514_string().startswith(f"CN={_CA_NAME}")
 
 
@@ -79,8 +80,10 @@ def client_certificate(
     *,
     signing_usage: x509.ObjectIdentifier | None = names.SIGNING_USAGE,
 ) -> x509.Certificate:
-    """Make the certificate with which `name` connects and, if it has a `signing_usage`, signs, for
-    `lifetime` seconds."""
+    """Make the certificate of the client `name`, valid for `lifetime` seconds.
+
+    If `signing_usage` is None, the certificate is only for TLS and can't sign.
+    """
     uri = x509.UniformResourceIdentifier(names.URI_SCHEME + names.check_issuable(name))
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH, *([signing_usage] if signing_usage else [])]
     return _end_entity(issuer, name, public_key, [uri], usages, now_ms, lifetime)
@@ -89,8 +92,10 @@ def client_certificate(
 def v1_client_certificate(
     issuer: Issuer, name: str, public_key: ec.EllipticCurvePublicKey, now_ms: int, lifetime: int
 ) -> x509.Certificate:
-    """Make a client's certificate as in CipherMQ 1.x: the id as CN, and no extended key usage. It
-    can only connect where such certificates are accepted, and can't sign."""
+    """Make a client's certificate as in CipherMQ 1.x, with the id as CN and no extended key usage.
+
+    The certificate can't sign, and can connect only where 1.x certificates are accepted.
+    """
     return _end_entity(issuer, names.check_issuable(name), public_key, [], [], now_ms, lifetime)
 
 
@@ -101,7 +106,7 @@ def server_certificate(
     now_ms: int,
     lifetime: int,
 ) -> x509.Certificate:
-    """Make the certificate of a broker at `hosts`; it is only for TLS servers."""
+    """Make the certificate of a broker at `hosts`. Its only usage is serverAuth."""
     if not hosts:
         raise UsageError("a server's certificate needs at least one host name or address")
     alternatives = [_host(host) for host in dict.fromkeys(hosts)]
@@ -122,11 +127,15 @@ def agent_certificate(
 def successor(
     issuer: Issuer, certificate: x509.Certificate, now_ms: int, lifetime: int
 ) -> x509.Certificate:
-    """Make a certificate with the names, key and usages of one that this module has made."""
+    """Make a renewal of `certificate`, with the same names, key and usages but new dates.
+
+    `certificate` must have been made by this module.
+    """
     extension = certificate.extensions.get_extension_for_class
     (name,) = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     key = certificate.public_key()
-    assert isinstance(key, ec.EllipticCurvePublicKey)  # noqa: S101 - no other key is certified
+    # This module certifies only elliptic-curve keys.
+    assert isinstance(key, ec.EllipticCurvePublicKey)  # noqa: S101
     alternatives = list(extension(x509.SubjectAlternativeName).value)
     usages = list(extension(x509.ExtendedKeyUsage).value)
     return _end_entity(issuer, str(name.value), key, alternatives, usages, now_ms, lifetime)
@@ -143,12 +152,16 @@ def revocation_list(
     number_in_batches: bool = False,
     grace_days: int | None = None,
 ) -> x509.CertificateRevocationList:
-    """Make a complete CRL, valid until `end_ms`, by default for `CRL_LIFETIME`. `last_ms` is
-    the time of the CRL before it. `number_in_batches`: see `names.NUMBER_IN_BATCHES`.
-    `grace_days`: see `names.SELF_RENEWAL`."""
+    """Make a complete CRL that is valid until `end_ms`, or by default for `CRL_LIFETIME`.
+
+    `last_ms` is the date of the previous CRL. `number_in_batches` adds the extension
+    `names.NUMBER_IN_BATCHES`. `grace_days` adds the extensions `names.SELF_RENEWAL` and
+    `names.EARLY_RENEWAL`.
+    """
     end_ms = now_ms + CRL_LIFETIME * 1000 if end_ms is None else end_ms
     begin = dates.from_ms(now_ms) - _SKEW
-    # If OpenSSL has both CRLs, it uses the one with the later date, and dates have whole seconds.
+    # Given two CRLs, OpenSSL uses the one with the later date, and dates have only whole seconds.
+    # So a CRL that quickly follows another is dated one second after it.
     if 0 <= last_ms - dates.to_ms(begin) < limits.CLOCK_SKEW * 500:
         begin = dates.from_ms(last_ms) + timedelta(seconds=1)
     builder = (
@@ -179,7 +192,7 @@ def revoked_entry(
     """Make an entry of a CRL."""
     builder = x509.RevokedCertificateBuilder().serial_number(serial)
     builder = builder.revocation_date(dates.from_ms(now_ms))
-    if reason is not x509.ReasonFlags.unspecified:  # RFC 5280: then it is left out
+    if reason is not x509.ReasonFlags.unspecified:  # RFC 5280 says to omit this reason
         builder = builder.add_extension(x509.CRLReason(reason), critical=False)
     return builder.build()
 
@@ -251,7 +264,10 @@ def _key_usage(*, authority: bool) -> x509.KeyUsage:
 
 
 def spell_host(host: str) -> str:
-    """A host name or address as it is read from a certificate. Raises `UsageError`."""
+    """Return a host name or address as it would be read back from a certificate.
+
+    Raises `UsageError` if `host` is neither.
+    """
     return str(_host(host).value)
 
 

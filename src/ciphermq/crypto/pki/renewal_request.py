@@ -1,13 +1,13 @@
-"""The signed request with which a client or server asks for its next certificate, and the checks
-of the answer.
+"""The signed request by which a client or server asks for a renewal, and the checks of the answer.
 
 ::
 
     "CMQN" | u8 version | u64 made_ms | u8 count | count * (u16 length | certificate) | signature
 
-A request has its holder's certificate, and after it the one for TLS alone if there is one. It names
-nothing else, since a renewal changes nothing but dates and serial number. The key of the first
-certificate signs, so the thief of a key for TLS alone can't keep that certificate alive.
+A request contains its holder's certificate, followed by the holder's TLS-only certificate if there
+is one. It needs nothing else, because a renewal changes only dates and serial number. The request
+is signed with the key of the first certificate, so a thief of the TLS-only key can't keep renewing
+that key's certificate.
 """
 
 from __future__ import annotations
@@ -29,15 +29,18 @@ from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import CertificateError, IdentityError
 
 RENEWAL_REQUEST_LIFETIME: Final = 7 * limits.DAY  # limit
-"""How long a request for a renewal counts. A holder that still asks makes a new one every hour."""
+"""How long a renewal request stays valid. A holder that is still waiting for an answer makes a new
+request every hour.
+"""
 
 EARLY_RENEWAL: Final = 15 * limits.DAY  # limit
-"""How long before its certificate's expiry a client asks for the next at the latest, though not in
-the first half of its lifetime. A weekly program asks in one run, and gets the answer in the
-next."""
+"""A client asks for a renewal at least this long before its certificate expires, but never in the
+first half of the certificate's lifetime. So a program that runs weekly can ask in one run and get
+the answer in the next.
+"""
 
 MAX_REQUEST: Final = 2 * limits.MAX_CHAIN + 256
-"""Two certificates and a signature."""
+"""The maximum size of a renewal request, which holds two certificates and a signature."""
 
 _HEAD: Final = struct.Struct(">4sBQB")
 _LENGTH: Final = struct.Struct(">H")
@@ -49,7 +52,7 @@ _LAST_MS: Final = 253_402_300_799_000
 
 
 class RenewalRequest(NamedTuple):
-    """A parsed request. Only `check_signature` shows that its holder made it."""
+    """A parsed renewal request. It is unverified until `check_signature` has passed."""
 
     certificates: tuple[x509.Certificate, ...]
     made_ms: int
@@ -58,7 +61,7 @@ class RenewalRequest(NamedTuple):
 
     @classmethod
     def parse(cls, data: bytes) -> RenewalRequest:
-        """Raises `CertificateError` if `data` is no request."""
+        """Parse a request. Raises `CertificateError` if `data` is malformed."""
         try:
             magic, version, made_ms, count = _HEAD.unpack_from(data)
             if (magic, version) != (_MAGIC, _VERSION):
@@ -77,11 +80,11 @@ class RenewalRequest(NamedTuple):
 
     @property
     def certificate(self) -> x509.Certificate:
-        """The certificate whose key has signed."""
+        """The certificate whose key signs the request."""
         return self.certificates[0]
 
     def check_signature(self) -> None:
-        """Raise `CertificateError` unless the key of the first certificate has signed."""
+        """Raise `CertificateError` unless the first certificate's key has signed the request."""
         key = self.certificate.public_key()
         if not isinstance(key, ec.EllipticCurvePublicKey) or not signatures.verifies(
             key, self.signature, _LABEL + self.body
@@ -89,7 +92,7 @@ class RenewalRequest(NamedTuple):
             raise CertificateError("the request is not signed by the key of its certificate")
 
     def why_not_current(self, now_ms: int) -> str | None:
-        """Why the request's date is not acceptable at `now_ms`; None if it is."""
+        """Return why the request's date is not acceptable at `now_ms`, or None if it is."""
         made = f"the request is of {dates.to_text(self.made_ms)}"
         if self.made_ms > now_ms + limits.CLOCK_SKEW * 1000:
             return f"{made}, and it is {dates.to_text(now_ms)} here: one of the clocks is wrong"
@@ -100,7 +103,7 @@ class RenewalRequest(NamedTuple):
 
 
 def make(signer: Signer, certificates: Sequence[x509.Certificate], now_ms: int) -> bytes:
-    """Make a request for `certificates`; `signer` has the key of the first."""
+    """Make a renewal request for `certificates`. `signer` must have the first one's key."""
     ders = [each.public_bytes(Encoding.DER) for each in certificates]
     body = _HEAD.pack(_MAGIC, _VERSION, now_ms, len(ders))
     body += b"".join(_LENGTH.pack(len(der)) + der for der in ders)
@@ -108,7 +111,7 @@ def make(signer: Signer, certificates: Sequence[x509.Certificate], now_ms: int) 
 
 
 def holder_of(certificate: x509.Certificate) -> str:
-    """A digest of issuer, names and key, which all renewals of a certificate share.
+    """Return a digest of the certificate's issuer, names and key, which all its renewals share.
 
     Raises `CertificateError` if the certificate can't be read.
     """
@@ -129,8 +132,11 @@ def _extension(certificate: x509.Certificate, oid: x509.ObjectIdentifier) -> byt
 
 
 def due_ms(certificates: Sequence[x509.Certificate], *, early: bool = False) -> int:
-    """When the first of `certificates` enters the last third of its lifetime, or with `early` the
-    time of `EARLY_RENEWAL`."""
+    """Return the time at which the first of `certificates` is due for renewal.
+
+    A certificate is due when the last third of its lifetime begins. With `early`, it is due
+    `EARLY_RENEWAL` before its expiry if that is sooner, but not before half its lifetime is over.
+    """
     early_ms = EARLY_RENEWAL * 1000 if early else 0
     return min(
         end - max((end - begin) // 3, min((end - begin) // 2, early_ms))
@@ -139,23 +145,30 @@ def due_ms(certificates: Sequence[x509.Certificate], *, early: bool = False) -> 
 
 
 def renews_early(verifier: ChainVerifier, certificate: x509.Certificate) -> bool:
-    """Whether the CA of `certificate` has announced that it answers early requests."""
+    """Return whether the CRL of the certificate's CA says that the CA accepts early requests."""
     crls = verifier.revocation_lists
     return any(crl.renews_early and crl.issuer.subject == certificate.issuer for crl in crls)
 
 
 def is_later(one: x509.Certificate, other: x509.Certificate) -> bool:
-    """Whether `one` was issued after `other`. It may expire sooner, if lifetimes were shortened."""
+    """Return whether `one` was issued after `other`.
+
+    This compares the start dates, because a later certificate can expire sooner if lifetimes were
+    shortened.
+    """
     return one.not_valid_before_utc > other.not_valid_before_utc
 
 
 def encode_answer(certificates: Sequence[x509.Certificate]) -> bytes:
-    """The answer to a request: a certificate for each of the request's, in PEM."""
+    """Encode the answer to a request: a renewal of each of the request's certificates, in PEM."""
     return b"".join(each.public_bytes(Encoding.PEM) for each in certificates)
 
 
 def parse_answer(answer: bytes) -> tuple[x509.Certificate, ...]:
-    """The certificates of an answer, unverified. Raises `CertificateError` if it has none."""
+    """Return the unverified certificates in an answer.
+
+    Raises `CertificateError` unless the answer has one or two readable certificates.
+    """
     try:
         ders = pem.blocks("CERTIFICATE", answer) if len(answer) <= 2 * MAX_REQUEST else ()
     except IdentityError as error:
@@ -170,17 +183,18 @@ def check_answer(
 ) -> tuple[x509.Certificate, ...]:
     """Return the certificates in `answer` if they may replace the `present` ones.
 
-    The broker carries the answer, and may have chosen any bytes. Raises `CertificateError`.
+    The answer comes through the broker, which could have put anything into it. Raises
+    `CertificateError` if a check fails.
     """
     offered = parse_answer(answer)
     if len(offered) != len(present):
         raise CertificateError(f"{len(offered)} certificates can't replace {len(present)}")
     for new, old in zip(offered, present, strict=True):
-        # 1. A trusted CA has issued it, for the same names and key.
+        # 1. A trusted CA has issued the new certificate, for the same names and key.
         names.check_issued_by(new, verifier.authorities)
         if holder_of(new) != holder_of(old):
             raise CertificateError("the certificate is for another name or key")
-        # 2. It allows the same: one that can't sign would stop a sender.
+        # 2. It has the same usages. A certificate that can't sign would stop a sender.
         if not names.same_usages(new, old):
             raise CertificateError("the certificate has other usages")
         # 3. It is valid now, and not revoked.
@@ -191,7 +205,8 @@ def check_answer(
                 f"{dates.to_text(end_ms)}, and this machine's clock says {dates.to_text(now_ms)}"
             )
         verifier.check_not_revoked(new)
-    # 4. It is no earlier one. A crash may have left the second certificate renewed already.
+    # 4. The answer is not an old one. The second certificate may equal the present one, because a
+    #    crash may have interrupted a renewal after installing only that certificate.
     if not is_later(offered[0], present[0]) or is_later(present[-1], offered[-1]):
         raise CertificateError("the certificate is not newer than the one in use")
     return offered

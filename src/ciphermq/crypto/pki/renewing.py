@@ -1,8 +1,9 @@
-"""The CA's decision on a request for a renewal, and its log, ``renewal.log``.
+"""Decides whether the CA grants a renewal request, and logs the outcome in ``renewal.log``.
 
-Requests come through the broker, which may invent, change, withhold and repeat them. So the CA
-takes nothing from a request but the fact that the key of one of its own certificates has asked at
-a certain time. A new certificate is a copy of the newest in ``issued/``, with other dates.
+Requests come through the broker, which may invent, change, withhold and replay them. So the CA
+learns only one thing from a request: that the key of one of its own certificates asked for a
+renewal at a certain time. The new certificate is a copy of the holder's newest certificate in
+``issued/``, with new dates.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ _MAX_REASON: Final = 400
 
 
 class RenewalResult(StrEnum):
-    """What became of a request."""
+    """The possible results of a renewal request."""
 
     RENEWED = "renewed"
     REPEATED = "repeated"
-    """A newer certificate exists, which is published again."""
+    """The request was already answered, so the existing newer certificate is published again."""
     NOT_ENROLLED = "not-enrolled"
     NOT_DUE = "not-due"
     FORGED = "forged"
@@ -57,7 +58,7 @@ class RenewalOutcome(NamedTuple):
     """The client id, or a server's hosts; empty if the request is not genuine."""
     reason: str = ""
     certificates: tuple[x509.Certificate, ...] = ()
-    """What to publish."""
+    """The certificates to publish for the holder, or an empty tuple if the request is refused."""
     holder: str = ""
 
     @property
@@ -66,7 +67,7 @@ class RenewalOutcome(NamedTuple):
         return not self.certificates and self.result is not RenewalResult.NOT_ENROLLED
 
     def fields(self) -> dict[str, object]:
-        """The outcome as plain values."""
+        """Return the outcome as a dict that can be written as JSON."""
         found: dict[str, object] = {"result": self.result.value, "name": self.name or None}
         if self.reason:
             found["reason"] = self.reason
@@ -79,10 +80,13 @@ class RenewalOutcome(NamedTuple):
 def decide(authority: Authority, data: bytes, now_ms: int) -> RenewalOutcome:
     """Renew the certificates that the request `data` asks for, or say why not.
 
-    A renewal is in the log before its certificate exists. The caller logs other outcomes.
+    This function logs a renewal before it stores the new certificate. The caller logs all other
+    outcomes.
     """
-    with authority.newest_crl():  # its lock: two runs must not both renew, nor miss a revocation
-        # 1. The request has certificates of this CA, and the first one's key has signed it.
+    # Hold the CA's lock, so that two runs can't both renew a certificate, and no revocation can
+    # slip in unseen.
+    with authority.newest_crl():
+        # 1. This CA issued the request's certificates, and the first one's key signed the request.
         try:
             request = RenewalRequest.parse(data)
             _check_genuine(authority, request)
@@ -104,20 +108,28 @@ def decide(authority: Authority, data: bytes, now_ms: int) -> RenewalOutcome:
             renewed = tuple(authority.successor(each, now_ms) for each in newest)
             outcome = outcome._replace(certificates=renewed)
             log(authority, outcome, data, now_ms)
-            # In this order: after a crash in between, the first is still due.
+            # Store the first certificate last. After a crash in between it is still due, so the
+            # next run renews both.
             for certificate in reversed(renewed):
                 authority.keep(certificate, now_ms)
         return outcome
 
 
 def is_known(certificate: x509.Certificate, history: Sequence[x509.Certificate]) -> bool:
-    """Whether its `history_of` has a certificate, or one that the CA has issued since. So after a
-    restore, a renewal by hand reaches its holder through the broker."""
+    """Return whether `history`, from `history_of`, contains `certificate` or a later one.
+
+    A later one counts for the sake of a CA that was restored from a backup. When the operator
+    renews a forgotten certificate by hand, the result can then reach its holder through the broker.
+    """
     return any(each == certificate or is_later(each, certificate) for each in history)
 
 
 def _check_genuine(authority: CaDirectory, request: RenewalRequest) -> None:
-    """Raise `CertificateError` unless a holder of this CA has signed for its own certificates."""
+    """Raise `CertificateError` unless the request is genuine.
+
+    This CA must have issued its certificates, all to one holder, and that holder must have signed
+    the request.
+    """
     if not all(names.issued_by(each, authority.certificate) for each in request.certificates):
         raise CertificateError("the request has a certificate that this CA has not issued")
     request.check_signature()
@@ -139,16 +151,17 @@ def _judge(
     # 2. The request is recent.
     if why := request.why_not_current(now_ms):
         return RenewalResult.REPLAYED, why
-    # 3. Its keys are not revoked, and still those of their name.
+    # 3. The request's keys are not revoked, and the CA has not certified another key for the name.
     for asked, history in zip(request.certificates, histories, strict=True):
         if (serial := _revoked(authority, asked, history)) is not None:
             return RenewalResult.REVOKED, f"its certificate {serial} is revoked: it needs a new key"
         if _is_replaced(authority, history[-1]):
             return RenewalResult.KEY_REPLACED, "the CA has certified another key for this name"
-    # 4. The operator has enrolled it.
+    # 4. The operator has enrolled the holder.
     if not authority.is_enrolled(newest[0]):
         return RenewalResult.NOT_ENROLLED, "it is not enrolled: see `ciphermq ca enrol`"
-    # 5. It was made when the newest certificate was due. So no request counts twice.
+    # 5. The request was made when the holder's newest certificate was already due. A request that
+    #    has been answered fails this check, so no request renews twice.
     end_ms = min(dates.to_ms(each.not_valid_after_utc) for each in newest)
     first_ms = due_ms(newest, early=issued_as(newest[0]).is_client)
     if request.made_ms < first_ms - _SKEW_MS:
@@ -157,7 +170,7 @@ def _judge(
         issued = dates.to_text(dates.to_ms(newest[0].not_valid_before_utc) + _SKEW_MS)
         result = RenewalResult.REPEATED if now_ms < end_ms else RenewalResult.REPLAYED
         return result, f"the request is answered already, with the certificate of {issued}"
-    # 6. The certificate is valid, or the operator has recovered it.
+    # 6. The certificate has not expired, or the operator has allowed its renewal with `--recover`.
     if now_ms >= end_ms and (why := _why_not_recovered(enrolment, end_ms, now_ms)):
         return RenewalResult.EXPIRED, f"it expired on {dates.to_text(end_ms)}: {why}"
     if end_ms >= dates.to_ms(authority.certificate.not_valid_after_utc):
@@ -168,10 +181,10 @@ def _judge(
 def _revoked(
     authority: CaDirectory, asked: x509.Certificate, history: Sequence[x509.Certificate]
 ) -> str | None:
-    """The serial number of a revoked certificate that forbids the renewal.
+    """Return the serial number of a revoked certificate that forbids the renewal, or None.
 
-    A thief of a key can ask with any of its certificates, so the revocation of one counts for all,
-    unless that one was merely superseded.
+    A thief of a key can ask with any of the key's certificates. So revoking one of them forbids the
+    renewal of all, unless it is an older certificate that was revoked merely as superseded.
     """
     own = issued_as(asked)
     if found := authority.revoked_keys().find(
@@ -191,7 +204,7 @@ def _revoked(
 def _is_replaced(authority: CaDirectory, newest: x509.Certificate) -> bool:
     own = issued_as(newest)
     if not own.is_client:
-        return False  # servers may share a host name
+        return False  # several servers, each with its own key, may share a host name
     kind = [one for one in authority.issued_to(own.name) if one.only_connects == own.only_connects]
     return kind[-1].certificate != newest
 
@@ -206,7 +219,7 @@ def _why_not_recovered(enrolment: Enrolment, end_ms: int, now_ms: int) -> str | 
 
 
 def history_of(authority: CaDirectory, certificate: x509.Certificate) -> list[x509.Certificate]:
-    """The CA's certificates with the names, key and usages of this one, oldest first."""
+    """Return the CA's certificates with this one's names, key and usages, oldest first."""
     own, holder = issued_as(certificate), holder_of(certificate)
     return [
         each.certificate
@@ -219,9 +232,10 @@ def history_of(authority: CaDirectory, certificate: x509.Certificate) -> list[x5
 def newest_of(
     authority: CaDirectory, history: Sequence[x509.Certificate], now_ms: int
 ) -> x509.Certificate:
-    """The certificate of a `history_of` that its holder should use.
+    """Return the certificate that its holder should use, from a result of `history_of`.
 
-    Dates decide, since the last one may have been issued by a wrong clock.
+    This is the unrevoked certificate that became valid most recently. It need not be the last one
+    issued, because the CA's clock may have been wrong then.
     """
     revoked = authority.revocation_list().serials
     usable = [c for c in history if dates.has_begun(c, now_ms) and c.serial_number not in revoked]
@@ -229,7 +243,7 @@ def newest_of(
 
 
 def name_of(certificate: x509.Certificate) -> str:
-    """The client id in a certificate of this CA, or a server's hosts."""
+    """Return the client id in a certificate of this CA, or a server's host names."""
     own = issued_as(certificate)
     return own.name if own.is_client else f"server {', '.join(names.server_hosts(certificate))}"
 

@@ -2,8 +2,8 @@
 
 There are three ways to name a certificate: by its client, which means all certificates of that
 client; by its serial number, as ``ciphermq ca list`` and ``openssl x509`` print it; or by a file
-that contains it. The last is for an adopted CA, which does not know the certificates it issued
-before.
+that contains it. Naming a file is meant for an adopted CA, which does not know the certificates it
+issued before.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ REASONS: Final[Mapping[str, x509.ReasonFlags]] = {
         x509.ReasonFlags.privilege_withdrawn,
     )
 }
-"""The reasons by their names in RFC 5280, section 5.3.1.
+"""The reasons for a revocation, by their names in RFC 5280, section 5.3.1.
 
 The reasons for CAs are left out, and so is certificateHold, which can be undone: here a revocation
 is permanent.
@@ -51,7 +51,7 @@ class RevocationTarget(NamedTuple):
 
     serial: int
     issued: Issued | None
-    """None: the CA has no record of issuing it."""
+    """The issued certificate, or None if only its serial number is known."""
 
 
 class CertificateStatus(NamedTuple):
@@ -59,22 +59,22 @@ class CertificateStatus(NamedTuple):
 
     serial: int
     issued: Issued | None
-    """None: it is on the CRL, but the CA has no record of it."""
+    """The issued certificate, or None if it is on the CRL but the CA has no record of it."""
     revoked_ms: int | None
     reason: str | None
     """The reason of the revocation, if there is one."""
 
     def state(self, now_ms: int) -> str:
-        """``revoked``, ``expired`` or ``valid``."""
+        """Return ``revoked``, ``expired`` or ``valid``."""
         if self.revoked_ms is not None:
             return "revoked"
         return "expired" if self.issued and self.issued.not_after_ms <= now_ms else "valid"
 
 
 def reason_named(name: str) -> x509.ReasonFlags:
-    """The reason with that name, in any case.
+    """Return the revocation reason called `name`, ignoring case.
 
-    Raises `UsageError`, which lists the names, for an unknown one.
+    Raises `UsageError`, which lists the valid names, if `name` is unknown.
     """
     for known, flag in REASONS.items():
         if known.lower() == name.lower():
@@ -83,7 +83,7 @@ def reason_named(name: str) -> x509.ReasonFlags:
 
 
 def standing(authority: CaDirectory) -> list[CertificateStatus]:
-    """The state of every issued certificate, oldest first, and of any others on the CRL."""
+    """Return the status of every issued certificate, oldest first, then of others on the CRL."""
     revoked = {entry.serial_number: entry for entry in authority.revocations()}
     found = []
     for item in authority.issued():
@@ -95,10 +95,11 @@ def standing(authority: CaDirectory) -> list[CertificateStatus]:
 def find(
     authority: CaDirectory, words: Iterable[str], *, unknown: bool = False
 ) -> list[RevocationTarget]:
-    """Find the certificates that `words` name, each once: client names, serial numbers or files.
+    """Find the certificates that `words` name, without duplicates.
 
-    `unknown` allows serial numbers that the CA has no record of. Raises `AuthorityError` for a word
-    that names nothing here, `CertificateError` for a certificate of another CA.
+    Each word is a client name, a serial number or a file. `unknown` allows serial numbers that the
+    CA has no record of. Raises `AuthorityError` for a word that matches nothing, and
+    `CertificateError` for a certificate of another CA.
     """
     issued = authority.issued()
     found: dict[int, RevocationTarget] = {}
@@ -111,16 +112,20 @@ def find(
 def revoke(
     authority: Authority, targets: list[RevocationTarget], reason: x509.ReasonFlags, now_ms: int
 ) -> list[RevocationTarget]:
-    """Revoke `targets` and the other certificates that a thief of their keys could use, and return
-    all of them. Issues no CRL if the last one says so already."""
+    """Revoke `targets`, and the other certificates that a thief of their keys could use.
+
+    Return all of these certificates. No CRL is issued if the last CRL already revokes them.
+    """
     recorded = authority.issued_serials()
     for target in targets:
         if target.issued is not None and target.serial not in recorded:
             store_unrecorded(authority.path, target.issued.certificate)
     is_theft = reason is x509.ReasonFlags.key_compromise
-    # With self-renewal, the operator may name a file that was replaced long ago.
+    # With self-renewal, the operator may name a certificate file that was renewed long ago. So the
+    # other certificates for its key are revoked too.
     renews = reason is not x509.ReasonFlags.superseded and (authority.path / ENROLMENT).exists()
-    # The timer can renew a certificate until the CRL is written, so look again after that.
+    # The renewal timer can renew a certificate at any time until the new CRL is written. So look
+    # for further certificates again after writing it.
     while True:
         if is_theft or renews:
             targets = _with_same_keys(authority, targets, any_name=is_theft)
@@ -149,12 +154,13 @@ def _with_same_keys(
 def _meant(
     authority: CaDirectory, issued: list[Issued], word: str, unknown: bool
 ) -> list[RevocationTarget]:
-    # Names come first: a client's name may look like a serial number or a file.
+    # Try client names first, because a name may look like a serial number or a file.
     named = [item for item in issued if item.is_client and item.name == word]
     if named:
         return [RevocationTarget(item.certificate.serial_number, item) for item in named]
     by_serial = {item.certificate.serial_number: item for item in issued}
-    if os.path.isfile(word):  # noqa: PTH113 - no word may raise, however long
+    # `Path.is_file` would raise an error for a word that is too long to be a file name.
+    if os.path.isfile(word):  # noqa: PTH113
         certificate = _read(authority, Path(word))
         item = by_serial.get(certificate.serial_number) or issued_as(certificate)
         return [RevocationTarget(certificate.serial_number, item)]
@@ -205,6 +211,6 @@ def _standing(
 
 
 def reason_of(entry: x509.RevokedCertificate) -> str | None:
-    """The reason in an entry of a CRL, by its name in `REASONS`; None if it has none."""
+    """Return the name of a CRL entry's reason, as in `REASONS`, or None if it gives no reason."""
     reason = reason_in(entry)
     return None if reason is x509.ReasonFlags.unspecified else reason.value

@@ -1,7 +1,8 @@
-"""Which keys a CA has revoked.
+"""Works out which keys a CA has revoked.
 
-A CRL lists certificates, but a thief has a key, and can use any certificate for it. Certificates
-are public, so a second one for a stolen key undoes the revocation of the first.
+A CRL lists certificates, but what a thief steals is a key, and the thief can use any certificate
+for that key. Certificates are public, so issuing a second certificate for a stolen key would undo
+the revocation of the first.
 """
 
 from __future__ import annotations
@@ -20,19 +21,23 @@ from ciphermq.crypto.pki.issued import Issued, IssuedCertificates, issued_as
 from ciphermq.errors import AuthorityError
 
 _UNRECORDED: Final = "revoked"
-"""The directory of revoked certificates that ``issued/`` lacks, as after a restore. In ``issued/``,
-each would count as the newest of its name."""
+"""The directory for revoked certificates that ``issued/`` lacks, for example after a restore. They
+are not added to ``issued/``, because there each would count as its holder's newest certificate.
+"""
 
 
 class KeyRevocation(NamedTuple):
-    """The revoked certificate that stands for the revocation of its key."""
+    """The revocation of a certificate, which makes that certificate's key count as revoked."""
 
     serial: int
     reason: x509.ReasonFlags
 
 
 class RevokedKeys:
-    """The keys of the certificates in `entries`, the CRL of the CA in the directory `authority`."""
+    """The keys of the certificates that a CA has revoked.
+
+    `authority` is the CA's directory, and `entries` are the entries of its CRL.
+    """
 
     def __init__(
         self,
@@ -48,11 +53,17 @@ class RevokedKeys:
                 self._by_key.setdefault(key_bytes(each.certificate.public_key()), []).append(each)
 
     def find(self, client: str | None, key: CertificatePublicKeyTypes) -> KeyRevocation | None:
-        """Why `key` is revoked for `client`, or with None for servers; None if it is not.
+        """Return the revocation that bars `client` from using `key`, or None if there is none.
 
-        A compromised key is revoked for everybody. So is one whose last certificate was revoked
-        without a reason, since that is the default. Other reasons concern only the former holder,
-        and ``superseded`` only the certificate.
+        A `client` of None stands for servers. The revocation's reason decides whom it bars:
+
+        - keyCompromise bars everybody.
+        - No reason also bars everybody, because that is the default.
+        - ``superseded`` bars nobody, because it concerns only the certificate.
+        - Any other reason bars only the certificate's holder.
+
+        Except for keyCompromise, a revocation counts only if the holder's last certificate for the
+        key is revoked.
         """
         flags = x509.ReasonFlags
         for each in reversed(self._by_key.get(key_bytes(key), [])):
@@ -72,12 +83,12 @@ class RevokedKeys:
 
 
 def key_bytes(key: CertificatePublicKeyTypes) -> bytes:
-    """A public key in a form that can be hashed."""
+    """Encode a public key, so that it can be used in a set or as the key of a dict."""
     return key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
 
 
 def reason_in(entry: x509.RevokedCertificate) -> x509.ReasonFlags:
-    """The reason in an entry of a CRL."""
+    """Return the reason in a CRL entry, or ``unspecified`` if it gives none."""
     try:
         return entry.extensions.get_extension_for_class(x509.CRLReason).value.reason
     except (x509.ExtensionNotFound, *names.UNREADABLE):
@@ -85,7 +96,7 @@ def reason_in(entry: x509.RevokedCertificate) -> x509.ReasonFlags:
 
 
 def store_unrecorded(authority: Path, certificate: x509.Certificate) -> None:
-    """Store a certificate that ``issued/`` lacks before it is revoked, so that its key is known."""
+    """Store a certificate that ``issued/`` lacks, so that its key is known once it is revoked."""
     path = authority / _UNRECORDED / f"{certificate.serial_number:x}.crt"
     with disk.writing(path):
         disk.make_private_directory(path.parent)

@@ -1,5 +1,4 @@
-"""Verifies the certificate chains of batches and key records: trusted, valid, allowed to sign, and
-not revoked.
+"""Verifies that the certificate of a batch or key record is trusted, valid, unrevoked and may sign.
 
 `cryptography.x509.verification` checks the path (RFC 5280). This module defines the trusted CAs and
 the required extensions, and translates the errors.
@@ -36,7 +35,7 @@ from ciphermq.errors import (
 )
 
 MAX_SIGNERS: Final = 1024
-"""Verified certificates that are cached, 2 kB each."""
+"""How many verified certificates are cached. Each takes 2 kB."""
 
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
@@ -51,27 +50,27 @@ class SignerInfo:
     client_id: str
     public_key: ec.EllipticCurvePublicKey
     key_sha256: bytes
-    """SHA-256 of the public key (SubjectPublicKeyInfo), which senders pin."""
+    """The SHA-256 of the public key (SubjectPublicKeyInfo), which senders pin."""
     certificate_sha256: bytes
     not_before_ms: int
     not_after_ms: int
     serial: int
 
     def verifies(self, signature: bytes, data: bytes) -> bool:
-        """Whether `signature` is a valid signature of this key over `data`."""
+        """Return whether `signature` is a valid signature of this key over `data`."""
         return signatures.verifies(self.public_key, signature, data)
 
 
 @dataclass(frozen=True, slots=True)
 class _Verified:
-    """A certificate with a valid path, and the CA at its end."""
+    """A certificate whose path has been verified, and the CA that issued it."""
 
     info: SignerInfo
     authority: x509.Certificate
     points: frozenset[str]
-    """The URIs at which, according to the certificate, its CRL is published."""
+    """The URIs of the certificate's CRL distribution points."""
     first_ms: int
-    """When certificate and CA are both valid for the first time."""
+    """The earliest time at which both the certificate and its CA are valid."""
     last_ms: int
 
 
@@ -89,20 +88,22 @@ class ChainVerifier:
         *,
         dedicated: bool = False,
     ) -> None:
-        """`crl_der`: the CRLs, one for each CA; without a CRL, nothing is trusted.
+        """Trust the CAs in `ca_ders`, with one CRL for each CA in `crl_der`.
 
-        `dedicated`: the CAs issue for this queue only. Then every client's certificate may sign,
-        and a CA needs no CRL; one that it has still counts.
+        Normally a CA's certificates are not trusted until the verifier has its CRL. `dedicated`
+        says that the CAs issue certificates only for this CipherMQ deployment. Then every client's
+        certificate may sign, and a CA needs no CRL, although a CRL still counts if there is one.
 
-        Raises `CertificateError` for a certificate that is not a CA's, `RevocationListStale` for a
-        CRL that none of the CAs has signed.
+        Raises `CertificateError` for a certificate that is not a CA's, and `RevocationListStale`
+        for a CRL that none of the CAs has signed.
         """
         if not ca_ders:
             raise CertificateError("no CA to trust: its certificate (ca.crt) is missing")
         self.authorities = tuple(_load_authority(der) for der in ca_ders)
         self.dedicated = dedicated
         if dedicated and any(map(profiles.is_own_ca, self.authorities)):
-            # Its certificates for TLS alone could sign, and its CRL could be withheld for ever.
+            # Treating one of our own CAs as dedicated would let its TLS-only certificates sign, and
+            # would let a broker withhold its CRL for ever.
             raise CertificateError(
                 "dedicated_issuer is for CAs such as cert-manager's, but a CA that `ciphermq init` "
                 "made is trusted here: remove the setting, or that CA from ca.crt"
@@ -118,7 +119,7 @@ class ChainVerifier:
 
     @property
     def crl_number(self) -> int:
-        """The highest number among the CRLs in use; 0 without any."""
+        """The highest number among the CRLs in use, or 0 if there are none."""
         return max((crl.number for crl in self._crls.values()), default=0)
 
     @property
@@ -127,8 +128,11 @@ class ChainVerifier:
         return any(crl.grace_days is not None for crl in self.revocation_lists)
 
     def check_not_older(self, before: ChainVerifier) -> None:
-        """Raise `RevocationListStale` when the CRL of a CA in both verifiers is older here than in
-        `before`, or missing here."""
+        """Raise `RevocationListStale` if this verifier, replacing `before`, would roll back a CRL.
+
+        That is so if both trust a CA, and this verifier has an older CRL of that CA or lacks its
+        CRL.
+        """
         for issuer, old in before._crls.items():
             new = self._crls.get(issuer)
             if new is not None and new.number < old.number:
@@ -166,16 +170,18 @@ class ChainVerifier:
             )
 
     def use_crl(self, der: bytes) -> RevocationList:
-        """Use this CRL from now on, whatever its dates: it has been in use, or is the only one.
+        """Treat this CRL as one that has been in use, whatever its dates, and return it parsed.
 
-        Raises `RevocationListStale` when none of the CAs has signed it, or as `check_number` does.
+        This is meant for a CRL that was used before, or that is the only one available. Raises
+        `RevocationListStale` if none of the CAs has signed it, or if the CRL in use has a higher
+        number.
         """
         new = RevocationList(der, self.authorities)
         self.use(new)
         return new
 
     def use(self, new: RevocationList) -> None:
-        """Like `use_crl`, with a CRL that was parsed before with the same CAs."""
+        """Do the same as `use_crl`, for a CRL that was already parsed with the same CAs."""
         self.check_number(new)
         self.merge((), new.this_update_ms, used=[new])
 
@@ -185,31 +191,41 @@ class ChainVerifier:
             raise _older(crl.number, old.number)
 
     def crl_of(self, authority: x509.Certificate) -> RevocationList:
-        """The CRL in use of a CA that has one."""
+        """Return the CRL in use for `authority`, which must have one."""
         return self._crls[authority]
 
     def merge(
         self, arrived: Iterable[RevocationList], now_ms: int, *, used: Iterable[RevocationList] = ()
     ) -> bool:
-        """Merge CRLs that have `arrived`, and others that have been `used`, into those in use.
-        Return whether anything has changed. CRLs of other CAs are ignored."""
+        """Merge further CRLs into the CRLs in use, and return whether anything has changed.
+
+        `arrived` are new CRLs, and `used` are CRLs that have been in use on this machine before.
+        `crl_merge` has the rules. CRLs of other CAs are ignored.
+        """
         new, (old, aside) = [part for each in self._own(arrived) for part in each], self._own(used)
         return self._update(lambda own: crl_merge.merge([*own, *old], [*aside, *new], now_ms))
 
     def resume(self, used: Iterable[RevocationList], now_ms: int) -> None:
-        """Go on from CRLs that have been `used`, and treat this verifier's as just arrived."""
+        """Continue from the CRLs that were `used` before, for example before a restart.
+
+        This verifier's own CRLs are merged into them as if they had just arrived.
+        """
         old, aside = self._own(used)
         self._update(lambda own: crl_merge.merge(old, [*aside, *own], now_ms))
 
     def _own(
         self, crls: Iterable[RevocationList]
     ) -> tuple[list[RevocationList], list[RevocationList]]:
-        """Return the CRLs that these CAs have signed, and those set aside with them."""
+        """Return the CRLs that this verifier's CAs have signed, and a list of set-aside CRLs.
+
+        The second list has the set-aside parts of the CRLs that had to be parsed again, because
+        parsing separates a CRL from those parts.
+        """
         found, aside = [], []
         for crl in crls:
             if crl.issuer in self.authorities:
                 found.append(crl)
-            else:  # a CA's certificate may have been issued again, with the same key
+            else:  # the CA's certificate may have been reissued with the same key
                 found += crl_file.signed_by([crl.der], self.authorities)
                 aside += crl_file.signed_by(crl.ders[1:], self.authorities)
         return found, aside
@@ -222,7 +238,9 @@ class ChainVerifier:
                     crls[crl.issuer] = crl
             if (after := tuple(crls.values())) == before:
                 return False
-            if self.revocation_lists is before:  # else another thread's CRL would be undone
+            # Store the result only if no other thread has changed the CRLs meanwhile. Otherwise
+            # start again, so that the other thread's change is not lost.
+            if self.revocation_lists is before:
                 self._crls, self.revocation_lists = crls, after
                 return True
 
@@ -235,18 +253,21 @@ class ChainVerifier:
         return other
 
     def next_date_ms(self, now_ms: int) -> int:
-        """Until when `check_signer` has the same result as at `now_ms`, for any chain that is valid
-        then and outlives that time, unless a CRL is replaced."""
+        """Return the next time after `now_ms` at which a CA or a CRL expires.
+
+        Until then, `check_signer` keeps accepting a certificate that it accepts now, unless that
+        certificate expires or a CRL is replaced.
+        """
         ends = [dates.to_ms(each.not_valid_after_utc) + _SKEW_MS for each in self.authorities]
         ends += [crl.next_update_ms for crl in self.revocation_lists]
         return min((end for end in ends if end >= now_ms), default=now_ms)
 
     def check_signer(self, chain: Sequence[bytes], at_ms: int, now_ms: int) -> SignerInfo:
-        """Return the holder of `chain`, if its certificate could sign at `at_ms` and is not revoked
-        at `now_ms`.
+        """Verify that the certificate could sign at `at_ms` and is not revoked at `now_ms`.
 
-        Raises a kind of `UntrustedSender` when the chain is at fault, and `RevocationListStale` or
-        `ClockWrong` when it can't be checked on this machine now.
+        Return the certificate's properties. Raises a subclass of `UntrustedSender` if the chain is
+        at fault, and `RevocationListStale` or `ClockWrong` if this machine can't check the chain
+        now.
         """
         # 1. The chain leads to a trusted CA and its certificate may sign.
         leaf = _only_certificate(chain)
@@ -255,15 +276,15 @@ class ChainVerifier:
             verified = self._verify(leaf, at_ms)
             self._remember(leaf, verified)
         info = verified.info
-        # 2. The certificate was valid when it signed, within the allowed difference of clocks.
+        # 2. The certificate was valid at the time of signing, allowing for clock skew.
         if not verified.first_ms - _SKEW_MS <= at_ms <= verified.last_ms + _SKEW_MS:
             raise SenderCertificateNotValid(
                 f"the certificate of {info.client_id!r} is valid from "
                 f"{dates.to_text(verified.first_ms)} to {dates.to_text(verified.last_ms)}, but was "
                 f"used on {dates.to_text(at_ms)}"
             )
-        # 3. The certificate is not revoked now, whatever the time of the signature: the thief of a
-        # key can write any date.
+        # 3. The certificate is not revoked now. The time of signing is irrelevant here, because the
+        #    thief of a key can claim any time.
         crl = self._crls.get(verified.authority)
         if crl is None and self.dedicated:
             return info
@@ -334,7 +355,8 @@ def _older(number: int, highest: int) -> RevocationListStale:
 
 
 def _only_certificate(chain: Sequence[bytes]) -> bytes:
-    # The header names one certificate by its hash; the signature would not cover any others.
+    # A batch's header names one certificate by its hash. The signature would not cover any further
+    # certificates, so none are allowed.
     if len(chain) != 1:
         raise UntrustedSender(f"a chain has one certificate, this one has {len(chain)}")
     if len(chain[0]) > limits.MAX_CHAIN:
@@ -343,16 +365,17 @@ def _only_certificate(chain: Sequence[bytes]) -> bytes:
 
 
 def _within(certificate: x509.Certificate, at_ms: int) -> datetime:
-    """`at_ms`, or the nearest time at which the certificate is valid.
+    """Return the time nearest to `at_ms` at which the certificate is valid.
 
-    The path is verified at that time; `at_ms` itself is checked later.
+    The certificate's path is verified at that time. `check_signer` then checks `at_ms` itself
+    against the certificate's dates.
     """
     earliest, latest = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     return max(earliest, min(latest, dates.from_ms(at_ms)))
 
 
 def _signer_info(certificate: x509.Certificate, der: bytes, *, dedicated: bool) -> SignerInfo:
-    client_id = names.client_id_of(certificate)  # also demands clientAuth
+    client_id = names.client_id_of(certificate)  # this also requires the usage clientAuth
     if not dedicated and not names.may_sign(certificate):
         raise SenderMayNotSign(
             f"the certificate of {client_id!r} may not sign batches and key records "
@@ -373,8 +396,7 @@ def _signer_info(certificate: x509.Certificate, der: bytes, *, dedicated: bool) 
 
 
 def key_sha256(key: ec.EllipticCurvePublicKey) -> bytes:
-    """SHA-256 of a public key's SubjectPublicKeyInfo, which stays the same when a certificate is
-    renewed."""
+    """Return the SHA-256 of a key's SubjectPublicKeyInfo, which a certificate's renewal keeps."""
     spki = key.public_bytes(
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
     )
@@ -423,9 +445,13 @@ _CA_POLICY: Final = (
     )
     .may_be_present(x509.KeyUsage, verification.Criticality.AGNOSTIC, _check_authority_usage)
 )
-"""Less strict than the rules for the web, because CAs of CipherMQ 1.x have no key usage."""
+"""The extensions required of a CA. This is less strict than the rules for the web, because CAs of
+CipherMQ 1.x have no key usage.
+"""
 
 _SIGNER_POLICY: Final = verification.ExtensionPolicy.permit_all().may_be_present(
     x509.KeyUsage, verification.Criticality.AGNOSTIC, _check_signer_usage
 )
-"""`names` checks the name and the extended key usage, with errors of its own."""
+"""The extensions required of a signer. The name and the extended key usage are left to the module
+`names`, which raises errors of its own.
+"""

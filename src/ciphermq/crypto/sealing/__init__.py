@@ -1,5 +1,7 @@
-"""Sealing and opening batches. Clients import this package; an import contract, which CI checks,
-keeps it out of the broker and the proxy.
+"""Seals and opens batches.
+
+Clients import this package. An import contract, which CI checks, keeps it out of the broker and the
+proxy.
 
 How the parts of a batch are bound to each other::
 
@@ -16,8 +18,8 @@ How the parts of a batch are bound to each other::
 
 Both derivations have an empty salt and give 32 bytes. What each part is for:
 
-- The wrap's info binds the session key to this P, this receiver and this key, so a wrap is useless
-  in another batch or for another receiver.
+- The wrap's info binds the session key to this header P, this receiver and this key, so a wrap is
+  useless in another batch or for another receiver.
 - AES-GCM does not commit to its key: somebody can make one body that decrypts to two different
   texts under two keys. K_commit is compared before the body is decrypted, so all receivers read the
   same text.
@@ -29,7 +31,7 @@ Both derivations have an empty salt and give 32 bytes. What each part is for:
   protocol, as in TLS 1.3 (RFC 8446, section 4.4.3). `ciphermq.crypto.keystore.signatures` allows
   one encoding of each signature.
 - The nonce can be zero because each key encrypts one body: a retry sends the same bytes, and any
-  change takes a new batch with a new session key.
+  change needs a new batch with a new session key.
 
 `seal` makes a batch. `verify` checks one without any private key. `open` calls `verify`, then
 decrypts the batch.

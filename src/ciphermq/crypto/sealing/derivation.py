@@ -16,10 +16,11 @@ COMMIT_LABEL: Final = b"CipherMQ/2 commit\0"
 WRAP_LABEL: Final = b"CipherMQ/2 wrap\0"
 SIGNATURE_LABEL: Final = b"\x20" * 64 + b"CipherMQ/2 batch\0"
 AMQP_KEY_LABEL: Final = b"\x20" * 64 + b"CipherMQ/2 amqp key\0"
-"""Signs the batches that carry the data keys of sealed AMQP messages. With a label of its own, such
-a batch can't pass for a message, and no message for a data key."""
+"""The signature label of the batches that carry the data keys of sealed AMQP messages. The separate
+label keeps such a batch from passing for a message, and a message from passing for a data key.
+"""
 BODY_NONCE: Final = bytes(12)
-"""Zero, since each body has a key of its own."""
+"""The body's AES-GCM nonce. It can be zero because each body has a key of its own."""
 
 _SHA256: Final = hashes.SHA256()
 _U16: Final = struct.Struct(">H")
@@ -33,7 +34,7 @@ class BatchKeys(NamedTuple):
 
 
 def derive(session_key: bytes) -> BatchKeys:
-    """Derive K_body and K_commit (HKDF, RFC 5869)."""
+    """Derive the body's key and the key commitment from a session key (HKDF, RFC 5869)."""
     return BatchKeys(
         HKDF(_SHA256, 32, salt=None, info=BODY_LABEL).derive(session_key),
         HKDF(_SHA256, 32, salt=None, info=COMMIT_LABEL).derive(session_key),
@@ -41,8 +42,7 @@ def derive(session_key: bytes) -> BatchKeys:
 
 
 def wrap_info(header_bytes: bytes, client: str, key_id: bytes) -> bytes:
-    """HPKE's info for a wrap: it names the batch, the receiver and the key that the wrap belongs
-    to."""
+    """Return the HPKE info that binds a wrap to its batch, its receiver and the receiver's key."""
     name = client.encode()
     return b"".join(
         (
@@ -57,12 +57,12 @@ def wrap_info(header_bytes: bytes, client: str, key_id: bytes) -> bytes:
 
 
 def binding(header_bytes: bytes, wraps: Buffer) -> bytes:
-    """H, a SHA-256 hash of everything in a batch but its body."""
+    """Return H, the SHA-256 of header and wraps, which binds the batch's body to them."""
     digest = hashlib.sha256(header_bytes)
     digest.update(wraps)
     return digest.digest()
 
 
 def signed_bytes(bound: bytes, body: Buffer, label: bytes = SIGNATURE_LABEL) -> bytes:
-    """The bytes that the sender signs; `bound` is H."""
+    """Return the bytes that the sender signs. `bound` is the hash H that `binding` returns."""
     return label + bound + hashlib.sha256(body).digest()

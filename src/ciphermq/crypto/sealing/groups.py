@@ -1,7 +1,7 @@
 """A group's keys: made by its owner, opened by its members.
 
-A group has a secret of 32 random bytes. Its private key is derived from it, so that the secret fits
-where a session key does::
+A group has a secret of 32 random bytes, from which its private key is derived. The secret is as
+long as a session key, so it can be wrapped for each member in the same way::
 
     private key   HKDF-SHA256(secret, info "CipherMQ/2 group key" | 0 | u8 suite), as long as a
                   private key of the suite; for P-256 48 bytes, and the scalar is
@@ -13,12 +13,13 @@ where a session key does::
                   HKDF-SHA256(secret, info "CipherMQ/2 group history" | 0), nonce zero,
                   associated data u16 len | group | group's key id
 
-A wrap doesn't name the record's version: so the owner can renew a record although it has no valid
-key of some member. It is the owner's signature that binds wraps and record. The nonce can be zero
-because each secret encrypts one list: a later list has a new secret.
+A wrap is not bound to the record's version. So the owner can reuse a member's wrap, and renew the
+record even if it has no valid key of that member. The owner's signature binds the wraps to the
+record. The nonce can be zero because each secret encrypts only one list of former keys: a later
+list has a new secret.
 
-Whoever has the present secret can decrypt the former ones in the list: all of them, unless the
-owner has a rotation schedule. Nobody gets from a former secret to a later one.
+Whoever has the current secret can decrypt the former secrets in the list. The list has all of them,
+unless the owner has a rotation schedule. A former secret does not reveal any later secret.
 """
 
 from __future__ import annotations
@@ -67,13 +68,13 @@ class GroupKey(NamedTuple):
         return cls(suite, secrets.token_bytes(SECRET_SIZE))
 
     def opener(self) -> FileOpener:
-        """The private key, which opens what was sealed to the group."""
+        """Return the private key, which opens the batches that were sealed to this group key."""
         info = _KEY_LABEL + bytes([self.suite])
         return FileOpener(self.suite, keys.derive(self.suite, self.secret, info))
 
 
 def wrap(group: str, key: GroupKey, member: ReceiverKey) -> GroupMember:
-    """A member with the group's secret.
+    """Wrap the group's secret for `member`, and return the member's entry for the group record.
 
     Raises `KeyRecordMalformed` if the member's key can't be used.
     """
@@ -83,13 +84,18 @@ def wrap(group: str, key: GroupKey, member: ReceiverKey) -> GroupMember:
 
 
 def check_wrappable(member: ReceiverKey) -> None:
-    """Raise what `wrap` would for this key: `KeyRecordMalformed` or `AlgorithmNotApproved`."""
+    """Check that `wrap` can use the member's key.
+
+    Raises `KeyRecordMalformed` or `AlgorithmNotApproved` if it can't.
+    """
     keys.wrap(member.suite, member.public_key, bytes(SECRET_SIZE), b"")
 
 
 def encrypt_former(group: str, present: GroupKey, former: Sequence[GroupKey]) -> bytes:
-    """Encrypt the `former` keys, the newest first, for those who have the `present` one. It has to
-    be new: no key may encrypt two lists."""
+    """Encrypt the list of `former` keys, newest first, under the `present` key.
+
+    `present` must be a new key. The nonce is fixed, so no key may encrypt two lists.
+    """
     plain = b"".join(bytes([key.suite]) + key.secret for key in former)
     return _history_cipher(present).encrypt(_NONCE, plain, _named(group, present.opener().key_id))
 
@@ -97,11 +103,13 @@ def encrypt_former(group: str, present: GroupKey, former: Sequence[GroupKey]) ->
 def open_keys(
     record: GroupRecord, client: str, secret: WrappedSecret, opener: Opener
 ) -> tuple[GroupKey, ...]:
-    """All keys of the group, the present one first, from the `secret` of its member `client`;
-    `opener` is the key that it is wrapped for.
+    """Decrypt the group's keys for its member `client`, and return them, the current key first.
 
-    Raises `KeyRecordMalformed` when the owner has made the record wrongly, and `TokenAway` if the
-    token is unavailable. It may wait for a token.
+    `secret` is the member's wrap of the group's secret, and `opener` is the member's private key
+    for that wrap. If that key is on a token, this call blocks.
+
+    Raises `KeyRecordMalformed` if the owner has made the record wrongly, and `TokenAway` if the
+    token is unavailable.
     """
     group = record.group
     group_key_id = keys.key_id(record.suite, record.public_key)

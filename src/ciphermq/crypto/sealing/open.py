@@ -24,7 +24,9 @@ from ciphermq.protocol.body import Messages
 from ciphermq.protocol.envelope import Buffer, Envelope, Header
 
 _REMEMBERED: Final = 1024
-"""Session keys cached for redeliveries: more than the batches that a receiver has in flight."""
+"""How many session keys are cached for redeliveries. This is more than the number of batches that a
+receiver has in flight.
+"""
 
 
 class OpenedBatch(msgspec.Struct, frozen=True):
@@ -35,12 +37,12 @@ class OpenedBatch(msgspec.Struct, frozen=True):
     signer: SignerInfo
     """The sender's certificate; ``signer.client_id`` equals ``header.sender``."""
     digest: bytes
-    """32 bytes, the same for equal batches only.
+    """A 32-byte hash that only identical batches share.
 
-    It distinguishes a redelivery from another batch to which a faulty sender gave the same id.
+    It distinguishes a redelivery from a different batch to which a faulty sender gave the same id.
     """
     receiver: str = ""
-    """The client or group as which it was opened."""
+    """The name of the client or group for which the batch was opened."""
 
 
 class SessionKeys:
@@ -55,17 +57,18 @@ class SessionKeys:
         lifetime: float | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Cache the latest `size` keys, each for `lifetime` seconds of `clock`; None: without a
-        time limit.
+        """Cache the latest `size` keys, each for `lifetime` seconds as measured by `clock`.
+
+        If `lifetime` is None, the keys don't expire.
         """
         self._size = size
         self._lifetime = lifetime
         self._clock = from_source(clock)
         self._keys: Guarded[bytes, tuple[float, bytes]] = Guarded()
-        """By the time they were added, the oldest first."""
+        """The time of adding and the session key for each name, oldest first."""
 
     def get(self, name: bytes) -> bytes | None:
-        """The session key stored under `name`; None when there is none."""
+        """Return the session key stored under `name`, or None if there is none."""
         self.prune()
         with self._keys.lock() as keys:
             known = keys.get(name)
@@ -96,11 +99,12 @@ class SessionKeys:
 class VerifiedBatch:
     """A batch whose signature, receiver and times were checked. It is not decrypted yet.
 
-    Each step has a method of its own, because `unwrap` uses the private key, which may be on a slow
-    token: a program with an event loop calls it in a thread."""
+    The remaining steps are separate methods, because `unwrap` uses the private key, which may be on
+    a slow token. A program with an event loop can then run that step in a thread.
+    """
 
     def __init__(self, envelope: Envelope, verified: Verified, receiver: str) -> None:
-        """Use `verify_batch`."""
+        """Use `verify_batch` instead."""
         self.header = envelope.header
         self._envelope = envelope
         self._verified = verified
@@ -109,16 +113,21 @@ class VerifiedBatch:
         self._name = verified.bound + self._ref.key_id
 
     def known(self, session_keys: SessionKeys) -> bytes | None:
-        """The session key from the cache; None when it is not there."""
+        """Return this batch's session key from the cache, or None if it is not cached."""
         return session_keys.get(self._name)
 
     def blocks(self, keyring: Keyring) -> bool:
-        """Whether `unwrap` waits for a device when the session key is not known; raises
-        `KeyMissing`."""
+        """Return whether `unwrap` would wait for a device if the session key is not cached.
+
+        Raises `KeyMissing` if the keyring lacks the batch's key.
+        """
         return keyring.find(self._ref.key_id).blocking
 
     def unwrap(self, keyring: Keyring, session_keys: SessionKeys | None = None) -> bytes:
-        """Unwrap the session key (step 7). Raises `KeyMissing`, `WrapRefused`, `TokenAway`."""
+        """Return the session key, from the cache or by decrypting its wrap (step 7 of opening).
+
+        Raises `KeyMissing`, `WrapRefused` or `TokenAway`.
+        """
         if session_keys is not None and (known := session_keys.get(self._name)) is not None:
             return known
         ref = self._ref
@@ -135,7 +144,7 @@ class VerifiedBatch:
         return session_key
 
     def open(self, session_key: bytes) -> OpenedBatch:
-        """Decrypt the messages (steps 8 to 10). Raises a kind of `BatchError`."""
+        """Decrypt the messages (steps 8 to 10 of opening). Raises a subclass of `BatchError`."""
         envelope, verified = self._envelope, self._verified
         # 8. The header commits to this session key. Without this check a sender could make one body
         # that two receivers decrypt to two different texts.
@@ -152,8 +161,8 @@ class VerifiedBatch:
             )
         except InvalidTag:
             raise BodyRefused("the body can't be decrypted with its session key") from None
-        # 10. The plaintext is well formed and has as many messages as the header says: the broker
-        # counts credit and quotas by the header.
+        # 10. The plaintext is well formed and has as many messages as the header says. The count
+        #     matters because the broker charges credit and quotas by the header.
         messages = body_codec.decode(plaintext, envelope.header.batch_id)
         if len(messages) != envelope.header.count:
             raise BodyRefused(
@@ -173,11 +182,14 @@ def verify_batch(
     label: bytes = derivation.SIGNATURE_LABEL,
     published_ms: int = 0,
 ) -> VerifiedBatch:
-    """Verify `sealed` for the client `receiver`. Needs no private key. `label`: what such a batch
-    is signed for. `published_ms`: a date in the future up to which the batch may have been made.
+    """Verify `sealed` for the client `receiver`. This needs no private key.
 
-    Raises a kind of `BatchError` when the batch is at fault and belongs in the dead letters, and a
-    kind of `ReceiverFault` when this machine can't check the batch now.
+    `label` is the signature label that this kind of batch must have. A batch that is dated in the
+    future is normally refused, but it is accepted if its date is no later than `published_ms`,
+    allowing for clock skew.
+
+    Raises a subclass of `BatchError` if the batch is at fault and belongs in the dead letters, and
+    a subclass of `ReceiverFault` if this machine can't check the batch now.
     """
     # 0. The batch is well formed and within the limits, and its version and suites are known.
     envelope = envelope_codec.parse(sealed)
@@ -204,8 +216,8 @@ def open_batch(
 ) -> OpenedBatch:
     """Open `sealed` for the client `receiver`: verify it, unwrap its session key and decrypt it.
 
-    Raises a kind of `BatchError` when the batch is at fault and belongs in the dead letters, and a
-    kind of `ReceiverFault` when this machine can't check or open the batch now.
+    Raises a subclass of `BatchError` if the batch is at fault and belongs in the dead letters, and
+    a subclass of `ReceiverFault` if this machine can't check or open the batch now.
     """
     batch = verify_batch(sealed, receiver=receiver, verifier=verifier, now_ms=now_ms)
     # 7. The session key is unwrapped with the receiver's private key.

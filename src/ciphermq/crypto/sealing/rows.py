@@ -9,9 +9,12 @@
     associated "CipherMQ/2 outbox row" | 0 | 16 bytes id | u16 count | u64 expires | u64 due
                | u8 receipts | str receivers, with commas | str exchange | str routing key
 
-Anybody can seal to the sender's public key, so it is the signature that makes a data key the
-sender's. No new secret is stored in the identity: every copy of it opens the rows, a token is asked
-once for each data key, and a backup of the database is unreadable once the sealing key is deleted.
+Anybody can seal to the sender's public key, so only the signature proves that a data key is the
+sender's own.
+
+This design stores no new secret in the identity. So every copy of the identity can open the rows,
+and a backup of the database becomes unreadable once the sealing key is deleted. A token is called
+once for each data key, not for each row.
 """
 
 from __future__ import annotations
@@ -35,7 +38,9 @@ from ciphermq.protocol.body import Body
 from ciphermq.protocol.envelope import read_header
 
 _KEY_LABEL: Final = b"\x20" * 64 + b"CipherMQ/2 outbox key\0"
-"""With a label of its own, no message that the sender has sent to itself can pass for a key."""
+"""The signature label of a key batch. It differs from the label of ordinary batches, so a message
+that the sender has sent to itself can't pass for a data key.
+"""
 _ROW_LABEL: Final = b"CipherMQ/2 outbox row\0"
 _FIELDS: Final = struct.Struct(">16sHQQ?")
 _NONCE: Final = 12
@@ -43,7 +48,7 @@ _KEY: Final = 32
 
 
 class RowClaims(NamedTuple):
-    """The readable columns of a row, which its tag covers."""
+    """The unencrypted columns of an Outbox row, which the row's AES-GCM tag authenticates."""
 
     base_id: bytes
     messages: int
@@ -55,7 +60,7 @@ class RowClaims(NamedTuple):
     routing_key: str
 
     def encode(self) -> bytes:
-        """The associated data."""
+        """Encode the columns as associated data for AES-GCM."""
         parts = [_ROW_LABEL, _FIELDS.pack(*self[:5])]
         for name in (",".join(self.receivers), self.exchange, self.routing_key):
             parts += len(name.encode()).to_bytes(2, "big"), name.encode()
@@ -63,10 +68,10 @@ class RowClaims(NamedTuple):
 
 
 class RowKey:
-    """A data key, with the batch that carries it."""
+    """A data key that encrypts Outbox rows, with the sealed batch in which the key is stored."""
 
     def __init__(self, secret: bytes, sealed: bytes, made_with: tuple[bytes, bytes]) -> None:
-        """`made_with`: the id of the sealing key, and the hash of the certificate."""
+        """`made_with` has the sealing key's id and the certificate's hash, as used for `sealed`."""
         self.sealed = sealed
         self.id = hashlib.sha256(sealed).digest()[:16]
         self._made_with = made_with
@@ -95,12 +100,14 @@ class RowKey:
     def open(
         cls, sealed: bytes, name: str, keyring: Keyring, verifier: ChainVerifier, now_ms: int
     ) -> RowKey:
-        """Verify and open a key of the client `name`. This may wait for a token.
+        """Verify and open a data key of the client `name`. This may wait for a token.
 
-        Raises `RowForged` if another client has made it, and otherwise as `open_batch` does.
+        Raises `RowForged` if another client has made the key. Otherwise raises the same errors as
+        `open_batch`.
         """
-        # A key from a clock that was ahead is the client's own all the same. Its certificate must
-        # still have been valid at that time, and not be revoked now.
+        # A key that was made while the clock was ahead is still the client's own, so accept a date
+        # in the future. The certificate must still be valid at that date, and must not be revoked
+        # now.
         batch = verify_batch(
             sealed,
             receiver=name,
@@ -118,18 +125,18 @@ class RowKey:
         return cls(secret, sealed, (header.receivers[0].key_id, header.certificate_sha256))
 
     def is_of(self, signer: Signer, sealing_key: Opener) -> bool:
-        """Whether it was made with this certificate and this sealing key."""
+        """Return whether this data key was made with this certificate and this sealing key."""
         return self._made_with == (sealing_key.key_id, signer.certificate_sha256)
 
     def encrypt(self, plaintext: bytes, claims: RowClaims) -> bytes:
-        """The body of a row."""
+        """Encrypt a row's content, and authenticate `claims` with it."""
         nonce = secrets.token_bytes(_NONCE)
         return nonce + self._cipher.encrypt(nonce, plaintext, claims.encode())
 
     def decrypt(self, data: bytes, claims: RowClaims) -> bytes:
-        """The plaintext of a row. Raises `RowForged` unless `encrypt` made it with these claims."""
+        """Decrypt a row. Raises `RowForged` unless `encrypt` made it with the same `claims`."""
         try:
-            if len(claims.base_id) == 16:  # `struct` would cut or fill it
+            if len(claims.base_id) == 16:  # `struct` would silently truncate or pad another length
                 return self._cipher.decrypt(data[:_NONCE], data[_NONCE:], claims.encode())
         except (InvalidTag, ValueError, OverflowError, struct.error):
             pass

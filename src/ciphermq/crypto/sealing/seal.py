@@ -22,8 +22,10 @@ from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.protocol.suites import SESSION_KEY_SIZE, Suite
 
 ENCAPSULATION_LIFETIME: Final = 10.0  # limit
-"""How long after a batch a sender still uses the key encapsulation that it has made ahead for the
-next one. So a copy of the sender's memory opens no batch that is sealed later than this."""
+"""After sealing a batch, a sender can precompute the key encapsulation for the next batch. This is
+how long it may use that encapsulation. So a copy of the sender's memory opens no batch that is
+sealed more than this long after the copy was taken.
+"""
 
 
 class ReceiverKey(msgspec.Struct, frozen=True):
@@ -51,11 +53,12 @@ class BatchSealer:
         routing_key: str,
         label: bytes = derivation.SIGNATURE_LABEL,
     ) -> None:
-        """`sender` is the client id in the signer's certificate. `label`: what the batches are
-        signed for.
+        """Prepare to seal batches from `sender`, the client id in the signer's certificate.
 
-        Raises `BatchTooLarge` for too many receivers, and `UsageError` for a header that a broker
-        would refuse (a receiver named twice, a bad name)."""
+        `label` is the signature label, which says what kind of batch these are. Raises
+        `BatchTooLarge` for too many receivers, and `UsageError` for a header that a broker would
+        refuse, such as one with a bad name or a duplicate receiver.
+        """
         self._signer = signer
         self._label = label
         self._receivers = sorted(receivers, key=lambda receiver: receiver.client)
@@ -71,14 +74,15 @@ class BatchSealer:
         )
         self._last_ms = -math.inf
         self._steady = False
-        """Whether the last two batches were sealed within `ENCAPSULATION_LIFETIME`."""
+        """Whether the last two batches were sealed at most `ENCAPSULATION_LIFETIME` apart."""
         self._ahead: dict[str, Encapsulation] = {}
-        """Encapsulations for the next batch, by receiver."""
+        """The precomputed key encapsulations for the next batch, by receiver."""
 
     def encapsulate_ahead(self) -> None:
-        """Do now what the next `seal` would spend most of its time on.
+        """Precompute the key encapsulations, which are the slowest part of the next `seal`.
 
-        Does nothing unless batches follow each other: many routes never have a second one.
+        This does nothing until two batches have been sealed in quick succession, because many
+        routes never carry a second batch.
         """
         if self._steady and not self._ahead:
             self._ahead = {name: each.encapsulate() for name, each in self._encapsulators.items()}
@@ -102,11 +106,14 @@ class BatchSealer:
     ) -> bytes:
         """Seal messages into a batch.
 
-        Sealing the same messages again gives other bytes, so keep the result for a retry.
+        Sealing the same messages again gives different bytes, so keep the result for a retry.
 
-        `session_key`: 32 new random bytes, for a caller that derives other keys from them, too; it
-        must be used for one batch only. Raises `KeyRecordMalformed` for a public key that can't be
-        used, `UsageError` for an id or a time that a broker would refuse."""
+        A caller that derives further keys from the session key can pass its own `session_key`. It
+        must be 32 new random bytes, and be used for one batch only.
+
+        Raises `KeyRecordMalformed` for a public key that can't be used, and `UsageError` for an id
+        or a time that a broker would refuse.
+        """
         session_key = session_key or secrets.token_bytes(SESSION_KEY_SIZE)
         batch_keys = derivation.derive(session_key)
         header_bytes = self._header.encode(
@@ -142,7 +149,7 @@ def seal(
 ) -> bytes:
     """Seal messages into a single batch; see `BatchSealer`.
 
-    Raises `BatchTooLarge` if they don't fit.
+    Raises `BatchTooLarge` if the messages don't fit into one batch.
     """
     sealer = BatchSealer(
         sender=sender,
@@ -169,10 +176,10 @@ def assemble(
     signer: Signer,
     label: bytes = derivation.SIGNATURE_LABEL,
 ) -> bytes:
-    """Encrypt the body, sign the batch and put its parts together. This draws no random bytes.
+    """Encrypt the body, sign the batch and put its parts together. This generates no keys.
 
-    This is separate from `BatchSealer` so that test vectors can fix every byte. Nothing else may
-    call it: two bodies encrypted with one key would give both away.
+    This is separate from `BatchSealer` so that test vectors can fix every byte. No other code may
+    call it, because encrypting two bodies with the same key would reveal both.
     """
     bound = derivation.binding(header_bytes, wraps)
     body = AESGCM(body_key).encrypt(derivation.BODY_NONCE, plaintext, bound)

@@ -1,10 +1,10 @@
-"""Checks a batch before it is opened: its certificate, sender, receiver, times and signature. Needs
-no private key.
+"""Checks a batch's certificate, sender, receiver, times and signature, without any private key.
 
 The checks are in a fixed order, and each has an error of its own. After a `BatchError`, which
 blames the batch, the batch goes to the dead letters. After a `ReceiverFault`, which blames this
-machine, the receiver stops. The order matters for that: step 2 finds a clock that is far off by the
-dates of the CRL, before step 5 could call every batch expired or too new.
+machine, the receiver stops. The order therefore matters. If this machine's clock is far off, step 2
+notices that from the CRL's dates and stops the receiver, before step 5 could reject every batch as
+expired or dated in the future.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ class Verified(msgspec.Struct, frozen=True):
     index: int
     """This receiver's index among the batch's receivers."""
     bound: bytes
-    """H, the hash of everything in the batch but its body."""
+    """H, the SHA-256 of the batch's header and wraps."""
     digest: bytes
-    """SHA-256 of the signed bytes: the same for equal batches only."""
+    """The SHA-256 of the signed bytes, which only identical batches share."""
 
 
 def verify(
@@ -50,20 +50,21 @@ def verify(
     label: bytes = derivation.SIGNATURE_LABEL,
     published_ms: int = 0,
 ) -> Verified:
-    """Do steps 1 to 6 of opening a batch; raises a `BatchError` or a `ReceiverFault`."""
+    """Do steps 1 to 6 of opening a batch. Raises a `BatchError` or a `ReceiverFault`."""
     header = envelope.header
     # 1, 2. The chain leads to the trusted CA, and the sender's certificate may sign and was valid
     # when the batch was made. It must not be revoked now, whatever creation time the header has:
-    # the holder of a revoked certificate could write any.
+    # the holder of a revoked certificate could claim any time.
     signer = verifier.check_signer(envelope.chain, header.created_ms, now_ms)
     # 3. The header names exactly this certificate and its holder. Another client's genuine
     # certificate, or another one of the same client, is refused.
     _check_sender(header, signer)
-    # 4. The batch was sealed to this receiver. This refuses a batch for others that a broker puts
-    # in this receiver's queue.
+    # 4. The batch was sealed to this receiver. A broker could put a batch that is meant for others
+    #    into this receiver's queue.
     index = _own_index(header, receiver)
-    # 5. The batch has not expired and is not from the future. Its age alone is no reason to refuse
-    # it: the Inbox distinguishes new batches from duplicates, and knows how far back it remembers.
+    # 5. The batch has not expired and is not dated in the future. Age alone is no reason to refuse
+    #    a batch: detecting replays is the job of the Inbox, which knows how far back its records
+    #    reach.
     _check_times(header, max(now_ms, min(published_ms, header.created_ms)))
     # 6. The signature covers every byte of header, wraps and body. It is checked last because it is
     # the only expensive check.

@@ -6,7 +6,7 @@
     private_key signs, decrypts and derives with a private key
     oaep        removes the OAEP padding for tokens that can't
     token       a token for the rest of the program: callable from any thread, blocking
-    address     which token is meant
+    address     names a token by its module, and its label or serial number
     lookup      finds that token, and identifies it by its public keys before any login
     pin         where the PIN comes from
     opener      a receiver's P-256 key: one ECDH a batch on the token
@@ -15,7 +15,7 @@
     discovery   lists modules, tokens and keys; tests a key with a round trip
     wrapping    encrypts a secret with a key-encryption key on the token
 
-A token is slow, so a message's path may call it at most once a batch. A token may be unplugged and
-come back, so callers wait (`TokenAway`) and go on. A token locks itself after a few wrong PINs, so
-a refused PIN is not tried again.
+Three facts shape this package. A token is slow, so sending or receiving may call it at most once
+for each batch. A token may be unplugged and plugged in again, so callers that get `TokenAway` wait
+and retry. A token locks itself after a few wrong PINs, so a refused PIN is never tried again.
 """

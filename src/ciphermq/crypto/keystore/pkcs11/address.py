@@ -6,14 +6,14 @@ from typing import NamedTuple
 
 
 class TokenAddress(NamedTuple):
-    """A token, by the module through which it is reached, and its label or serial number."""
+    """Names a token by the path of its PKCS#11 module, and by its label or serial number."""
 
     module: str
     label: str = ""
     serial: str = ""
 
     def may_be(self, other: TokenAddress) -> bool:
-        """Whether both addresses can mean one token."""
+        """Return whether this address and `other` could name the same token."""
         if self.module != other.module:
             return False
         if self.serial and other.serial:

@@ -38,7 +38,7 @@ class TokenInfo(msgspec.Struct, frozen=True):
     pin_last_try: bool
     """Whether the next wrong PIN locks the token."""
     mechanisms: list[str]
-    """Only those that CipherMQ uses."""
+    """The token's mechanisms, limited to those that CipherMQ uses."""
 
 
 class ModuleInfo(msgspec.Struct, frozen=True):
@@ -48,12 +48,14 @@ class ModuleInfo(msgspec.Struct, frozen=True):
     description: str
     tokens: list[TokenInfo]
     fault: str = ""
-    """Why the module could not be read; empty if it could."""
+    """Why the module could not be read, or an empty string if reading it worked."""
 
 
 def look(path: str) -> ModuleInfo:
-    """The module at `path` with its tokens; needs no PIN. Raises `TokenAway`, or a kind of
-    `TokenError`."""
+    """Describe the module at `path` and its tokens. No PIN is needed.
+
+    Raises `TokenAway`, or a subclass of `TokenError`.
+    """
     try:
         return thread_of(path).do(_look)
     except library.Stale as stale:
@@ -61,8 +63,11 @@ def look(path: str) -> ModuleInfo:
 
 
 def look_at_all(paths: Iterable[str]) -> list[ModuleInfo]:
-    """Each of the modules `paths`. With several, a module's error is in its `fault`; with one, this
-    raises as `look` does."""
+    """Describe each of the modules in `paths`.
+
+    If there are several modules, a module's error is returned in its `fault`. If there is only one,
+    its error is raised, as in `look`.
+    """
     known = list(paths)
     if len(known) == 1:
         return [look(known[0])]
@@ -76,7 +81,7 @@ def look_at_all(paths: Iterable[str]) -> list[ModuleInfo]:
 
 
 def uses(key: KeyInfo) -> list[str]:
-    """What CipherMQ can use the key for."""
+    """Return the purposes for which CipherMQ can use the key."""
     found: list[str] = []
     if not key.public:
         return found
@@ -92,11 +97,10 @@ def uses(key: KeyInfo) -> list[str]:
 def round_trip(
     address: TokenAddress, pin: Pin, key_id: bytes, *, pkcs1: bool = False
 ) -> Iterator[str]:
-    """Encrypt on the host with a key's public half, decrypt on the token; yields a sentence for
-    each step.
+    """Test a key: encrypt on the host with its public half, then decrypt on the token.
 
-    `pkcs1`: use PKCS#1 v1.5 instead of OAEP with an RSA key. Raises `TokenAway` or a kind of
-    `TokenError`.
+    Yields a sentence that describes each completed step. With `pkcs1`, an RSA key uses PKCS#1 v1.5
+    instead of OAEP. Raises `TokenAway`, or a subclass of `TokenError`.
     """
     about = look(address.module)
     yield f"loaded and initialised {about.path} ({about.description})"
@@ -154,7 +158,7 @@ def _look(owner: ModuleThread) -> ModuleInfo:
             try:
                 token = slot.get_token()
             except PKCS11Error:
-                continue  # unplugged since, or not readable
+                continue  # the token was unplugged after the slots were listed, or is unreadable
             flags = token.flags
             found.append(
                 TokenInfo(

@@ -1,11 +1,11 @@
-"""The file that stands in for a receiver's private key, and says which key on the token it is.
+"""The file that refers to a receiver's private key on a token, in place of a key file.
 
 ::
 
     CIPHERMQ TOKEN KEY    u8 suite | 16 bytes key id | public key | id on the token
 
-The file holds no secret. With the public key in it, a receiver can start while its token is
-unavailable. The token itself is named in ``identity.toml``.
+The file holds no secret. It contains the public key, so that a receiver can start while its token
+is unavailable. The token itself is named in ``identity.toml``.
 """
 
 from __future__ import annotations
@@ -33,8 +33,10 @@ def encode_reference(opener: TokenOpener) -> bytes:
 
 
 def decode_reference(data: bytes, what: str, token: Token | None) -> TokenOpener:
-    """The key that `data` refers to, on `token`, which is not called. Raises `IdentityError`,
-    naming the file as `what`."""
+    """Return the opener for the key on `token` that the file content `data` refers to.
+
+    This does not call the token. Raises `IdentityError`, whose message calls the file `what`.
+    """
     try:
         content = strip_armour(files.REFERENCE, data)
     except ValueError as error:
@@ -48,6 +50,6 @@ def decode_reference(data: bytes, what: str, token: Token | None) -> TokenOpener
             "section [token]"
         )
     if keys.key_id(Suite.P256, public_key) == content[1:_HEAD]:
-        with suppress(ValueError):  # the point is not on the curve
+        with suppress(ValueError):  # raised if the public key is not a point on the curve
             return TokenOpener(token, object_id, public_key)
     raise IdentityError(f"{what} is damaged: it does not hold the key that it names")

@@ -5,7 +5,7 @@ The types of python-pkcs11 stay in this package. Its errors become::
     the device or its session is gone           `Stale`: open another session, once
     the device is not there                     `TokenAway`: it may come back
     the PIN is wrong, expired, locked           `PinError`: never tried again
-    everything else                             `TokenError`, with the module's own word
+    everything else                             `TokenError`, with the module's error name
 """
 
 from __future__ import annotations
@@ -52,8 +52,11 @@ _GONE: Final = (
     exceptions.TokenNotRecognised,
     exceptions.UserNotLoggedIn,
 )
-"""Errors of a device that was unplugged, or unplugged and put back; each device reports another.
-The general ones are included because OpenSC and SoftHSM use them for a missing token."""
+"""The errors that can mean that a device was unplugged, and perhaps plugged in again.
+
+Devices differ in which error they report. The general errors are included because OpenSC and
+SoftHSM use them for a missing token.
+"""
 
 _PIN: Final = (
     exceptions.PinExpired,
@@ -74,31 +77,40 @@ _CONTENT: Final = (
     exceptions.FunctionFailed,
     exceptions.GeneralError,
 )
-"""Errors for a ciphertext that does not decrypt. SoftHSM only reports a general failure, as it does
-for a missing token."""
+"""The errors that can mean that a ciphertext does not decrypt.
+
+The general errors are included because SoftHSM reports nothing more specific. It reports the same
+for a missing token.
+"""
 
 
 _LOGIN_MISSED: Final = (exceptions.UserNotLoggedIn, exceptions.OperationNotInitialized)
-"""Errors when the PIN is needed, and when the token accepts none now."""
+"""The errors that a token reports when it needs the PIN, or accepts no PIN at this point."""
 
 _IN_USE: Final = "(already initial"
-"""How python-pkcs11 reports CKR_CRYPTOKI_ALREADY_INITIALIZED, which has no exception of its own."""
+"""Part of python-pkcs11's message for CKR_CRYPTOKI_ALREADY_INITIALIZED, which has no exception
+class.
+"""
 
 
 _NOT_PERMITTED: Final = "error code 0x68"
-"""CKR_KEY_FUNCTION_NOT_PERMITTED: the key lacks the right, though its attributes did not say so."""
+"""Part of python-pkcs11's message for CKR_KEY_FUNCTION_NOT_PERMITTED. The token forbids this use of
+the key, although the key's attributes did not say so.
+"""
 
 
 class Stale(Exception):
-    """The session can't be used any more. Never leaves this package."""
+    """The token's session can't be used any more. This error never leaves the package."""
 
 
 def load(path: str) -> Any:
-    """The module at `path`, initialised for this process. Raises `TokenError` if there is none.
+    """Load the module at `path` and initialise it for this process.
 
-    A PKCS#11 module has one state for the whole process. If the application used the same module,
-    the second of the two could not initialise it, and each could log the other out or finalise it.
-    So CipherMQ loads an instance of its own.
+    A PKCS#11 module has one state for the whole process. If the application and CipherMQ shared a
+    module, whichever came second could not initialise it, and each could log the other out or
+    finalise the module. So CipherMQ loads a separate instance where it can.
+
+    Raises `TokenError` if there is no module at `path`, or if it can't be loaded.
     """
     if not Path(path).is_file():
         raise TokenError(
@@ -106,7 +118,8 @@ def load(path: str) -> Any:
             "cards, softhsm2 for SoftHSM), or name another"
         )
     own = _own_instance(path)
-    # A copy that shows no slot may have looked for its files beside itself.
+    # A module may look for its support files in its own directory. The in-memory copy can't find
+    # them and then shows no slots, so in that case try the original file.
     if own is not None and _shows_slots(own):
         return own
     _forget_parents(path)
@@ -130,8 +143,11 @@ def load(path: str) -> Any:
 
 
 def _own_instance(path: str) -> Any | None:
-    """Load the module from a copy in memory, which the loader takes for another library. None where
-    the system does not allow that, or the module does not work that way."""
+    """Load a separate instance of the module from an in-memory copy of its file.
+
+    The dynamic loader treats the copy as a different library. Return None if the system does not
+    allow this, or if the module does not load that way.
+    """
     if sys.platform != "linux" or not hasattr(os, "memfd_create"):
         return None
     key = (os.getpid(), path)
@@ -153,7 +169,7 @@ def _shows_slots(module: Any) -> bool:
 
 
 def initialise(module: Any, path: str) -> None:
-    """Initialise the module at `path` if it isn't: an earlier initialisation may have failed."""
+    """Initialise the module unless it already is. An earlier attempt may have failed."""
     if not module.initialized:
         with explained(f"the module {path}"):
             module.initialize()
@@ -161,22 +177,31 @@ def initialise(module: Any, path: str) -> None:
 
 def finalise(module: Any) -> None:
     """Finalise the module in this process."""
-    with suppress(exceptions.PKCS11Error):  # it may have ended by itself
+    with suppress(exceptions.PKCS11Error):  # the module may have shut down by itself
         module.finalize()
 
 
 _copies: dict[tuple[int, str], int] = {}
-"""Descriptors of the copies, by process and module. They stay open: the loader identifies a copy by
-its descriptor's number, so no other module may get that number."""
+"""The file descriptors of the modules' in-memory copies, by process id and module path.
+
+The descriptors are never closed. The dynamic loader identifies a copy by its descriptor's number,
+so no other module may reuse that number.
+"""
 
 _loaded: dict[str, tuple[int, Any]] = {}
-"""The loaded modules and the process that loaded them. Not `Guarded`: a child may be forked while
-another thread holds a lock, and only one thread sets each key."""
+"""By path, each module that was loaded from its original file, and the id of the loading process.
+
+The dict is not `Guarded`, because a child could be forked while another thread holds the lock. It
+needs no lock, because only one thread sets each key.
+"""
 
 
 def _forget_parents(path: str) -> None:
-    """Finalise a module inherited at a fork, in this process's memory only. PKCS#11 requires a
-    child to initialise the module again; SoftHSM refuses until the copy is finalised."""
+    """Finalise the module if this process inherited it from its parent at a fork.
+
+    PKCS#11 requires a child to initialise the module again, and SoftHSM refuses that until the
+    inherited state is finalised. Only this process's memory changes.
+    """
     pid, inherited = _loaded.get(path, (os.getpid(), None))
     if inherited is not None and pid != os.getpid():
         with suppress(exceptions.PKCS11Error):
@@ -184,10 +209,11 @@ def _forget_parents(path: str) -> None:
 
 
 def known() -> list[str]:
-    """The modules found on this machine; only the one in $CIPHERMQ_PKCS11_MODULE, if set."""
+    """Return the paths of the installed modules, or only $CIPHERMQ_PKCS11_MODULE if it is set."""
     if named := os.environ.get(MODULE_VARIABLE):
         return [named]
-    found: dict[Path, str] = {}  # by its real path: /usr/lib64 may be a link to /usr/lib
+    # Keyed by the resolved path to drop duplicates, because /usr/lib64 may be a link to /usr/lib.
+    found: dict[Path, str] = {}
     for path in KNOWN_MODULES:
         if Path(path).is_file():
             found.setdefault(Path(path).resolve(), path)
@@ -196,7 +222,10 @@ def known() -> list[str]:
 
 @contextmanager
 def explained(what: str) -> Iterator[None]:
-    """Translate the module's errors as the table above says; `what` begins the message."""
+    """Translate python-pkcs11's errors into `PinError`, `Stale` or `TokenError`.
+
+    Each message begins with `what`.
+    """
     try:
         yield
     except _PIN as error:
@@ -211,19 +240,23 @@ def explained(what: str) -> Iterator[None]:
 
 
 def may_be_the_content(error: Exception) -> bool:
-    """Whether `error`, raised by `explained`, may be due to the ciphertext instead of the
-    device."""
+    """Return whether a bad ciphertext, rather than the device, may have caused `error`.
+
+    `error` is one that `explained` has raised.
+    """
     return isinstance(error.__cause__, _CONTENT)
 
 
 def misses_login(error: Exception) -> bool:
-    """Whether `error`, raised by `explained`, means that no user is logged in."""
+    """Return whether `error`, raised by `explained`, means that no user is logged in."""
     return isinstance(error.__cause__, _LOGIN_MISSED)
 
 
 def is_logged_in(error: Exception) -> bool:
-    """Whether `error`, raised by `explained`, means that the token did not check a PIN, because its
-    user is logged in already."""
+    """Return whether `error`, raised by `explained`, means that the user is already logged in.
+
+    In that case the token has not checked the PIN.
+    """
     return isinstance(error.__cause__, exceptions.UserAlreadyLoggedIn)
 
 
@@ -239,12 +272,12 @@ def _pin_sentence(what: str, error: Exception) -> str:
 
 
 def away(what: str, note: str = "Programs that wait for it then go on") -> TokenAway:
-    """The error for a missing token."""
+    """Return the error for a missing token, which the message calls `what`."""
     return TokenAway(f"{what} is missing: connect it. {note}")
 
 
 def format_module(error: Exception) -> str:
-    """A module's error in words: its PKCS#11 name, and any other text in it."""
+    """Describe a module's error in words: its name, and its message if it has one."""
     said = str(error)
     if _NOT_PERMITTED in said:
         return "key function not permitted"

@@ -1,16 +1,17 @@
-"""Finds the token that is meant, without a PIN.
+"""Finds the right token among those that are connected, without using a PIN.
 
-A few wrong PINs lock a token, so a PIN must reach only its own. Labels and key ids don't identify a
-token: devices of one make share a label, and every guide suggests the same ids. So a caller says
-which public keys it expects, and each token with the right name is judged by what it shows before a
-login:
+A few wrong PINs lock a token, so a PIN must never be sent to another token. Labels and key ids
+don't identify a token: devices of one make share a label, and every guide suggests the same ids. So
+the caller says which public keys it expects, and each token with the right name is judged by the
+keys that it shows before a login:
 
     one of those keys               it is the token, or a spare with a copy of the key
     another key under such an id    it is another token
     nothing under those ids         its serial number decides, since some tokens hide public keys.
                                     If none is known, it must show no public keys at all
 
-A certificate can prove the first case, but not the second: it may be left over from another key.
+A certificate on the token counts as evidence for the first case. It does not count for the second,
+because it may be left over from an earlier key.
 """
 
 from __future__ import annotations
@@ -31,18 +32,20 @@ from ciphermq.crypto.keystore.pkcs11.session import ModuleThread, serial_of, thr
 from ciphermq.errors import TokenAway, TokenError, TokenKeyUnclear, UsageError
 
 FINGERPRINT_SIZE: Final = 6
-"""Bytes of a fingerprint. It prevents accidents only: a forged token can show any public key."""
+"""The length of a public key's fingerprint, in bytes. A short one is enough, because it only
+prevents accidents: a forged token could show any public key.
+"""
 
 
 class ExpectedKey(NamedTuple):
-    """A key by which a token is identified."""
+    """A key that the right token is expected to have: the key's id there, and its fingerprint."""
 
     id: bytes
     fingerprint: bytes
 
 
 def fingerprint(public: PublicKey) -> bytes:
-    """The beginning of the SHA-256 of the key's SubjectPublicKeyInfo."""
+    """Return the first bytes of the SHA-256 of the key's SubjectPublicKeyInfo."""
     encoded = public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return hashlib.sha256(encoded).digest()[:FINGERPRINT_SIZE]
 
@@ -58,10 +61,12 @@ class Found(NamedTuple):
     """A connected token."""
 
     address: TokenAddress
-    """With both its label and its serial number."""
+    """The token's address, with both its label and its serial number."""
     shows: _Shows
     token: Any
-    """The module's object. Only the module's thread may use it, and only in the same job."""
+    """python-pkcs11's token object. It may be used only in the module's thread, and only during the
+    job that found the token.
+    """
 
 
 def _search(
@@ -70,9 +75,11 @@ def _search(
     expected: Collection[ExpectedKey],
     enough: Callable[[list[Found]], object] | None = None,
 ) -> list[Found]:
-    """The module's tokens; keys are read on those that are `named`. Some modules notice a new token
-    only when they are initialised again, which ends all sessions, so that is left out if the tokens
-    that the module knows are `enough`."""
+    """List the module's tokens, and look for the `expected` keys on those that `named` accepts.
+
+    Some modules notice a new token only when they are reinitialised, which ends all sessions. So
+    the module is reinitialised unless `enough` accepts the tokens that it already knows.
+    """
 
     def judged(token: Any) -> Found:
         address = TokenAddress(owner.path, token.label, serial_of(token))
@@ -110,7 +117,12 @@ def _shown(
 
 
 def _own(named: Sequence[Found], serial: str) -> list[Found]:
-    """Those of the tokens that may get the PIN, by the table above."""
+    """Return the tokens in `named` that may be sent the PIN.
+
+    A token qualifies if it shows an expected key. If none does, a token that shows no conflicting
+    key qualifies by its `serial`, or, if no serial number is known, by showing no public keys at
+    all.
+    """
     proved = [each for each in named if each.shows is _Shows.THE_KEY]
     if proved:
         return [each for each in proved if each.address.serial == serial] or proved
@@ -123,10 +135,11 @@ def _own(named: Sequence[Found], serial: str) -> list[Found]:
 def find_token(
     owner: ModuleThread, address: TokenAddress, expected: Collection[ExpectedKey], serial: str
 ) -> Found:
-    """The token at `address` that has the `expected` keys. In the module's thread only.
+    """Find the token at `address` that has the `expected` keys. Call in the module's thread only.
 
-    `serial`: of the token that is known to have them, or empty. Raises `TokenAway` if there is no
-    such token, `TokenKeyUnclear` if it has another key now, and `TokenError` if there are several.
+    `serial` is the serial number of the token that is known to have the keys, or empty if none is
+    known. Raises `TokenAway` if there is no such token, `TokenKeyUnclear` if the token now has
+    another key under the expected id, and `TokenError` if several tokens match.
     """
 
     def is_named(each: TokenAddress) -> bool:
@@ -151,7 +164,10 @@ def find_token(
 def _not_among(
     named: Sequence[Found], what: str, expected: Collection[ExpectedKey], serial: str
 ) -> TokenAway | TokenKeyUnclear:
-    """The error for tokens that have the right name, but are not the token `what`."""
+    """Return the error for a search in which none of the tokens in `named` is the right one.
+
+    `named` are the tokens with the right name, and `what` describes the wanted token.
+    """
     if not named:
         return library.away(what)
     ids = " or ".join(sorted({key.id.hex() for key in expected}))
@@ -183,10 +199,11 @@ def _several(found: Sequence[Found]) -> str:
 
 
 def find_address(module: str | None, name: str | None) -> TokenAddress:
-    """The token whose label or serial number is `name`, or else the only token.
+    """Return the address of the token whose label or serial number is `name`.
 
-    `module`: by default any that is installed. Raises `TokenAway` if there is no such token, and
-    `UsageError` if there are several, or no module.
+    Without a `name`, return the only connected token. Without a `module`, search all installed
+    modules. Raises `TokenAway` if no token matches, and `UsageError` if several match or no module
+    is installed.
     """
     found = _only(_named(module, name, ()))
     by_label = found.label and name in {None, found.label}
@@ -196,10 +213,11 @@ def find_address(module: str | None, name: str | None) -> TokenAddress:
 def find_for(
     module: str | None, name: str | None, recorded: TokenAddress, key: ExpectedKey | None
 ) -> TokenAddress:
-    """The token for a secret that was encrypted for `key` on the token `recorded`, whose module is
-    not known: the one that `name` names, or else any that has the key.
+    """Find the token that can decrypt a wrapped secret.
 
-    Without `key`, only the name in `recorded` is looked for. Raises as `find_address` does.
+    The secret's file records the token (`recorded`, without a module) and its `key`. Return the
+    token that the user has chosen by `name`, or else any token that has the key. If the file
+    records no key, search by name alone. Raises the same errors as `find_address`.
     """
     if key is None:
         return find_address(module, name or recorded.serial or recorded.label or None)
@@ -225,7 +243,10 @@ def find_for(
 
 
 def _named(module: str | None, name: str | None, expected: Collection[ExpectedKey]) -> list[Found]:
-    """The tokens that `name` may mean; at least one."""
+    """Return the tokens whose label or serial number is `name`, or all tokens if `name` is None.
+
+    Raises `TokenAway` if there is none.
+    """
 
     def is_named(each: TokenAddress) -> bool:
         return name in {None, each.label, each.serial}
@@ -262,11 +283,13 @@ def _search_modules(
     named: Callable[[TokenAddress], bool],
     expected: Collection[ExpectedKey],
 ) -> tuple[list[Found], list[str]]:
-    """The tokens of `module`, or of all installed modules, and why some modules could not be read.
-    A module's refusal is raised only if all modules refuse.
+    """Return the tokens of `module` or of all installed modules, and notes for an error message.
 
-    Each module is initialised again, so that a long-running program sees what a new process would:
-    modules cache their list of tokens, and SoftHSM even the PIN.
+    The notes say why modules could not be read. A `TokenError` is raised only if every module fails
+    with one.
+
+    Modules cache their list of tokens, and SoftHSM even caches the PIN. So each module is
+    reinitialised, and a long-running program sees what a new process would see.
     """
     paths = [module] if module is not None else library.known()
     if not paths:

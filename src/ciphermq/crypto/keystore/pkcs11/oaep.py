@@ -1,4 +1,4 @@
-"""Removes the OAEP padding for tokens that can't.
+"""Removes the OAEP padding on the host, for tokens that can't do it themselves.
 
 A token that lacks CKM_RSA_PKCS_OAEP may still offer the plain RSA operation (CKM_RSA_X_509), as
 OpenSC before 0.23 does for smart cards. Its result is the padded message of RFC 8017, section
@@ -18,7 +18,7 @@ _LABEL_HASH: Final = hashlib.sha1(b"", usedforsecurity=False).digest()
 
 
 def unpadded(block: bytes) -> bytes:
-    """The message in `block`, which is as long as the modulus.
+    """Return the message in the padded `block`, which is as long as the RSA modulus.
 
     Raises `ValueError` if the padding is wrong.
     """
@@ -27,7 +27,8 @@ def unpadded(block: bytes) -> bytes:
     seed = _xor(block[seed_at:data_at], _mask(masked, _HASH_SIZE))
     data = _xor(masked, _mask(seed, len(masked)))
     rest = data[_HASH_SIZE:].lstrip(b"\0")
-    # One error for all faults: an attacker who can tell them apart can decrypt (Manger, 2001).
+    # All faults give the same error, because an attacker who could tell them apart could decrypt
+    # messages (Manger, 2001).
     good = hmac.compare_digest(data[:_HASH_SIZE], _LABEL_HASH)
     if not (good & (block[:1] == b"\0") & (rest[:1] == b"\1")):
         raise ValueError("this is not padded with OAEP")

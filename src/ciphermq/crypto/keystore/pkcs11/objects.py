@@ -1,8 +1,8 @@
-"""Keys on a token: finding their public halves, and using their private ones.
+"""Reads the attributes of objects on a token, and finds the public halves of its keys.
 
-Most tools store a public object beside the private one. Some HSMs keep none, and a key may have
-been imported without it. Then the public half comes from the key's certificate or the private
-object.
+Most tools store a public key object beside the private key object. But some HSMs keep no public
+objects, and a key may have been imported without one. The public half then comes from the key's
+certificate or from attributes of the private object.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ CURVES: Final = {
     bytes.fromhex("06052b81040022"): ec.SECP384R1(),
     bytes.fromhex("06052b81040023"): ec.SECP521R1(),
 }
-"""The supported curves by the DER of their names, as in CKA_EC_PARAMS."""
+"""The supported curves, by their DER-encoded object identifiers as CKA_EC_PARAMS gives them."""
 
 
 def how_to_add(key_id: str) -> str:
-    """How to add the missing public half of that key to a token."""
+    """Return advice for an error message: how to add a key's missing public half to a token."""
     return (
         f"add it with `pkcs11-tool --login --write-object PUBLIC.der --type pubkey --id {key_id}`, "
         "or its certificate with `--type cert`"
@@ -45,9 +45,9 @@ def how_to_add(key_id: str) -> str:
 
 
 def of_public_object(key: Any, name: str) -> PublicKey:
-    """The public key in the object `key`.
+    """Return the public key in the token's public key object `key`.
 
-    Raises `TokenError`, naming `name`, if it can't be used.
+    Raises `TokenError`, whose message calls the key `name`, if CipherMQ can't use the key.
     """
     if key.key_type is KeyType.RSA:
         try:
@@ -64,7 +64,7 @@ def of_public_object(key: Any, name: str) -> PublicKey:
 
 
 def of_certificates(certificates: Iterable[Any]) -> PublicKey | None:
-    """The one key that all these certificate objects certify; None if there is none, or several."""
+    """Return the public key in these certificate objects, or None if they have none or disagree."""
     found: list[PublicKey] = []
     for each in certificates:
         try:
@@ -77,7 +77,7 @@ def of_certificates(certificates: Iterable[Any]) -> PublicKey | None:
 
 
 def of_private_object(key: Any) -> PublicKey | None:
-    """The public half, if the private object `key` contains it."""
+    """Return the public key that the private key object `key` contains, or None if it has none."""
     try:
         told = load_der_public_key(get(key, PUBLIC_KEY_INFO, b""))
     except (ValueError, UnsupportedAlgorithm):
@@ -101,18 +101,27 @@ def _rsa(exponent: bytes, modulus: bytes) -> rsa.RSAPublicKey:
 
 
 def _ec(point: bytes, curve: ec.EllipticCurve) -> ec.EllipticCurvePublicKey:
-    """CKA_EC_POINT is the point in a DER OCTET STRING; some devices leave out the wrapping."""
+    """Decode the value of CKA_EC_POINT.
+
+    The value should be a point inside a DER OCTET STRING, but some devices give the bare point.
+    Taking only the last bytes handles both.
+    """
     size = 1 + 2 * ((curve.key_size + 7) // 8)
     return ec.EllipticCurvePublicKey.from_encoded_point(curve, point[-size:])
 
 
 PUBLIC_KEY_INFO: Final = cast("Attribute", 0x129)
-"""CKA_PUBLIC_KEY_INFO of a private key: its public half, as in a certificate."""
+"""The attribute CKA_PUBLIC_KEY_INFO, which holds a private key's public half, encoded as in a
+certificate.
+"""
 
 
 def mapper() -> AttributeMapper:
-    """The attribute mapper for a session. Unlike python-pkcs11's own, it reads whatever other
-    programs have stored: labels in any encoding, and a vendor's own kinds of objects and keys."""
+    """Return the attribute mapper for a session.
+
+    Unlike python-pkcs11's default mapper, this one reads whatever other programs have stored:
+    labels in any encoding, and vendor-specific kinds of objects and keys.
+    """
     made = AttributeMapper()
     made.register_handler(PUBLIC_KEY_INFO, bytes, bytes)
     made.register_handler(Attribute.LABEL, str.encode, lambda raw: raw.decode(errors="replace"))
@@ -133,7 +142,7 @@ def _member_or_number(kind: type[IntEnum], raw: bytes) -> int:
 
 
 def get(thing: Any, attribute: Attribute, otherwise: Any) -> Any:
-    """An attribute's value, or `otherwise` on devices that don't give it."""
+    """Return an attribute of a token's object, or `otherwise` if the device does not reveal it."""
     try:
         return thing[attribute]
     except (AttributeTypeInvalid, AttributeSensitive):

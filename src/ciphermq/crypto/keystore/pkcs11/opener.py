@@ -16,9 +16,9 @@ from ciphermq.protocol.suites import SESSION_KEY_SIZE, Suite
 
 
 def receiving_point(public: PublicKey, name: str) -> bytes:
-    """The uncompressed point of a P-256 key, to which senders seal.
+    """Return a P-256 public key as the uncompressed point that senders seal to.
 
-    Raises `TokenError`, naming `name`, for a key of another kind.
+    Raises `TokenError`, whose message calls the key `name`, for any other kind of key.
     """
     if not isinstance(public, ec.EllipticCurvePublicKey) or public.curve.name != "secp256r1":
         raise TokenError(f"{name} can't be a receiver's: that must be on P-256")
@@ -26,15 +26,17 @@ def receiving_point(public: PublicKey, name: str) -> bytes:
 
 
 class TokenOpener:
-    """Opens each session key with one call to the token
-    (`ciphermq.crypto.keystore.interface.Opener`)."""
+    """An `Opener` whose private key is on a token. Each session key takes one call to the token."""
 
     suite: Final = Suite.P256
     blocking: Final = True
 
     def __init__(self, token: Token, object_id: bytes, public_key: bytes) -> None:
-        """`object_id`: the key's id on the token; `public_key`: its uncompressed point. Does not
-        call the token, which may be unavailable."""
+        """Refer to the key with the id `object_id` on `token`.
+
+        `public_key` is the key's uncompressed point. This does not call the token, which may be
+        unavailable.
+        """
         self.token = token
         self.object_id = object_id
         self.public_key = public_key
@@ -47,10 +49,10 @@ class TokenOpener:
 
     @classmethod
     def find(cls, token: Token, object_id: bytes) -> TokenOpener:
-        """The key of that id on `token`, for a receiver.
+        """Look up the key with this id on `token`, test it, and return its opener.
 
-        Raises `TokenKeyUnclear`, or `TokenError` for a key of another kind or whose halves don't
-        match.
+        Raises `TokenKeyUnclear` if the id does not identify exactly one key. Raises `TokenError` if
+        the key is not on P-256, or if its public and private halves don't match.
         """
         name = f"the key {object_id.hex()} on {token}"
         opener = cls(token, object_id, receiving_point(token.public_key(object_id), name))
@@ -62,7 +64,7 @@ class TokenOpener:
         return cls.find(token, token.make_p256(label, may=("derive",)))
 
     def check(self) -> None:
-        """Open a test value sealed to the public half. Raises `TokenError` if the token can't."""
+        """Seal a test value to the key, and raise `TokenError` if the token can't open it."""
         probe = bytes(SESSION_KEY_SIZE)
         try:
             opened = self.unwrap(keys.wrap(self.suite, self.public_key, probe, b""), b"")

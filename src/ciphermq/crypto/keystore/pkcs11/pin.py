@@ -1,7 +1,7 @@
 """A token's PIN and where it comes from.
 
-In a configuration the source is ``env:NAME``, ``file:PATH`` or ``prompt``, never the PIN itself:
-configurations are copied, shown and backed up.
+Configurations get copied, shown and backed up, so they never contain the PIN itself. They name its
+source instead: ``env:NAME``, ``file:PATH`` or ``prompt``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from ciphermq._common import disk, limits, textfile
 from ciphermq.errors import ConfigError, PinError, UsageError
 
 MAX_PIN: Final = 64
-"""Bytes of a PIN. Smart cards allow 6 to 16 characters."""
+"""The maximum length of a token's PIN, in bytes. Smart cards allow 6 to 16 characters."""
 
 
 VARIABLE: Final = "CIPHERMQ_PIN"
@@ -30,9 +30,9 @@ class Pin:
     __slots__ = ("_value",)
 
     def __init__(self, value: str) -> None:
-        """Strips the white space that files and secret stores add: a token locks itself after a few
-        wrong PINs.
+        """Store the PIN without the surrounding white space that files and secret stores add.
 
+        The white space would make the PIN wrong, and a token locks itself after a few wrong PINs.
         Raises `PinError` for a value that no token accepts.
         """
         if not isinstance(value, str):
@@ -43,15 +43,15 @@ class Pin:
         self._value = value
 
     def reveal(self) -> str:
-        """The PIN itself: for the module only."""
+        """Return the PIN as plain text. Pass the result only to the PKCS#11 module."""
         return self._value
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Pin) and self._value == other._value
 
     def __hash__(self) -> int:
-        # The record of refused PINs uses this, so it holds no plain text that a traceback would
-        # show.
+        # Being hashable lets the table of refused PINs hold `Pin` objects as its keys, instead of
+        # plain text that a traceback would show.
         return hash(self._value)
 
     def __repr__(self) -> str:
@@ -62,7 +62,10 @@ class Pin:
 
 
 def check_source(source: str, where: str) -> str:
-    """Return `source` if it is valid; else raise `ConfigError`, which names `where`."""
+    """Return `source` if it is a valid source for a PIN.
+
+    Otherwise raise `ConfigError`, whose message begins with `where`.
+    """
     for prefix in (_ENVIRONMENT, _FILE):
         if source.startswith(prefix) and source != prefix and source.isprintable():
             return source
@@ -75,10 +78,10 @@ def check_source(source: str, where: str) -> str:
 
 
 def read(source: str, base: Path) -> Pin:
-    """The PIN from `source`; a relative path counts from `base`.
+    """Read the PIN from `source`. A relative path is resolved against `base`.
 
-    The source ``prompt`` reads $CIPHERMQ_PIN; commands ask the user themselves. Raises `PinError`
-    when there is no PIN, `IdentityError` for a file that others may read.
+    For the source ``prompt`` this reads $CIPHERMQ_PIN, because only commands can prompt the user.
+    Raises `PinError` if there is no PIN, and `IdentityError` for a file that other users may read.
     """
     if source.startswith(_FILE):
         return read_file(textfile.written_path(source.removeprefix(_FILE), base))
@@ -91,7 +94,10 @@ def read(source: str, base: Path) -> Pin:
 
 
 def from_environment(name: str = VARIABLE) -> Pin | None:
-    """The PIN in the variable `name`; None if that is not set. Raises `PinError` as `Pin` does."""
+    """Return the PIN in the environment variable `name`, or None if the variable is not set.
+
+    Raises `PinError` if the value is not a valid PIN.
+    """
     value = os.environ.get(name)
     if value is None:
         return None
@@ -103,8 +109,10 @@ def from_environment(name: str = VARIABLE) -> Pin | None:
 
 
 def read_file(path: Path) -> Pin:
-    """The PIN in the first line of `path` that is not blank. Only the owner may have access to the
-    file."""
+    """Return the PIN in the file's first non-blank line.
+
+    Only the file's owner may have access to it.
+    """
     content = disk.read_private(path, limit=limits.MAX_KEY_FILE)
     try:
         return Pin(textfile.first_line(io.StringIO(textfile.decode(content), newline=None)))

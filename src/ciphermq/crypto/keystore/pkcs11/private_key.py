@@ -1,9 +1,10 @@
 """Signs, decrypts and derives with a private key on a token.
 
-Some keys need the PIN for each use (CKA_ALWAYS_AUTHENTICATE): those in a YubiKey's slot 9c, the
-signature keys of OpenPGP cards and identity cards. The PIN is sent after the operation has begun;
-the methods below take it as `pin`. ECDH has no such beginning, and no rule says when its PIN is
-due: it is sent before the call, to a token that refused the call without it.
+Some keys need the PIN for each use (CKA_ALWAYS_AUTHENTICATE), such as the key in a YubiKey's slot
+9c and the signature keys of OpenPGP cards and identity cards. The methods below take that PIN as
+`pin`. Signing and decrypting have an initial step, after which the PIN is sent. ECDH is a single
+call, and PKCS#11 does not say when its PIN is due. So ECDH is first tried without the PIN, and if
+the token refuses, the PIN is sent just before a second call.
 """
 
 from __future__ import annotations
@@ -24,17 +25,17 @@ from ciphermq.crypto.keystore.pkcs11.objects import get
 from ciphermq.errors import TokenError, WrapRefused
 
 _SECRET: Final = {Attribute.SENSITIVE: False, Attribute.EXTRACTABLE: True}
-"""Template for the result of ECDH: a session object, read and then destroyed."""
+"""The attributes of the temporary object that holds ECDH's result. They allow reading its value."""
 _P256_BYTES: Final = 32
 _LACKING: Final = (MechanismInvalid, MechanismParamInvalid, FunctionNotSupported)
 """Errors for an operation that the token does not support."""
 
 
 class PrivateKey:
-    """One private key. Its methods raise python-pkcs11's errors, or `TokenError`."""
+    """A private key on a token. Its methods raise python-pkcs11's errors, or `TokenError`."""
 
     def __init__(self, key: Any, session: Any, name: str) -> None:
-        """`name`: the key's name in errors."""
+        """Wrap python-pkcs11's object `key`. Error messages call the key `name`."""
         self._key = key
         self._session = session
         self._name = name
@@ -42,8 +43,10 @@ class PrivateKey:
         """Whether the key's attributes say that it needs the PIN for each use."""
 
     def sign(self, digest: bytes, pin: str | None) -> bytes:
-        """The ECDSA signature over `digest`, in DER; `s` may be high or low, as the device gives
-        it."""
+        """Return the ECDSA signature over `digest`, in DER.
+
+        The signature's `s` may be the high or the low value, as the device returns it.
+        """
         self._check_right("sign", "CKA_SIGN", "--usage-sign")
         try:
             raw: bytes = self._key.sign(digest, mechanism=Mechanism.ECDSA, pin=pin)
@@ -54,7 +57,7 @@ class PrivateKey:
         return encode_dss_signature(r, s)
 
     def ecdh(self, point: bytes, pin: str | None) -> bytes:
-        """ECDH with the P-256 key and `point`: the x-coordinate, 32 bytes."""
+        """Run ECDH between this P-256 key and `point`, and return the 32-byte x-coordinate."""
         self._check_right("derive_key", "CKA_DERIVE", "--usage-derive")
         if pin is not None:
             self._session.reaffirm_credentials(pin)
@@ -79,8 +82,8 @@ class PrivateKey:
     def decrypt_oaep(self, ciphertext: bytes, pin: str | None) -> bytes:
         """Decrypt with the RSA key and OAEP with SHA-1.
 
-        Where the token lacks OAEP, its padding is removed here. Raises `WrapRefused` if the padding
-        is wrong.
+        If the token lacks OAEP, it does plain RSA and the host removes the padding. In that case,
+        wrong padding raises `WrapRefused`.
         """
         self._check_right("decrypt", "CKA_DECRYPT", "--usage-decrypt")
         try:
@@ -117,7 +120,11 @@ class PrivateKey:
             raise WrapRefused(f"{self._name} does not decrypt it: {error}") from None
 
     def _check_right(self, method: str, attribute: str, option: str) -> None:
-        """python-pkcs11 gives a key only the methods that its attributes allow."""
+        """Raise `TokenError` if the key's attributes don't allow an operation.
+
+        python-pkcs11 gives a key object only the methods that its attributes allow, so it is enough
+        to look for `method`.
+        """
         if not hasattr(self._key, method):
             raise TokenError(
                 f"{self._name} may not be used for this: it lacks the right {attribute}, which a "

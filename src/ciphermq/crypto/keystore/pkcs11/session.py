@@ -2,8 +2,8 @@
 
 A PKCS#11 module keeps state for the whole process (a logout in one session logs all of them out),
 does not survive a fork, and blocks for as long as the device does. So each module has its own
-thread. It starts at the first use, and again in a child process; it loads the module and runs jobs
-one after the other. No other thread touches the module's objects.
+thread. The thread starts at the first use, and again in a forked child. It loads the module and
+runs jobs one after the other. No other thread touches the module's objects.
 
 Callers wait for the result with a timeout. A call that hangs can't be cancelled: its caller gets
 `TokenAway`, and waiting jobs whose callers have timed out are dropped.
@@ -33,8 +33,9 @@ from ciphermq.crypto.keystore.pkcs11.private_key import PrivateKey
 from ciphermq.errors import TokenAway, TokenError, TokenKeyUnclear
 
 TOKEN_TIMEOUT: Final = 30.0
-"""Timeout of one operation on a token, including those queued before it. RSA-4096 takes seconds on
-a smart card."""
+"""The timeout of one operation on a token, including the wait for operations queued before it. An
+RSA-4096 operation takes seconds on a smart card.
+"""
 
 
 T = TypeVar("T")
@@ -56,7 +57,8 @@ class _Job(Generic[T]):
             return
         try:
             self._result = self._work(owner)
-        except BaseException as error:  # noqa: BLE001 - raised again in `wait`
+        # `wait` raises the error again in the caller's thread.
+        except BaseException as error:  # noqa: BLE001
             self._error = error
         self._ended.set()
 
@@ -72,20 +74,21 @@ class _Job(Generic[T]):
             try:
                 raise self._error
             finally:
-                self._error = None  # avoids a reference cycle of frame and error
+                self._error = None  # avoids a reference cycle between this frame and the error
         return self._result
 
 
 class ModuleThread:
-    """The thread for the module at `path`. Get it from `thread_of`."""
+    """The thread that makes all calls to the module at `path`. Get an instance from `thread_of`."""
 
     def __init__(self, path: str) -> None:
         self.path = path
         self.calls: Guarded[str, int] = Guarded()
-        """Number of calls to tokens, by operation: a token's time is spent on them."""
+        """How many calls were made to tokens, by operation. These calls are the slow part."""
         self.sessions: dict[tuple[TokenAddress, bool], TokenSession] = {}
-        """Open sessions, by their token's label and serial number, and whether they have logged
-        in. Only the module's thread may use them."""
+        """The open sessions, keyed by the token's address (with label and serial number) and by
+        whether the session has logged in. Only the module's thread may use them.
+        """
         self._module: Any = None
         self._jobs: queue.SimpleQueue[_Job[Any]] = queue.SimpleQueue()
         threading.Thread(target=self._work, name=f"ciphermq token {path}", daemon=True).start()
@@ -93,15 +96,15 @@ class ModuleThread:
     def do(self, work: Callable[[ModuleThread], T], *, timeout: float = TOKEN_TIMEOUT) -> T:
         """Run `work` in the module's thread, and return its result or raise its error.
 
-        Raises `TokenAway` if that takes longer than `timeout` seconds, waiting for earlier jobs
-        included.
+        Raises `TokenAway` if no result arrives within `timeout` seconds. The time spent waiting for
+        earlier jobs counts too.
         """
         job = _Job(work)
         self._jobs.put(job)
         return job.wait(timeout, f"the token module {self.path}")
 
     def module(self) -> Any:
-        """The module, loaded at its first use. In the module's thread only."""
+        """Return the initialised module, loading it if needed. Call in the module's thread only."""
         if self._module is None:
             self._module = library.load(self.path)
         library.initialise(self._module, self.path)
@@ -109,12 +112,15 @@ class ModuleThread:
 
     @property
     def is_initialised(self) -> bool:
-        """Whether the module is loaded and initialised. In the module's thread only."""
+        """Whether the module is loaded and initialised. Read in the module's thread only."""
         return self._module is not None and self._module.initialized
 
     def reinitialise(self) -> None:
-        """Initialise the module again: some modules find a token that was put back only then. This
-        ends every session. In the module's thread only."""
+        """Finalise the module, so that its next use initialises it again. This ends every session.
+
+        Some modules notice a reconnected token only when they are initialised. Call in the module's
+        thread only.
+        """
         self.sessions.clear()
         library.finalise(self.module())
 
@@ -125,23 +131,24 @@ class ModuleThread:
 
     def _work(self) -> None:
         while True:
-            # No variable for the job: it would keep the last job, and its data, while the thread
-            # waits.
+            # The job is not assigned to a variable, which would keep the last job and its data in
+            # memory while the thread waits for the next.
             self._jobs.get().run(self)
 
 
 _owners: Guarded[tuple[int, str], ModuleThread] = Guarded[
     tuple[int, str], ModuleThread
 ]().kept_at_forks()
-"""The threads by process and module path. A child keeps its parent's entries too, so that nothing
-finalises the parent's module."""
+"""The modules' threads, by process id and module path. A forked child keeps its parent's entries
+too, so that garbage collection does not finalise the parent's module.
+"""
 
 
 def thread_of(path: str) -> ModuleThread:
-    """The thread for the module at `path` in this process.
+    """Return this process's thread for the module at `path`, starting it if needed.
 
-    A forked child gets a new one: its parent's thread did not survive the fork, and its parent's
-    sessions can't be used.
+    A forked child gets a new thread, because its parent's thread did not survive the fork and its
+    parent's sessions can't be used.
     """
     key = (os.getpid(), path)
     with _owners.lock() as owners:
@@ -162,23 +169,23 @@ class KeyInfo(msgspec.Struct, frozen=True):
     """A private key on a token, as the token describes it."""
 
     id: str
-    """Hexadecimal."""
+    """The key's id on the token, in hexadecimal."""
     label: str
     kind: str
     """The key's type, such as ``EC P-256`` or ``RSA 2048``."""
     may: tuple[str, ...]
-    """Any of ``sign``, ``decrypt``, ``derive``."""
+    """The operations that the key allows: any of ``sign``, ``decrypt`` and ``derive``."""
     extractable: bool
     made_here: bool
-    """Whether the key was made on the token and never left it; otherwise it was imported."""
+    """Whether the key was generated on the token, rather than imported."""
     wants_pin: bool = False
     """Whether the key needs the PIN for each use, and not only at the login."""
     public: bool = True
-    """Whether its public half is on the token too: CipherMQ can't use a key without it."""
+    """Whether the key's public half is on the token too. CipherMQ can't use a key without it."""
 
 
 class TokenSession:
-    """An open session, logged in as the user if there is a PIN."""
+    """An open session on a token. It is logged in if it was opened with a PIN."""
 
     def __init__(
         self, address: TokenAddress, token: Any, session: Any, owner: ModuleThread, pin: Pin | None
@@ -202,7 +209,7 @@ class TokenSession:
     # --- keys -----------------------------------------------------------------------------------
 
     def private(self, key_id: bytes) -> PrivateKey:
-        """The one private key of that id, cached for the life of the session."""
+        """Return the private key with this id, which must be unique. The result is cached."""
         if key_id not in self._private:
             found = self._only(ObjectClass.PRIVATE_KEY, key_id)
             with self.calling("read"):
@@ -210,7 +217,7 @@ class TokenSession:
         return self._private[key_id]
 
     def public(self, key_id: bytes) -> PublicKey:
-        """The public half of the key of that id, from any object that contains it."""
+        """Return the public half of the key with this id, from any object that contains it."""
         with self.calling("find"):
             alone = not self._find(ObjectClass.PUBLIC_KEY, key_id) and (
                 self._find(ObjectClass.PRIVATE_KEY, key_id)
@@ -223,29 +230,35 @@ class TokenSession:
             return objects.of_public_object(found, self._name(key_id))
 
     def public_keys(self, key_id: bytes) -> list[PublicKey]:
-        """The usable public halves of the key objects of that id."""
+        """Return the usable public keys in the public or private key objects with this id."""
         found = []
         with self.calling("read"):
             for each in self._find(ObjectClass.PUBLIC_KEY, key_id):
-                with suppress(TokenError):  # another program's key, of another kind
+                with suppress(TokenError):  # skip another program's key of a kind that we can't use
                     found.append(objects.of_public_object(each, self._name(key_id)))
             private = self._find(ObjectClass.PRIVATE_KEY, key_id)
             return found or [key for key in map(objects.of_private_object, private) if key]
 
     def certified_keys(self, key_id: bytes) -> list[PublicKey]:
-        """The keys in the certificates of that id, which may be left over from another key."""
+        """Return the public keys in the certificates with this id.
+
+        A certificate may be left over from an earlier key that had the same id.
+        """
         with self.calling("read"):
             certificates = self._find(ObjectClass.CERTIFICATE, key_id)
             return [key for each in certificates if (key := objects.of_certificates([each]))]
 
     def public_ids(self) -> set[bytes]:
-        """The ids of the public key objects. Some tokens show them only after a login."""
+        """Return the ids of the public key objects. Some tokens show them only after a login."""
         with self.calling("find"):
             found = list(self._session.get_objects({Attribute.CLASS: ObjectClass.PUBLIC_KEY}))
             return {get(each, Attribute.ID, b"") for each in found}
 
     def _public_elsewhere(self, key_id: bytes) -> PublicKey:
-        """The public half of a key without a public object."""
+        """Return the public half of a key from its private object or its certificate.
+
+        This is for keys that have no public key object. Raises `TokenKeyUnclear` if neither has it.
+        """
         with self.calling("read"):
             found = self._told_elsewhere(key_id)
         if found is None:
@@ -281,16 +294,16 @@ class TokenSession:
         )
 
     def ids(self) -> set[bytes]:
-        """The ids in use, of all kinds of objects."""
+        """Return the ids of all objects on the token, of any kind."""
         with self.calling("find"):
             return {get(each, Attribute.ID, b"") for each in self._session.get_objects()}
 
     def answers(self) -> bool:
-        """Whether the session works and the token is present."""
+        """Return whether the session works and the token is present."""
         try:
             with self.calling("find"):
                 list(self._session.get_objects({Attribute.CLASS: ObjectClass.PRIVATE_KEY}))
-                # Some modules still list the objects of a missing token.
+                # Some modules still list the objects of an unplugged token, so ask its slot too.
                 return TokenFlag.TOKEN_INITIALIZED in self._token.slot.get_token().flags
         except (Stale, TokenError):
             return False
@@ -397,7 +410,7 @@ class TokenSession:
         self._write(bring)
 
     def destroy(self, key_id: bytes) -> None:
-        """Delete both halves of the key of that id; no error if they don't exist."""
+        """Delete every object with this id, such as both halves of a key. There may be none."""
         self._private.pop(key_id, None)
 
         def delete(session: Any) -> None:
@@ -412,7 +425,8 @@ class TokenSession:
 
     def _write(self, change: Callable[[Any], None]) -> None:
         with self.calling("write"):
-            # No PIN: a login counts for all sessions of a module.
+            # This session needs no PIN, because a login applies to all of the process's sessions on
+            # the token.
             session = self._token.open(rw=True, attribute_mapper=objects.mapper())
             try:
                 change(session)
@@ -421,7 +435,7 @@ class TokenSession:
 
     def close(self) -> None:
         """End the session, if the token still knows it."""
-        with suppress(PKCS11Error):  # the session may be closed because it failed
+        with suppress(PKCS11Error):  # a session is often closed because it has already failed
             self._session.close()
 
 
@@ -431,8 +445,10 @@ _NEVER_LEAVES: Final = {Attribute.SENSITIVE: True, Attribute.EXTRACTABLE: False}
 def open_session(
     owner: ModuleThread, address: TokenAddress, token: Any, pin: Pin | None
 ) -> TokenSession:
-    """Open a session on `token`, and log in if there is a PIN. Raises `Stale`, `PinError`,
-    `TokenError`."""
+    """Open a session on `token`, and log in if a PIN is given.
+
+    Raises `Stale`, `PinError` or `TokenError`.
+    """
     with explained(str(address)):
         owner.count("open" if pin is None else "login")
         session = token.open(
@@ -442,7 +458,7 @@ def open_session(
 
 
 def tokens(owner: ModuleThread, *, initialised: bool = True) -> list[Any]:
-    """Every token that is present and initialised, or else every one that is not initialised."""
+    """Return the connected tokens that are initialised, or the blank ones if not `initialised`."""
     module = owner.module()
     with explained(f"the module {owner.path}"):
         found = []
@@ -450,20 +466,20 @@ def tokens(owner: ModuleThread, *, initialised: bool = True) -> list[Any]:
             try:
                 token = slot.get_token()
             except PKCS11Error:
-                continue  # unplugged since, or not readable
+                continue  # the token was unplugged after the slots were listed, or is unreadable
             if (TokenFlag.TOKEN_INITIALIZED in token.flags) == initialised:
                 found.append(token)
     return found
 
 
 def serial_of(token: Any) -> str:
-    """A token's serial number as text."""
+    """Return a token's serial number as text."""
     serial: bytes = token.serial
     return serial.decode("ascii", "replace").strip()
 
 
 def mechanisms_of(token: Any) -> set[str]:
-    """The token's mechanisms that CipherMQ uses, by their PKCS#11 names."""
+    """Return the PKCS#11 names of the mechanisms that the token has and CipherMQ uses."""
     wanted = (
         Mechanism.ECDH1_DERIVE,
         Mechanism.ECDSA,

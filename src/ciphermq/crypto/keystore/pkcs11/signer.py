@@ -16,14 +16,18 @@ from ciphermq.errors import CertificateError, TokenError
 
 
 class TokenSigner:
-    """Signs batches and key records with one call to the token each
-    (`ciphermq.crypto.keystore.interface.Signer`)."""
+    """A `Signer` whose private key is on a token. Each signature takes one call to the token."""
 
     blocking: Final = True
 
     def __init__(self, token: Token, object_id: bytes, chain: tuple[bytes, ...]) -> None:
-        """Does not call the token, which may be unavailable. Raises `CertificateError` for an
-        invalid certificate, `TokenError` for one whose key can't sign here."""
+        """Refer to the key `object_id` on `token`.
+
+        This does not call the token, which may be unavailable.
+
+        Raises `CertificateError` for an invalid certificate, and `TokenError` if the certificate's
+        key is not on a supported curve.
+        """
         if not chain:
             raise CertificateError("a signer needs its certificate")
         try:
@@ -39,10 +43,10 @@ class TokenSigner:
         return f"<signer with {self._key!r}>"
 
     def sign(self, data: bytes) -> bytes:
-        """See `ciphermq.crypto.keystore.interface.Signer`.
+        """Sign `data` on the token, and verify the signature before returning it.
 
-        Verifies the signature before returning it, and raises `TokenError` if the key is not the
-        certificate's, or the device is faulty.
+        Raises `TokenError` if the signature does not verify, which means that the key does not
+        belong to the certificate or the device is faulty.
         """
         signature = signatures.sign(self._key, data)
         if not signatures.verifies(self._public_key, signature, data):
@@ -54,12 +58,12 @@ class TokenSigner:
 
 
 class TokenSigningKey(ec.EllipticCurvePrivateKey):
-    """A private key for `cryptography`, which signs certificate requests with it."""
+    """Adapts a token's key to `cryptography`, so that the key can sign certificate requests."""
 
     def __init__(
         self, token: Token, object_id: bytes, public_key: ec.EllipticCurvePublicKey
     ) -> None:
-        """Does not call the token."""
+        """Refer to the key `object_id` on `token`, without calling the token."""
         self._token = token
         self._object_id = object_id
         self._public_key = public_key
@@ -67,8 +71,11 @@ class TokenSigningKey(ec.EllipticCurvePrivateKey):
 
     @classmethod
     def find(cls, token: Token, object_id: bytes) -> TokenSigningKey:
-        """The key of that id on `token`, if it signs and suits a certificate. Raises
-        `TokenKeyUnclear`, `TokenError`."""
+        """Look up the key with this id on `token`, and test that it can sign for a certificate.
+
+        Raises `TokenKeyUnclear` if the id does not identify exactly one key, and `TokenError` if
+        the key is unsuitable.
+        """
         public = _checked(token.public_key(object_id), object_id, token)
         key = cls(token, object_id, public)
         probe = b"CipherMQ asks whether this key signs"
@@ -99,14 +106,14 @@ class TokenSigningKey(ec.EllipticCurvePrivateKey):
 
     @property
     def key_size(self) -> int:
-        """In bits."""
+        """The key's size in bits."""
         return self.curve.key_size
 
     def public_key(self) -> ec.EllipticCurvePublicKey:
         return self._public_key
 
     def sign(self, data: Any, signature_algorithm: ec.EllipticCurveSignatureAlgorithm) -> bytes:
-        """ECDSA: this method hashes, the token signs."""
+        """Hash `data` on the host, and have the token sign the digest with ECDSA."""
         algorithm = signature_algorithm.algorithm
         if isinstance(algorithm, utils.Prehashed):
             digest = bytes(data)

@@ -1,12 +1,15 @@
-"""A token for the rest of the program. Any thread may call its methods, except an event loop's:
-they block until the token has answered.
+"""The interface through which the rest of the program uses a token.
 
-A session that no longer works (the token was unplugged and put back, or another program reset it)
-is replaced once, silently. If the new session fails too, `TokenAway` is raised, and the caller may
-try again later.
+The methods of `Token` block until the token has answered. Any thread may call them, except one that
+runs an event loop.
 
-A login counts for all sessions of a process, and a token that is logged in checks no PIN. So each
-`Token` logs out and in again at its first use, and shares only a session that has its own PIN.
+A session stops working when the token is unplugged and reconnected, or when another program resets
+it. Such a session is replaced once, silently. If the new session fails too, `TokenAway` is raised,
+and the caller may try again later.
+
+A login applies to all sessions of a process, and a token that is already logged in does not check a
+PIN. So each `Token` logs out and in again at its first use, and only shares a session that was
+opened with the same PIN.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ from ciphermq.crypto.keystore.pkcs11.session import (
 from ciphermq.errors import PinError, TokenError, UsageError, WrapRefused
 
 TOKEN_KEY_TIMEOUT: Final = 600.0
-"""Timeout for making a key on a token. An RSA key takes a smart card minutes."""
+"""The timeout for generating a key on a token. An RSA key takes minutes on a smart card."""
 
 
 T = TypeVar("T")
@@ -42,8 +45,9 @@ T = TypeVar("T")
 _refused: Guarded[tuple[TokenAddress, Pin], str] = Guarded[
     tuple[TokenAddress, Pin], str
 ]().kept_at_forks()
-"""The PINs that a token has refused in this process or before its fork, and the error. The address
-has both label and serial number."""
+"""The error message for each token and PIN that was refused, in this process or before its fork.
+The token's address has both its label and its serial number.
+"""
 
 
 class Token:
@@ -52,8 +56,10 @@ class Token:
     def __init__(
         self, address: TokenAddress, pin: Pin | None, *, timeout: float = TOKEN_TIMEOUT
     ) -> None:
-        """Does not call the token, which may be unavailable. `pin`: None is enough for public
-        objects."""
+        """Store the token's address and PIN, without calling the token, which may be unavailable.
+
+        `pin` may be None if only public objects will be read.
+        """
         if not address.label and not address.serial:
             raise UsageError("choose a token: give its label or its serial number")
         self.address = address
@@ -61,25 +67,31 @@ class Token:
         self._timeout = timeout
         self._expected: frozenset[lookup.ExpectedKey] = frozenset()
         self._serial = address.serial
-        """The serial number of a token that is known to be this one."""
+        """The serial number of the device that is known to be this token, or empty if unknown."""
         self.on_serial: Callable[[str], None] | None = None
-        """Called with the serial number when `check_private` first succeeds."""
+        """A callback that gets the token's serial number when `check_private` first succeeds."""
         self._reached: TokenAddress | None = None
-        """Label and serial number of the token of the last session, which has accepted the PIN."""
+        """The label and serial number of the device on which the last session was opened. If there
+        is a PIN, that device has accepted it.
+        """
 
     def expect(self, key: lookup.ExpectedKey, serial: str = "") -> None:
-        """Identify the token by this key before each login (`lookup`). `serial`: of the token on
-        which the key was seen."""
+        """Add `key` to the keys by which `lookup` identifies the token before each login.
+
+        `serial` is the serial number of the token on which the key was seen, if known.
+        """
         self._expected |= {key}
         self._serial = self._serial or serial
 
     def expect_serial(self, serial: str) -> None:
-        """Take the token of this serial number for this one, if it hides its keys."""
+        """Record the token's serial number, which identifies it if it hides its public keys."""
         self._serial = self._serial or serial
 
     def full_address(self) -> TokenAddress:
-        """The address to store: with the serial number, which identifies a token that hides its
-        public keys."""
+        """Return the token's address with its serial number, for storing in a file.
+
+        The serial number identifies a token that hides its public keys.
+        """
         return self.address._replace(serial=self._do(lambda session: session.address.serial))
 
     def __repr__(self) -> str:
@@ -89,15 +101,17 @@ class Token:
         return str(self.address)
 
     def call_counts(self) -> dict[str, int]:
-        """How often this process has called tokens through this token's module, by operation."""
+        """Return how many calls this process has made through the token's module, by operation."""
         with thread_of(self.address.module).calls.lock() as calls:
             return dict(calls)
 
     # --- private keys ---------------------------------------------------------------------------
 
     def ecdh(self, key_id: bytes, point: bytes) -> bytes:
-        """ECDH with the private P-256 key and `point` (uncompressed, and on the curve): the
-        x-coordinate, 32 bytes."""
+        """Run ECDH between a private P-256 key and `point`, and return the 32-byte x-coordinate.
+
+        `point` must be uncompressed, and the caller must have checked that it is on the curve.
+        """
         return self._do(
             lambda session: self._use(
                 session, key_id, "ecdh", lambda key, pin: key.ecdh(point, pin), pin_first=False
@@ -105,8 +119,10 @@ class Token:
         )
 
     def sign(self, key_id: bytes, digest: bytes) -> bytes:
-        """The ECDSA signature over `digest`, in DER; `s` may be high or low, as the device gives
-        it."""
+        """Return the ECDSA signature over `digest`, in DER.
+
+        The signature's `s` may be the high or the low value, as the device returns it.
+        """
         return self._do(
             lambda session: self._use(
                 session, key_id, "sign", lambda key, pin: key.sign(digest, pin)
@@ -114,7 +130,7 @@ class Token:
         )
 
     def decrypt(self, key_id: bytes, ciphertext: bytes, *, oaep: bool) -> bytes:
-        """Decrypt with the RSA key: OAEP with SHA-1, which every device has, or PKCS#1 v1.5.
+        """Decrypt with an RSA key, using OAEP with SHA-1 (which every device has) or PKCS#1 v1.5.
 
         Raises `WrapRefused` if `ciphertext` does not decrypt, whatever error the device reports.
         """
@@ -145,9 +161,10 @@ class Token:
     ) -> bytes:
         """Call `use` with the key, and with the PIN if the key needs it for each use.
 
-        `pin_first`: whether a key that is marked so gets the PIN at once. Not every token marks its
-        keys, so after an error about a missing login the call is repeated with the PIN. The token
-        accepts none if its session is logged out.
+        With `pin_first`, a key that is marked as needing the PIN gets it in the first call. Not
+        every token marks such keys. So if a call without the PIN fails for lack of a login, it is
+        repeated with the PIN. If the whole session is logged out, the token does not accept that
+        PIN either.
         """
         key = session.private(key_id)
         pin = self._pin
@@ -164,21 +181,23 @@ class Token:
     # --- reading --------------------------------------------------------------------------------
 
     def public_key(self, key_id: bytes) -> PublicKey:
-        """The public half of the key of that id. Raises `TokenKeyUnclear`, which lists the keys
-        there."""
+        """Return the public half of the key with this id.
+
+        Raises `TokenKeyUnclear` unless there is exactly one. If there is no such key, the message
+        lists the keys that the token has.
+        """
         return self._do(lambda session: session.public(key_id))
 
     def public_ids(self) -> set[bytes]:
-        """The ids of the public key objects. Some tokens show them only after a login."""
+        """Return the ids of the public key objects. Some tokens show them only after a login."""
         return self._do(TokenSession.public_ids)
 
     def has_certificate(self, key_id: bytes) -> bool:
-        """Whether the token shows a certificate of that id."""
+        """Return whether the token shows a certificate with this id."""
         return bool(self._do(lambda session: session.certified_keys(key_id)))
 
     def check_private(self, key_id: bytes) -> None:
-        """Check that the token has exactly one private key of that id; raises as `public_key`
-        does."""
+        """Raise `TokenKeyUnclear` unless the token has exactly one private key with this id."""
         self._do(lambda session: session.private(key_id))
         if (tell := self.on_serial) is not None:
             self.on_serial = None
@@ -206,7 +225,7 @@ class Token:
         )
 
     def destroy(self, key_id: bytes) -> None:
-        """Delete the key of that id from the token, for ever."""
+        """Permanently delete the key with this id from the token."""
         self._do(lambda session: session.destroy(key_id))
 
     def change_pin(self, new: Pin) -> None:
@@ -244,7 +263,8 @@ class Token:
             try:
                 result: T = work(session)
             except Stale:
-                # The token is missing, or was put back: only a new session shows which.
+                # The token may be missing, or may have been reconnected. Only opening a new session
+                # shows which.
                 del owner.sessions[session.address, has_pin]
                 session.close()
             else:
@@ -257,7 +277,8 @@ class Token:
             wants_pin = library.misses_login(stale) and session.answers()
             session.close()
             if wants_pin:
-                # Waiting would not help: the login has just worked.
+                # The login has just succeeded, so waiting and retrying would not help. Raise an
+                # error that is not `TokenAway`.
                 raise TokenError(
                     f"{self.address} reports that no user is logged in, right after it accepted "
                     "the PIN: the key needs the PIN for each use, and the token accepts none for "
@@ -292,9 +313,9 @@ class Token:
 
 @contextmanager
 def _offering_pin(address: TokenAddress, pin: Pin) -> Iterator[None]:
-    """The block sends the PIN to the token at `address`.
+    """Guard a block that sends `pin` to the token at `address`, and remember if the PIN is refused.
 
-    Raises `PinError` at once if the token has refused it before.
+    Raises `PinError` without running the block if the token has refused this PIN before.
     """
     with _refused.lock() as refused:
         said = refused.get((address, pin))
@@ -309,7 +330,7 @@ def _offering_pin(address: TokenAddress, pin: Pin) -> Iterator[None]:
 
 
 def _free_id(used: set[bytes]) -> bytes:
-    """A key id that is not in use."""
+    """Return a random key id that is not in `used`."""
     while (new := secrets.token_bytes(8)) in used:
         pass
     return new

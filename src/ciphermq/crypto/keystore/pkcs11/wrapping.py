@@ -1,7 +1,7 @@
 """Encrypts secrets for storage with a key-encryption key on a token.
 
 A fresh 256-bit key encrypts the secret. The host encrypts that key with the token's public key, and
-only the token can decrypt it. Apart from the PIN, the file says all that is needed to do so::
+only the token can decrypt it. The file contains everything that decryption needs, except the PIN::
 
     CIPHERMQ TOKEN WRAPPED SECRET
         msgpack {format, method, purpose, label, serial, id, wrapped, nonce, sealed}
@@ -14,10 +14,12 @@ only the token can decrypt it. Apart from the PIN, the file says all that is nee
                 refuse unknown members still open the file. A random nonce fails the checksum
     sealed      AES-256-GCM of the secret; all other members but nonce are its associated data
 
-Every device has OAEP with SHA-1, and SoftHSM has no other; OAEP does not depend on collision
-resistance. An attacker who can send a token many ciphertexts and see how it refuses them can
-decrypt PKCS#1 v1.5 without the key, so it is used only on request. A program decrypts a file once,
-at its start, and shows only whether that worked.
+OAEP uses SHA-1 because every device supports that, and SoftHSM supports no other hash. This is
+safe, since OAEP does not depend on collision resistance.
+
+PKCS#1 v1.5 is used only on request. An attacker who can send a token many ciphertexts and see how
+it refuses them can decrypt that padding without the key. The risk is limited here: a program
+decrypts a file once, at its start, and reveals only whether that worked.
 """
 
 from __future__ import annotations
@@ -52,7 +54,7 @@ from ciphermq.errors import IdentityError, TokenError, WrapRefused
 from ciphermq.protocol.suites import Suite
 
 FILE: Final = "CipherMQ file"
-"""Purpose of a whole wrapped file, such as the broker's at-rest key."""
+"""The `purpose` of a secret that is a whole file, such as the broker's at-rest key."""
 
 _FORMAT: Final = 1
 _KEY_SIZE: Final = 32
@@ -63,7 +65,7 @@ Method = Literal["rsa-oaep", "rsa-pkcs1-v1.5", "p256"]
 
 
 class Wrapped(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The file's content."""
+    """The content of a file that holds a wrapped secret."""
 
     method: Method
     purpose: str
@@ -80,12 +82,12 @@ class Wrapped(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def key(self) -> ExpectedKey | None:
-        """The token's key; None if the file has no fingerprint of it."""
+        """The id and fingerprint of the token's key, or None if the file has no fingerprint."""
         found = self.nonce[:FINGERPRINT_SIZE]
         return ExpectedKey(self.id, found) if self.nonce == _nonce(found) else None
 
     def find_token(self, module: str | None, name: str | None) -> TokenAddress:
-        """The token that opens this secret, as `lookup.find_for` finds it."""
+        """Find the token that can decrypt this secret. See `lookup.find_for` for the arguments."""
         return find_for(module, name, TokenAddress("", self.label, self.serial), self.key)
 
     def encode(self) -> bytes:
@@ -94,8 +96,8 @@ class Wrapped(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def open(self, token: Token, purpose: str, what: str) -> bytes:
         """Decrypt the secret.
 
-        Raises `TokenAway` or a kind of `TokenError`. Raises `IdentityError`, naming the file as
-        `what`, when it has another purpose or does not decrypt.
+        Raises `TokenAway`, or a subclass of `TokenError`. Raises `IdentityError`, whose message
+        calls the file `what`, if the secret was wrapped for another purpose or does not decrypt.
         """
         if self.purpose != purpose:
             raise IdentityError(f"{what} holds {self.purpose!r}, not {purpose!r}")
@@ -134,10 +136,10 @@ def seal(
     purpose: str,
     pkcs1: bool = False,
 ) -> Wrapped:
-    """Wrap `secret` for the key `object_id` on the token at `address`, whose public half is
-    `public`. Does not call the token.
+    """Wrap `secret` for the key `object_id` on the token at `address`, without calling the token.
 
-    The kind of key decides the method; `pkcs1` chooses PKCS#1 v1.5 for an RSA key.
+    `public` is the key's public half, and its kind decides the method. For an RSA key, `pkcs1`
+    chooses PKCS#1 v1.5 instead of OAEP.
     """
     key, nonce = os.urandom(_KEY_SIZE), _nonce(fingerprint(public))
     name = f"the key {object_id.hex()} on {address}"
@@ -162,7 +164,8 @@ def seal(
     )
     return msgspec.structs.replace(
         made,
-        sealed=AESGCM(key).encrypt(nonce, secret, made._bound()),  # noqa: SLF001 - our own
+        # `_bound` is private to this module.
+        sealed=AESGCM(key).encrypt(nonce, secret, made._bound()),  # noqa: SLF001
     )
 
 
@@ -174,10 +177,10 @@ def wrap(
     purpose: str,
     pkcs1: bool = False,
 ) -> bytes:
-    """Wrap `secret` for the key of that id on `token`, and return the file's content.
+    """Wrap `secret` for the key `object_id` on `token`, and return the file's content.
 
-    The result is decrypted once before it is returned, so that nobody deletes a secret that the
-    token can't decrypt.
+    The result is decrypted once as a test, so that nobody deletes the original of a secret that the
+    token can't recover.
     """
     public = token.public_key(object_id)
     made = seal(secret, public, token.full_address(), object_id, purpose=purpose, pkcs1=pkcs1)
@@ -187,7 +190,7 @@ def wrap(
 
 
 def decode(data: bytes, what: str) -> Wrapped:
-    """The reverse of `Wrapped.encode`. Raises `IdentityError` naming the file as `what`."""
+    """Decode a file's content. Raises `IdentityError`, whose message calls the file `what`."""
     try:
         found = msgspec.msgpack.decode(strip_armour(HSM_WRAPPED, data), type=Wrapped)
     except UNDECODABLE as error:
@@ -198,5 +201,5 @@ def decode(data: bytes, what: str) -> Wrapped:
 
 
 def read(path: Path) -> Wrapped:
-    """The wrapped secret in file `path`."""
+    """Read the wrapped secret in the file `path`, without decrypting it."""
     return decode(disk.read_private(path, limit=limits.MAX_KEY_FILE), str(path))
