@@ -1,1 +1,1 @@
-"""What is sent and stored, without I/O: the envelope, signed records, and the protocol cmq/2."""
+"""The formats that are sent and stored: the envelope, signed records and cmq/2. Does no I/O."""

@@ -1,4 +1,4 @@
-"""A set of messages of one batch, as an integer: bit *i* is message *i*.
+"""Represents a set of messages of one batch as an integer, in which bit *i* is message *i*.
 
 On the wire and on disk a bitmap is little-endian bytes without trailing zero bytes. The empty
 string means "every message", so that the common case takes no space.
@@ -11,19 +11,19 @@ from itertools import islice
 
 Bitmap = int
 Levels = dict[int, Bitmap]
-"""Messages grouped by a count, such as their delivery count.
+"""Messages grouped by a count, such as their delivery count: a bitmap for each value of the count.
 
-Messages with a count of zero are left out.
+Messages whose count is zero are left out.
 """
 
 
 def full(count: int) -> Bitmap:
-    """The bitmap of all `count` messages of a batch."""
+    """Return the bitmap of all `count` messages of a batch."""
     return (1 << count) - 1
 
 
 def of(indices: Iterable[int]) -> Bitmap:
-    """The bitmap with exactly these indices."""
+    """Return the bitmap with exactly these indices."""
     bits = 0
     for index in indices:
         bits |= 1 << index
@@ -31,12 +31,12 @@ def of(indices: Iterable[int]) -> Bitmap:
 
 
 def span(first: int, last: int) -> Bitmap:
-    """The bitmap of the indices `first` to `last`, both included."""
+    """Return the bitmap of the indices from `first` to `last`, both included."""
     return (1 << (last + 1)) - (1 << first)
 
 
 def indices(bits: Bitmap) -> Iterator[int]:
-    """The indices in `bits`, lowest first."""
+    """Yield the indices in `bits`, lowest first."""
     while bits:
         low = bits & -bits
         yield low.bit_length() - 1
@@ -44,16 +44,16 @@ def indices(bits: Bitmap) -> Iterator[int]:
 
 
 def lowest(bits: Bitmap, most: int) -> Bitmap:
-    """The lowest `most` indices of `bits`."""
+    """Return a bitmap with the lowest indices of `bits`, at most `most` of them."""
     if bits.bit_count() <= most:
         return bits
-    # The indices are usually consecutive: try one mask before looking at each index.
+    # The indices are usually consecutive, so try a single mask before looking at each index.
     together = bits & ((1 << most) - 1) * (bits & -bits)
     return together if together.bit_count() == most else of(islice(indices(bits), most))
 
 
 def raise_levels(levels: Levels, bits: Bitmap) -> None:
-    """Raise the count of each message in `bits` by one."""
+    """Add one to the count of each message in `bits`. This changes `levels` in place."""
     for level in sorted(levels, reverse=True):
         if moved := levels[level] & bits:
             bits &= ~moved
@@ -66,7 +66,7 @@ def raise_levels(levels: Levels, bits: Bitmap) -> None:
 
 
 def by_level(levels: Levels, bits: Bitmap) -> Levels:
-    """Split `bits` by the messages' counts, including the count 0."""
+    """Group the messages in `bits` by their count in `levels`, including a group for count 0."""
     parted: Levels = {}
     for level, those in levels.items():
         if here := those & bits:
@@ -78,7 +78,7 @@ def by_level(levels: Levels, bits: Bitmap) -> Levels:
 
 
 def encode(bits: Bitmap, count: int) -> bytes:
-    """The shortest encoding of `bits` for a batch of `count` messages; empty for all of them."""
+    """Encode `bits` for a batch of `count` messages. The result is empty if all are in `bits`."""
     if bits == full(count):
         return b""
     return bits.to_bytes((bits.bit_length() + 7) // 8 or 1, "little")

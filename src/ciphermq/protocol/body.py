@@ -1,4 +1,4 @@
-"""The plaintext of a batch: all its messages, in columns.
+"""Encodes and decodes the plaintext of a batch, which holds all its messages in columns.
 
 ::
 
@@ -8,20 +8,22 @@
                  str content type | u16 n | n * (str key | str value)       each key once
     str        = u16 length | UTF-8
 
-The messages are in columns because both ends run in an interpreter: a thousand messages are packed
-and found again in a few steps over arrays, and a payload is only copied when it is asked for.
-Integers are big-endian, `sent` is in milliseconds since 1970 (to the end of the year 9999). The
-lengths must add up to the whole, so each batch has exactly one encoding.
+Columns make this fast in Python: a thousand messages are packed or unpacked in a few operations on
+arrays, and a payload is only copied when it is asked for. Integers are big-endian, `sent` is in
+milliseconds since 1970 (to the end of the year 9999). The lengths must add up to the whole, so each
+batch has exactly one encoding.
 
-Layout 2 is that of a manifest, the message that describes a large payload. Programs of 2.0.0a1 know
-no manifests: they refuse this layout, and make the batch a dead letter. Layout 3 is that of
-messages which are sent again under their first ids. Programs that would not see those refuse it.
+The three layouts have the same structure. The number exists so that older programs refuse a batch
+that they would misread, and make it a dead letter. Layout 1 is an ordinary batch. Layout 2 is a
+manifest, the message that describes a large payload, which release 2.0.0a1 does not know. Layout 3
+holds messages that are resent under their original ids, which older programs would take for new
+messages.
 
-The first message may have two more headers: `CRL_HEADER` with a CRL of the sender's CA, and
-`NUMBER_HEADER` with the numbers of the sender's CRLs. A broker that withholds a CRL can't remove
-them from the batch. They are no part of the message and are removed here; releases that don't know
-them deliver them as headers. So do they with the batch's `numbering`, which is the last header of
-the first message and doesn't count towards that message's limits.
+The first message can carry extra headers that belong to the whole batch. `CRL_HEADER` has a CRL of
+the sender's CA, and `NUMBER_HEADER` has the numbers of the sender's CRLs. Both are inside the seal,
+so a broker that withholds a CRL can't remove them. The batch's `numbering` is the last header, and
+doesn't count towards the first message's limits. This module removes all three when it decodes a
+batch. Releases that don't know them deliver them as ordinary headers.
 
 The receiver has verified the sender before it decodes these bytes, but a verified sender can still
 be faulty or hostile. So everything is checked at once, and callers need no further checks. Any
@@ -51,35 +53,37 @@ from ciphermq.protocol.message import NO_PROPERTIES, OpenedMessage, OutgoingMess
 from ciphermq.protocol.numbering import Numbering
 
 MAX_HEADERS: Final = 100
-"""Headers of one message. Most HTTP servers allow the same number."""
+"""The maximum number of headers of one message. Most HTTP servers allow the same number."""
 
 
 LAYOUT: Final = 1
 MANIFEST_LAYOUT: Final = 2
 """The layout of a large payload's manifest."""
 AGAIN_LAYOUT: Final = 3
-"""The layout of a batch whose `Numbering` says that it is sent again."""
+"""The layout of a batch of resent messages, whose `Numbering` has `again` set."""
 HEAD_SIZE: Final = 3
 MESSAGE_OVERHEAD: Final = 16
-"""Bytes per message beside its properties and its payload: a time and two lengths."""
+"""The bytes that each message takes besides its properties and payload: a time and two lengths."""
 
 CRL_HEADER: Final = "ciphermq-revocation-list"
-"""The header's value is the CRL (DER) in base64."""
+"""The header in which a sender forwards a CRL. Its value is the CRL (DER) in base64."""
 NUMBER_HEADER: Final = "ciphermq-crl-number"
-"""The header's value is ``CA.NUMBER`` for each CA, with commas between them. CA is the first 16
-hexadecimal digits of the SHA-256 of its certificate."""
+"""The header in which a sender states the numbers of its CRLs. Its value is ``CA.NUMBER`` for each
+CA, separated by commas. CA is the first 16 hexadecimal digits of the SHA-256 of the CA's
+certificate.
+"""
 _NUMBERS: Final = re.compile(r"[0-9a-f]{16}\.[0-9]{1,49}(,[0-9a-f]{16}\.[0-9]{1,49})*")
 _NO_NUMBERS: Final[Mapping[str, int]] = MappingProxyType({})
 
 _HEAD: Final = struct.Struct(">BH")
 _U16: Final = struct.Struct(">H")
 _NO_HEADERS: Final = bytes(4)
-"""Encoded properties up to their headers: an empty content type, and a count of 0."""
+"""The start of encoded properties that have an empty content type and a header count of 0."""
 _NUMBERING_PREFIX: Final = numbering_codec.HEADER_PREFIX.encode()
 _NUMBERING_START: Final = _U16.pack(len(_NUMBERING_PREFIX) + 16) + _NUMBERING_PREFIX
-"""The encoded name of the numbering's header, without the 16 digits of its batch."""
+"""The start of the numbering header's encoded name. 16 digits of the batch's id follow it."""
 _ONLY_NUMBERS: Final = b"\0\0\0\1" + _U16.pack(len(NUMBER_HEADER)) + NUMBER_HEADER.encode()
-"""The start of encoded properties that have nothing but the CRLs' numbers."""
+"""The start of encoded properties whose only content is the header `NUMBER_HEADER`."""
 _SWAP: Final = sys.byteorder == "little"
 
 
@@ -89,9 +93,9 @@ class Body:
     __slots__ = ("count", "data")
 
     def __init__(self, data: bytes) -> None:
-        """Take the `data` of an earlier `Body`.
+        """Restore a `Body` from its stored `data`.
 
-        Raises `UsageError` if it is no batch's plaintext.
+        Raises `UsageError` if `data` is not the valid plaintext of a batch.
         """
         try:
             self.count = len(decode(data))
@@ -115,7 +119,7 @@ class Body:
 
     @classmethod
     def of_payloads(cls, payloads: Sequence[bytes], sent_ms: int) -> Body:
-        """Encode messages without properties that all have the same sent time."""
+        """Encode messages that have no properties and share one sent time."""
         return cls._pack(payloads, [], [sent_ms])
 
     @classmethod
@@ -126,8 +130,11 @@ class Body:
         sent: list[int],
         layout: int = LAYOUT,
     ) -> Body:
-        """`properties` is empty if no message has any; `sent` has one item if all messages share
-        it."""
+        """Build the plaintext from its columns.
+
+        `properties` may be empty if no message has any. `sent` may have a single item, which then
+        applies to all messages.
+        """
         count = len(payloads)
         if not 0 < count <= limits.MAX_BATCH_MESSAGES:
             raise BatchTooLarge(
@@ -162,18 +169,19 @@ class Body:
         return body
 
     def with_crl(self, der: bytes) -> Body | None:
-        """Return a copy with a CRL for the receivers; None when it doesn't fit."""
+        """Return a copy that forwards this CRL to the receivers, or None if it doesn't fit."""
         return self._with_header(CRL_HEADER, base64.b64encode(der).decode())
 
     def with_crl_numbers(self, numbers: Mapping[str, int]) -> Body | None:
-        """Return a copy with the numbers of the sender's CRLs, by CA; None when they don't fit."""
+        """Return a copy that states the sender's CRL numbers by CA, or None if they don't fit."""
         value = ",".join(f"{issuer}.{number}" for issuer, number in numbers.items())
         return self._with_header(NUMBER_HEADER, value)
 
     def _with_header(self, name: str, value: str) -> Body | None:
         own = _first_properties(self.data, self.count)
         try:
-            if name.encode() in own:  # the application may use this name, whose value is replaced
+            # If the application has set a header of the same name, replace its value.
+            if name.encode() in own:
                 first = decode_properties(own)
                 others = {key: text for key, text in first.headers.items() if key != name}
                 kept = encode_properties(first.content_type, others)
@@ -187,11 +195,14 @@ class Body:
         return self._with_first(properties, self.data[0])
 
     def with_numbering(self, batch_id: bytes, numbering: Numbering) -> Body | None:
-        """Return a copy with its numbering, for the batch of that id. No header can follow.
+        """Return a copy that carries `numbering`, for the batch with this id.
 
-        None when released receivers would refuse that copy for its size or its headers, unless
-        receipts or duplicates depend on the numbering: then `BatchTooLarge` is raised only if no
-        receiver would take it.
+        The numbering must be the last header, so no header can be added afterwards.
+
+        Return None if older receivers would refuse the copy for its size or its number of headers.
+        That does not apply if the numbering asks for receipts or marks resent messages, because it
+        can't be left out then. In that case `BatchTooLarge` is raised if the copy is too large for
+        any receiver.
         """
         own = _first_properties(self.data, self.count)
         value = numbering_codec.encode(numbering, self.count)
@@ -205,10 +216,15 @@ class Body:
         return self._with_first(properties, AGAIN_LAYOUT if numbering.again else self.data[0])
 
     def _has_space(self, own: bytes, properties: bytes, headers: int) -> bool:
-        """Whether the first message can have `properties` with so many headers, for its `own`."""
+        """Return whether the first message's properties can be replaced within the limits.
+
+        `own` are its present properties. `properties` are the new ones, which have `headers`
+        headers.
+        """
         if headers > MAX_HEADERS or len(properties) > limits.MAX_PROPERTIES:
             return False
-        # A header alone must not make a batch too large for older receivers.
+        # Older receivers accept only COMMON_PLAINTEXT bytes. Adding a header must not push a batch
+        # over that size, unless the batch is over it already.
         larger = len(self.data) > limits.COMMON_PLAINTEXT
         most = limits.MAX_PLAINTEXT if larger else limits.COMMON_PLAINTEXT
         return len(self.data) + len(properties) - len(own) <= most
@@ -221,7 +237,7 @@ class Body:
 
 
 class Messages:
-    """The messages of an opened batch. A payload is copied when it is asked for."""
+    """The messages of an opened batch. A payload is only copied when it is asked for."""
 
     __slots__ = (
         "_bounds",
@@ -236,9 +252,9 @@ class Messages:
     )
 
     in_pieces = False
-    """Whether the payload came in chunks, after the batch."""
+    """Whether the payload is a large one, whose chunks arrived separately from this batch."""
     file: Path | None = None
-    """The file that contains the payload; None: it is in memory."""
+    """The file that contains the payload, or None if the payload is in memory."""
 
     def __init__(
         self,
@@ -249,19 +265,22 @@ class Messages:
         numbering: Numbering | None = None,
         first: bytes = b"",
     ) -> None:
-        """`sizes`: the sizes of the payloads, which are the last part of the plaintext. `first`:
-        the first message's encoded properties without the `numbering`."""
+        """Store the parts that `decode` has found in `plaintext`.
+
+        `sizes` are the sizes of the payloads, which are the last part of the plaintext. `first` is
+        the first message's encoded properties, without the numbering header.
+        """
         self.numbering = numbering
-        """The stream, numbers and ids that the sender gave; None: it gave none."""
+        """The messages' stream, numbers and ids, or None if the sender gave none."""
         self._first = first
         self._plaintext = plaintext
         self._sent = sent
         self._properties = properties
         self._sizes = sizes
         self._bounds: list[int] | None = None
-        """The offset of each payload, and the end of the plaintext."""
+        """The offset of each payload, followed by the plaintext's end. Computed at first use."""
         self.revocation_list = _take_crl(properties) if properties else None
-        """A CRL (DER) that the sender forwarded, not verified; None when there is none."""
+        """An unverified CRL (DER) that the sender has forwarded, or None if there is none."""
         self.crl_numbers = _take_numbers(properties) if properties else _NO_NUMBERS
         """The numbers that the sender states for its CRLs, by CA."""
 
@@ -276,7 +295,7 @@ class Messages:
 
     @property
     def plaintext(self) -> bytes:
-        """The bytes given to `decode`, without the numbering: an Inbox may store them."""
+        """The batch's plaintext without its numbering header, in the form that an Inbox stores."""
         if self.numbering is None:
             return self._plaintext
         layout = MANIFEST_LAYOUT if self._plaintext[0] == MANIFEST_LAYOUT else LAYOUT
@@ -284,16 +303,19 @@ class Messages:
 
     @property
     def memory(self) -> tuple[int, int]:
-        """The `id` and the size of the buffer that this keeps alive. A batch's parts share one."""
+        """The `id` and the size of the buffer that this object keeps alive.
+
+        All parts of a batch share one buffer, so the `id` lets a caller count it only once.
+        """
         return id(self._plaintext), len(self._plaintext)
 
     @property
     def sizes(self) -> Sequence[int]:
-        """The bytes of each payload."""
+        """The size of each payload in bytes."""
         return self._sizes
 
     def payload(self, index: int) -> bytes:
-        """The payload of message `index`, from 0. Raises `IndexError` beyond the batch."""
+        """Return the payload of message `index`. Raises `IndexError` if it is not in the batch."""
         if index < 0:
             raise IndexError(f"no message has the index {index}")
         bounds = self._bounds or self._find_bounds()
@@ -305,7 +327,7 @@ class Messages:
         return self._bounds
 
     def part(self, start: int, stop: int) -> Messages:
-        """The messages from `start` to before `stop`, as a batch of their own."""
+        """Return the messages from `start` up to but excluding `stop`, as a batch of their own."""
         properties = self._properties and self._properties[start:stop]
         bounds = (self._bounds or self._find_bounds())[start : stop + 1]
         return _SomeMessages(
@@ -313,22 +335,22 @@ class Messages:
         )
 
     def payloads(self) -> list[bytes]:
-        """All payloads, in order."""
-        # This takes half the time of a loop over slices.
+        """Return all payloads, in order."""
+        # Reading from a stream takes half the time of slicing in a loop.
         stream = BytesIO(self._plaintext)
         stream.seek(len(self._plaintext) - sum(self._sizes))
         return list(map(stream.read, self._sizes))
 
     def joined_payloads(self) -> bytes | memoryview:
-        """All payloads one after another, without a copy."""
+        """Return all payloads one after another, without copying them."""
         return memoryview(self._plaintext)[len(self._plaintext) - sum(self._sizes) :]
 
     def properties(self, index: int) -> Properties:
-        """Content type and headers of message `index`."""
+        """Return the content type and headers of message `index`."""
         return NO_PROPERTIES if self._properties is None else self._properties[index]
 
     def sent_ms(self, index: int) -> int:
-        """When the sender's application handed over message `index`, in milliseconds since 1970."""
+        """Return when the application sent message `index`, in milliseconds since 1970."""
         return self._sent[index]
 
 
@@ -345,7 +367,8 @@ class _SomeMessages(Messages):
         sizes: array[int],
         bounds: list[int],
     ) -> None:
-        # Given later: only the batch's first message has headers that are not the application's.
+        # The base class would strip the CRL headers from the first of these messages. Only the
+        # whole batch's first message has such headers, so set the properties afterwards.
         super().__init__(plaintext, sent, None, sizes)
         self._properties, self._bounds = properties, bounds
 
@@ -407,7 +430,7 @@ def decode(plaintext: bytes, batch_id: bytes = b"") -> Messages:
 
 
 def encoded_size(message: OutgoingMessage, most: int = limits.MAX_PLAINTEXT) -> int:
-    """The bytes that `message` adds to a plaintext.
+    """Return the number of bytes that `message` adds to a plaintext.
 
     Raises `BatchTooLarge` if no plaintext of `most` bytes could hold it.
     """
@@ -428,7 +451,7 @@ def encoded_size(message: OutgoingMessage, most: int = limits.MAX_PLAINTEXT) -> 
 
 
 def encode_properties(content_type: str | None, headers: Mapping[str, str]) -> bytes:
-    """Encode content type and headers; no bytes at all when there are neither.
+    """Encode a content type and headers. The result is empty if there are neither.
 
     Raises `BatchTooLarge` if they exceed a limit, and `UsageError` if one is not text.
     """
@@ -441,7 +464,7 @@ def encode_properties(content_type: str | None, headers: Mapping[str, str]) -> b
 
 @lru_cache(maxsize=256)
 def _encode_content_type(content_type: str) -> bytes:
-    # Messages with a content type only are the common case, and most have the same one.
+    # Cached, because messages commonly have only a content type, and most have the same one.
     return _encode_properties(content_type, {})
 
 
@@ -452,7 +475,7 @@ def _encode_header(name: str, value: str) -> bytes:
 
 
 def _add_header(properties: bytes, header: bytes) -> tuple[bytes, int]:
-    """Encoded properties with one more encoded header, and how many headers they have then."""
+    """Append an encoded header to encoded properties. Return them and their new header count."""
     properties = properties or _NO_HEADERS
     at = 2 + _U16.unpack_from(properties)[0]
     headers = _U16.unpack_from(properties, at)[0] + 1
@@ -479,7 +502,7 @@ def _encode_properties(content_type: str, headers: Mapping[str, str]) -> bytes:
 
 
 def _not_text(content_type: object, headers: Mapping[str, str]) -> UsageError:
-    """The error that names the first property which is not text."""
+    """Return the error that names the first header or content type that is not valid text."""
 
     def is_text(value: object) -> bool:
         return isinstance(value, str) and value.encode(errors="ignore").decode() == value
@@ -513,20 +536,25 @@ def decode_properties(data: bytes) -> Properties:
     for _ in range(count):
         key, at = _take_text(data, at)
         headers[key], at = _take_text(data, at)
-    # A header given twice could be read in two ways: one reader takes the first, another the last.
-    # Properties that are empty must have no bytes at all.
+    # Refuse a duplicate header, because one reader could take the first value and another the last.
+    # Also refuse empty properties, whose only valid encoding is no bytes at all.
     if at != len(data) or len(headers) != count or not (content_type or headers):
         raise BodyRefused("a message's headers are not well formed")
     return Properties(content_type or None, MappingProxyType(headers))
 
 
 _decode_only_numbers: Final = lru_cache(maxsize=8)(decode_properties)
-"""Most batches have the same CRL numbers. An application's headers are secret: none is cached."""
+"""A cached decoder for properties that hold only CRL numbers, which are the same in most batches.
+Other properties are never cached, because an application's headers are secret.
+"""
 
 
 def _decode_all(first: bytes, plaintext: bytes, start: int, sizes: array[int]) -> list[Properties]:
-    """Decode the `first` message's properties and the others', which begin at `start`. Few of them
-    differ, so equal ones are decoded once."""
+    """Decode the properties of all messages.
+
+    `first` is the first message's encoded properties. The others begin at `start` in `plaintext`
+    and have the given `sizes`. Most messages have equal properties, which are decoded only once.
+    """
     known = {first: decode_properties(first)}
     found = [known[first]]
     for size in sizes:
@@ -545,7 +573,7 @@ def _first_properties(plaintext: bytes, count: int) -> bytes:
 
 
 def _replace_first(plaintext: bytes, count: int, properties: bytes, layout: int) -> bytes:
-    """A plaintext with other properties of its first message."""
+    """Return a copy of the plaintext with this layout and new properties for its first message."""
     start, at = HEAD_SIZE + MESSAGE_OVERHEAD * count, HEAD_SIZE + 8 * count
     return b"".join(
         (
@@ -566,7 +594,10 @@ def _numbering_name(batch_id: bytes) -> bytes:
 def _take_numbering(
     properties: bytes, batch_id: bytes, count: int, layout: int
 ) -> tuple[bytes, Numbering | None]:
-    """Split the first message's encoded properties into its own, and the batch's numbering."""
+    """Remove the numbering header from the first message's encoded properties.
+
+    Return the remaining properties, and the decoded numbering or None if there is none.
+    """
     before, found, value = properties.partition(_numbering_name(batch_id))
     if not found:
         return properties, None
@@ -588,7 +619,7 @@ def _take_crl(properties: list[Properties]) -> bytes | None:
     try:
         der = base64.b64decode(text, validate=True)
     except ValueError:
-        return None  # the application uses a header of this name itself
+        return None  # not a CRL, so this is the application's own header of that name
     properties[0] = _without(properties[0], CRL_HEADER)
     return der
 

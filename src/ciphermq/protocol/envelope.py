@@ -1,7 +1,7 @@
-"""The sealed batch as bytes: the codec, without any cryptography.
+"""Encodes and decodes the parts of a sealed batch. This module does no cryptography.
 
-A batch is one block. Its parts follow a head that gives their lengths; integers are big-endian,
-times are milliseconds since 1970 (at most the last of the year 9999)::
+A batch begins with the lengths of its five parts, which then follow. P is its readable header.
+Integers are big-endian, and times are milliseconds since 1970, up to the end of the year 9999::
 
     batch     = "CMQ2" | u32 len(P) | u32 len(wraps) | u32 len(body) | u16 len(chain)
                 | u16 len(signature) | P | wraps | body | chain | signature
@@ -23,7 +23,7 @@ times are milliseconds since 1970 (at most the last of the year 9999)::
     wraps     = the wrapped session keys in the order of the receivers; the suite gives the size
     body      = AES-256-GCM ciphertext and tag of the plaintext in `ciphermq.protocol.body`
     chain     = u8 n | n * (u16 length | DER certificate)     the sender's first
-    signature = ECDSA, DER; what it covers is said in `ciphermq.crypto.sealing`
+    signature = ECDSA, DER; `ciphermq.crypto.sealing` says what it covers
 
 Each batch has exactly one encoding: the lengths add up to the whole, nothing may follow, and
 receivers are in order. So equal content means equal bytes, and no part can be read in two ways.
@@ -68,18 +68,18 @@ _MIDDLE: Final = struct.Struct(">32s16sQQ")
 _TAIL: Final = struct.Struct(">H32sB")
 _KEY: Final = struct.Struct(">16sB")
 _BATCH: Final = struct.Struct(">16sQQ")
-"""The end of `_MIDDLE`."""
+"""The last fields of `_MIDDLE`, which differ for each batch: its id, creation time and expiry."""
 _CONTENT: Final = struct.Struct(">H32s")
-"""The start of `_TAIL`."""
+"""The first fields of `_TAIL`, which differ for each batch: message count and key commitment."""
 _U16: Final = struct.Struct(">H")
 _HEADER_OVERHEAD: Final = 1 + 3 * _U16.size + _MIDDLE.size + _TAIL.size
-"""Bytes of P beside its receivers and the text of its three names."""
+"""The size of a header without its receivers and the text of sender, exchange and routing key."""
 _RECEIVER_OVERHEAD: Final = _U16.size + _KEY.size
 _EXAMPLE_ID: Final = bytes.fromhex("00000000000070008000000000000000")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _SUITES: Final = {int(suite): suite for suite in Suite}
 _MIN_MESSAGE: Final = 16
-"""Bytes of an empty message in the body: its time and two lengths."""
+"""The size of an empty message in the body, which is its time and two lengths."""
 _MIN_BODY: Final = TAG_SIZE + 3
 
 
@@ -89,7 +89,7 @@ class ReceiverRef(msgspec.Struct, frozen=True):
     client: str
     """A client id, or a group's name."""
     key_id: bytes
-    """16 bytes: `ciphermq.crypto.keystore.keys.key_id` of the suite and the public key."""
+    """The 16-byte id of the receiver's key, from `ciphermq.crypto.keystore.keys.key_id`."""
     suite: Suite
 
 
@@ -101,14 +101,16 @@ class Header(msgspec.Struct, frozen=True):
     batch_id: bytes
     created_ms: int
     expires_ms: int
-    """When the batch expires; 0: never."""
+    """When the batch expires, or 0 if it never does."""
     exchange: str
     routing_key: str
     count: int
     commitment: bytes
-    """K_commit: the session key is compared with it before anything is opened."""
+    """The commitment to the session key (K_commit). A receiver checks the session key against it
+    before decrypting the body.
+    """
     receivers: tuple[ReceiverRef, ...]
-    """Ascending by name, each once."""
+    """The receivers, sorted by name and without duplicates."""
 
 
 class Envelope:
@@ -130,11 +132,11 @@ class Envelope:
         self.wraps = wraps
         self.body = body
         self.chain = chain
-        """Certificates (DER), the sender's first; not parsed yet."""
+        """The sender's certificate chain as unparsed DER, the sender's own certificate first."""
         self.signature = signature
 
     def wrap_of(self, index: int) -> bytes:
-        """The wrapped session key of the header's receiver `index`."""
+        """Return the wrapped session key for the receiver at `index` in the header."""
         receivers = self.header.receivers
         start = sum(ref.suite.wrap_size for ref in receivers[:index]) if index else 0
         return bytes(self.wraps[start : start + receivers[index].suite.wrap_size])
@@ -148,8 +150,8 @@ def check_header_size(
 ) -> None:
     """Raise `BatchTooLarge` if a header with these names would be over its limit.
 
-    32 client ids always fit. A group's name can be twice as long, and only 23 of those always do.
-    The limit can't be raised, because released brokers and receivers enforce it.
+    32 client ids always fit. A group's name can be twice as long as a client id, so only 23 groups
+    are sure to fit. The limit can't be raised, because released brokers and receivers enforce it.
     """
     names = "".join((sender, exchange, routing_key, *receivers)).encode(errors="replace")
     size = _HEADER_OVERHEAD + _RECEIVER_OVERHEAD * len(receivers) + len(names)
@@ -162,8 +164,11 @@ def check_header_size(
 
 
 def encode_header(header: Header) -> bytes:
-    """Encode the header P. Raises `BatchTooLarge` for too many messages, receivers or bytes, and
-    `UsageError` for any other header that `decode_header` would not return unchanged."""
+    """Encode a batch's readable header (P).
+
+    Raises `BatchTooLarge` for too many messages, receivers or bytes. Raises `UsageError` for any
+    other header that `decode_header` would not return unchanged.
+    """
     if len(header.receivers) > limits.MAX_RECEIVERS:
         raise _count_error("receivers", len(header.receivers), limits.MAX_RECEIVERS)
     try:
@@ -194,7 +199,8 @@ def encode_header(header: Header) -> bytes:
             exchange=header.exchange,
             routing_key=header.routing_key,
         )
-        # Decoding the result is the check: no header is sent that a broker would refuse.
+        # Validate the header by decoding it again, so that no header is sent that a broker would
+        # refuse.
         if decode_header(encoded) != header:
             raise UsageError("a hash or an id in the batch's header has the wrong length")
     except (struct.error, UnicodeEncodeError, MalformedBatch) as error:
@@ -205,7 +211,7 @@ def encode_header(header: Header) -> bytes:
 class HeaderTemplate:
     """Encodes the headers of batches that have the same sender, receivers and route.
 
-    The shared fields are encoded and checked once, and only the others for each batch.
+    The shared fields are encoded and checked once, and only the remaining fields for each batch.
     """
 
     def __init__(
@@ -216,7 +222,7 @@ class HeaderTemplate:
         routing_key: str,
         receivers: tuple[ReceiverRef, ...],
     ) -> None:
-        """Raises as `encode_header` does."""
+        """Encode the shared fields. Raises the same errors as `encode_header`."""
         example = encode_header(
             Header(
                 sender,
@@ -240,9 +246,9 @@ class HeaderTemplate:
     def encode(
         self, batch_id: bytes, created_ms: int, expires_ms: int, count: int, commitment: bytes
     ) -> bytes:
-        """The header of one batch.
+        """Return the encoded header of one batch.
 
-        Raises `UsageError` for an id or a time that no header can have.
+        Raises `UsageError` for an invalid batch id or a time that is out of range.
         """
         if not is_batch_id(batch_id):
             raise UsageError(f"{batch_id.hex()} is not a batch id (a UUIDv7, ten bits zero)")
@@ -260,7 +266,7 @@ class HeaderTemplate:
 
 
 def decode_header(data: Buffer) -> Header:
-    """Decode P. `data` must be exactly P, in its only valid encoding."""
+    """Decode a batch's readable header (P). `data` must be that header and nothing more."""
     if len(data) > limits.MAX_HEADER_P:
         raise BatchTooLarge(
             f"the batch's header has {len(data)} bytes; {limits.MAX_HEADER_P} at most"
@@ -270,7 +276,7 @@ def decode_header(data: Buffer) -> Header:
 
 @lru_cache(maxsize=64)
 def _decode_header(p: bytes) -> tuple[Header, int]:
-    """The header, and the total size of its receivers' wraps.
+    """Decode a header, and return it with the total size of its receivers' wraps.
 
     The latest results are cached: a receiver reads a header when the batch arrives, and again when
     it opens the batch.
@@ -313,12 +319,13 @@ def _decode_header(p: bytes) -> tuple[Header, int]:
     return header, wraps
 
 
-# A sender's batches mostly have the same names and receivers, so what was checked once is cached.
+# A sender's batches mostly have the same names and receivers, so the functions that decode and
+# check them are cached.
 
 
 @lru_cache(maxsize=1024)
 def _receivers(data: bytes, n: int) -> tuple[tuple[ReceiverRef, ...], int]:
-    """The `n` receivers at the end of P, and the total size of their wraps."""
+    """Decode the `n` receivers that end a header. Return them and the total size of their wraps."""
     if not 0 < n <= limits.MAX_RECEIVERS:
         raise _count_error("receivers", n, limits.MAX_RECEIVERS)
     receivers: list[ReceiverRef] = []
@@ -333,8 +340,8 @@ def _receivers(data: bytes, n: int) -> tuple[tuple[ReceiverRef, ...], int]:
             raise UnsupportedSuite(
                 f"receiver {client!r} has the unknown cryptographic suite {number}"
             )
-        # Ascending and unique: otherwise one batch would have several encodings, and a receiver
-        # named twice could be given two session keys.
+        # The receivers must be sorted and unique. Otherwise one batch would have several encodings,
+        # and a receiver that is named twice could be given two session keys.
         if receivers and client <= receivers[-1].client:
             raise MalformedBatch("the batch's receivers are not in order, each once")
         receivers.append(ReceiverRef(client, key_id, suite))
@@ -350,7 +357,7 @@ def _string(text: str) -> bytes:
 
 
 def _take_string(p: bytes, at: int) -> tuple[bytes, int]:
-    """The bytes of the string at `at`, and where it ends."""
+    """Return the bytes of the length-prefixed string at `at`, and the position after it."""
     start = at + 2
     end = start + (p[at] << 8 | p[at + 1])
     if end > len(p):
@@ -384,11 +391,11 @@ def _receiver(data: bytes) -> str:
 
 @lru_cache(maxsize=1024)
 def _name(data: bytes) -> str:
-    """The name of an exchange, or a routing key."""
+    """Decode and check an exchange's name or a routing key."""
     name = _text(data)
     if len(data) > limits.MAX_NAME:
         raise MalformedBatch(f"an exchange or routing key has over {limits.MAX_NAME} bytes")
-    # Names are shown on terminals: a control character could rewrite what an operator sees.
+    # Names are shown on terminals, where a control character could rewrite what an operator sees.
     if _CONTROL.search(name):
         raise MalformedBatch(f"the name {name!r} has control characters")
     return name
@@ -420,7 +427,7 @@ def encode_chain(certificates: tuple[bytes, ...]) -> bytes:
 
 @lru_cache(maxsize=64)
 def decode_chain(data: bytes) -> tuple[bytes, ...]:
-    """The DER certificates of a chain, leaf first; at least one, and not parsed yet."""
+    """Split a chain into its unparsed DER certificates, leaf first. There must be at least one."""
     if len(data) > limits.MAX_CHAIN:
         raise BatchTooLarge(f"the chain has {len(data)} bytes; {limits.MAX_CHAIN} at most")
     certificates = []
@@ -444,7 +451,7 @@ def build(
 ) -> bytes:
     """Build a batch from its parts.
 
-    Raises `UsageError` or `BatchTooLarge` if they don't fit together.
+    Raises `UsageError` or `BatchTooLarge` if the parts don't fit together.
     """
     try:
         data = join(header_bytes, wraps, body, chain, signature)
@@ -457,9 +464,9 @@ def build(
 def join(
     header_bytes: bytes, wraps: Buffer, body: Buffer, chain: tuple[bytes, ...], signature: bytes
 ) -> bytes:
-    """Like `build`, for parts that were made for each other.
+    """Build a batch like `build`, but without checking that the parts fit together.
 
-    Raises `BatchTooLarge` if one exceeds its limit.
+    Raises `BatchTooLarge` if a part exceeds its limit.
     """
     parts = (header_bytes, wraps, body, encode_chain(chain), signature)
     head = _HEAD.pack(MAGIC, *map(len, parts))
@@ -468,10 +475,10 @@ def join(
 
 
 def read_header(data: Buffer) -> Header:
-    """Read the header of a batch. The lengths of its parts must add up to `data`; the other parts
-    are not read.
+    """Read the header of a batch, and check that the lengths of the batch's parts add up.
 
-    The broker does this with every batch; only P is copied."""
+    The broker does this for every batch, so the other parts are neither read nor copied.
+    """
     len_p, len_wraps, len_body, _, _ = _check_parts(data, len(data))
     header, wraps_size = _decode_header(bytes(data[_HEAD.size : _HEAD.size + len_p]))
     _check_fit(header, wraps_size, len_wraps, len_body)
@@ -479,12 +486,12 @@ def read_header(data: Buffer) -> Header:
 
 
 def has_more_than(data: Buffer, plaintext: int) -> bool:
-    """Whether the plaintext of a batch has more than `plaintext` bytes."""
+    """Return whether the plaintext of the sealed batch `data` has more than `plaintext` bytes."""
     return len(data) > plaintext and _HEAD.unpack_from(data)[3] > plaintext + TAG_SIZE
 
 
 def parse(data: Buffer) -> Envelope:
-    """Split a batch into its parts. It is well formed then, but nothing in it is verified."""
+    """Split a batch into its parts. This checks the format, but verifies no signature."""
     len_p, len_wraps, len_body, len_chain, _ = _check_parts(data, len(data))
     view = memoryview(data)
     wraps = _HEAD.size + len_p
@@ -505,8 +512,10 @@ def parse(data: Buffer) -> Envelope:
 
 
 def _check_parts(head: Buffer, total: int) -> tuple[int, int, int, int, int]:
-    """Check and return the lengths of P, wraps, body, chain and signature, which add up to
-    `total`."""
+    """Return the lengths of header, wraps, body, chain and signature from a batch's `head`.
+
+    The lengths must be within their limits, and add up to the batch's size `total`.
+    """
     if total < _HEAD.size:
         raise MalformedBatch(f"{total} bytes are too few for a sealed batch")
     magic, len_p, len_wraps, len_body, len_chain, len_signature = _HEAD.unpack_from(head)
@@ -539,6 +548,7 @@ def _check_fit(header: Header, wraps_size: int, len_wraps: int, len_body: int) -
     """Check that the sizes of wraps and body fit the header."""
     if len_wraps != wraps_size:
         raise MalformedBatch(f"the receivers' wraps have {len_wraps} bytes, not {wraps_size}")
-    # Credit and quotas count messages, so a header must not claim 1,024 of them for an empty body.
+    # Credit and quotas go by the header's message count, so a header must not claim 1,024 messages
+    # for an empty body.
     if len_body < _MIN_BODY + _MIN_MESSAGE * header.count:
         raise MalformedBatch(f"a body of {len_body} bytes can't hold {header.count} messages")

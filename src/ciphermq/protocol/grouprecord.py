@@ -1,4 +1,4 @@
-"""Group records as bytes: the codec, without any cryptography.
+"""Encodes and decodes group records. This module does no cryptography.
 
 A group record says "messages for this group are sealed to this public key, and these are its
 members". The group's owner signs it. Integers are big-endian, times are in milliseconds since
@@ -9,7 +9,7 @@ members". The group's owner signs it. Integers are big-endian, times are in mill
     body      = u8 version (1)
                 | str group                   its owner's client id, "/", a second part
                 | u8 suite | str public key   raw bytes, of the size that the suite has
-                | u64 version of the record   rises with each that the owner makes
+                | u64 version of the record   rises with each new record of the group
                 | u64 not before | u64 not after
                 | 32 bytes                    SHA-256 of the owner's certificate (DER)
                 | u16 n | n * member          1 to 256, ascending by client id, each once; the owner
@@ -43,28 +43,28 @@ from ciphermq.protocol.signedrecord import SignedRecordKind, check_key, check_ti
 from ciphermq.protocol.suites import TAG_SIZE, Suite
 
 MAX_GROUP_MEMBERS: Final = 256
-"""The group's secret is encrypted for each member, 1.2 kB with ML-KEM."""
+"""The maximum number of members of a group. The group's record holds its secret encrypted for each
+member, which takes 1.2 kB with ML-KEM.
+"""
 
 MAX_FORMER_KEYS: Final = 1024
-"""Former keys in a group's record.
-
-Each removal of members adds one: at one removal a week, this limit lasts 20 years.
+"""The maximum number of former keys in a group's record. Each removal of members adds a key, so
+with one removal a week this limit lasts 20 years.
 """
 
 MAX_GROUP_CERTIFICATES: Final = 1024
-"""Certificates in a group's record: all that its members have had since the group's last new key.
-
-Above this number, the group gets a new key.
+"""The maximum number of certificates in a group's record, which lists all that the members have had
+since the group last got a new key. Above this number, the group gets a new key.
 """
 
 
 BODY_VERSION: Final = 1
 SERIAL_SIZE: Final = 20
-"""Bytes of a certificate's serial number. RFC 5280 allows no more."""
+"""The size of a certificate's serial number in bytes. RFC 5280 allows no more."""
 SECRET_SIZE: Final = 32
-"""Bytes of a group's secret, from which its private key is derived."""
+"""The size in bytes of a group's secret, from which the group's private key is derived."""
 FORMER_KEY_SIZE: Final = 1 + SECRET_SIZE
-"""Bytes of a former key before it is encrypted: its suite and its secret."""
+"""The size in bytes of a former key before it is encrypted: its suite and its secret."""
 
 _KEY: Final = struct.Struct(">BH")
 _MIDDLE: Final = struct.Struct(">QQQ32sH")
@@ -74,11 +74,11 @@ _NO_KEY: Final = 0
 
 
 class WrappedSecret(msgspec.Struct, frozen=True):
-    """A group's secret, which one of a member's keys opens."""
+    """A group's secret, encrypted for one sealing key of one member."""
 
     suite: Suite
     key_id: bytes
-    """The member's sealing key."""
+    """The id of the member's sealing key that decrypts `wrap`."""
     wrap: bytes
 
 
@@ -87,12 +87,13 @@ class GroupMember(msgspec.Struct, frozen=True):
 
     client: str
     secret: WrappedSecret | None
-    """None: the member had no valid key when the group's key was made. It gets the secret with the
-    first record that is made after it has registered one."""
+    """The group's secret for this member, or None if the member had no valid key when the group's
+    key was made. Once the member registers a key, the group's next record includes its secret.
+    """
 
 
 class GroupRecord(msgspec.Struct, frozen=True):
-    """The owner's statement about its group."""
+    """The content of a group record: the group's key and members, as stated by its owner."""
 
     group: str
     suite: Suite
@@ -102,13 +103,13 @@ class GroupRecord(msgspec.Struct, frozen=True):
     not_after_ms: int
     certificate_sha256: bytes
     members: tuple[GroupMember, ...]
-    """Ascending by client id, each once, the owner among them."""
+    """The members, sorted by client id and without duplicates. The owner is one of them."""
     former_keys: bytes
     """The group's former keys, encrypted."""
     certificates: tuple[int, ...]
-    """The serial numbers of all certificates that members have had while they held the present key.
+    """The serial numbers of all certificates that members have had while they held the current key.
 
-    The thief of a revoked one may have that key.
+    If one of these certificates is revoked, a thief may have the group's key.
     """
 
     @property
@@ -117,7 +118,7 @@ class GroupRecord(msgspec.Struct, frozen=True):
         return tuple(member.client for member in self.members)
 
     def member(self, client: str) -> GroupMember | None:
-        """The member `client`; None when `client` is not a member."""
+        """Return the member `client`, or None if `client` is not a member."""
         return next((each for each in self.members if each.client == client), None)
 
 
@@ -142,7 +143,8 @@ def encode_body(record: GroupRecord) -> bytes:
         parts += (_U32.pack(len(record.former_keys)), record.former_keys)
         parts += (serial.to_bytes(SERIAL_SIZE) for serial in record.certificates)
         body = b"".join(parts)
-        # Decoding the result is the check: no owner signs a record that others would refuse.
+        # Validate the record by decoding it again, so that no owner signs a record that others
+        # would refuse.
         if _decode_body(body) != record:
             raise UsageError("a hash, an id or a wrap in the group record has the wrong length")
     except (struct.error, OverflowError, UnicodeEncodeError, KeyRecordMalformed) as error:

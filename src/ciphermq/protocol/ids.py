@@ -1,7 +1,7 @@
 """The names of clients and groups, and the ids of batches and messages.
 
-A group's name is its owner's client id, ``/`` and a second part that follows the same rules. Since
-no client id has a ``/``, no certificate can be for a group's name.
+A group's name is its owner's client id, a ``/``, and a second part that follows the rules for a
+client id. No client id contains a ``/``, so no certificate can be issued for a group's name.
 
 A batch id is a UUIDv7 (RFC 9562 section 5.7) whose last ten bits are zero. A message's id is its
 batch's id with the message's index in those bits, so an id leads to its batch without a look-up.
@@ -17,27 +17,31 @@ from ciphermq._common import chance, limits
 from ciphermq.errors import UsageError
 
 TIME_SHIFT: Final = 80
-"""The bits after the time in a batch id, which begins with 48 bits of ms (RFC 9562, 5.7)."""
+"""How far to shift a batch id to the right to get its time. The id begins with 48 bits of
+milliseconds (RFC 9562, section 5.7).
+"""
 INDEX_BITS: Final = 10
 _INDEX_MASK: Final = (1 << INDEX_BITS) - 1
 PAYLOAD_DIVISOR: Final = 4093
-"""The largest prime whose remainders fit in 12 bits.
+"""The modulus that marks the id of a large payload's manifest. It is the largest 12-bit prime.
 
-A batch is a large payload's manifest only if the first 12 free bits of its id equal the other 52
-modulo this prime.
+A batch id has 64 random bits. The batch can be a manifest only if the first 12 of these bits equal
+the other 52 modulo this prime.
 """
 _CLIENT_ID: Final = re.compile(rf"[A-Za-z0-9._-]{{1,{limits.MAX_CLIENT_ID}}}")
 DEAD_PREFIX: Final = "dead."
 _GROUP: Final = re.compile(rf"({_CLIENT_ID.pattern})/(?!replies-|payload-){_CLIENT_ID.pattern}")
-"""Queues for replies and for large payloads have the same form; their second parts are reserved."""
+"""Matches a group's name. Reply queues and chunk queues are also named ``CLIENT/SECOND-PART``, so
+their second parts are reserved.
+"""
 _REPLY_QUEUE: Final = re.compile(rf"({_CLIENT_ID.pattern})/replies-[0-9a-f]{{24}}")
 _RECEIPT_QUEUE: Final = re.compile(rf"({_CLIENT_ID.pattern})/receipts-[0-9a-f]{{24}}")
 _TOPIC_QUEUE: Final = re.compile(rf"({_CLIENT_ID.pattern})/topic:{_CLIENT_ID.pattern}")
-"""No group's name has a colon."""
+"""Matches the name of a topic's queue. The colon keeps it from being a group's name."""
 
 
 def is_client_id(name: str) -> bool:
-    """Whether `name` may be a client's id (and so the name of its inbox queue)."""
+    """Return whether `name` is a valid client id, which also names the client's inbox queue."""
     return _CLIENT_ID.fullmatch(name) is not None and not name.startswith(DEAD_PREFIX)
 
 
@@ -52,18 +56,18 @@ def check_client_id(name: str) -> str:
 
 
 def group_owner(name: str) -> str | None:
-    """The client that owns the group of that name; None when it can't be a group's name."""
+    """Return the client that owns the group `name`, or None if that is not a valid group name."""
     found = _GROUP.fullmatch(name)
     return found[1] if found is not None and is_client_id(found[1]) else None
 
 
 def is_receiver(name: str) -> bool:
-    """Whether a batch can be sealed for `name`: a client or a group."""
+    """Return whether `name` is a client id or a group's name, so that it can receive a batch."""
     return is_client_id(name) or group_owner(name) is not None
 
 
 def check_group(name: str) -> str:
-    """Return the owner in the group's name, or raise `UsageError` with the rule that it breaks."""
+    """Return the owner of the group `name`, or raise `UsageError` if the name is invalid."""
     owner = group_owner(name)
     if owner is None:
         raise UsageError(
@@ -75,7 +79,7 @@ def check_group(name: str) -> str:
 
 
 def check_receiver(name: str) -> str:
-    """Return `name` if it is a client's or a group's, or raise `UsageError`."""
+    """Return `name` if it is a client id or a group's name, or raise `UsageError`."""
     if "/" in name:
         check_group(name)
         return name
@@ -83,29 +87,35 @@ def check_receiver(name: str) -> str:
 
 
 def reply_queue(client: str, token: str) -> str:
-    """The queue for the replies to one connection of `client`; `token`: 24 hexadecimal digits."""
+    """Return the name of the queue for the replies to one connection of `client`.
+
+    `token` is 24 hexadecimal digits that identify the connection.
+    """
     return f"{client}/replies-{token}"
 
 
 def reply_queue_owner(queue: str) -> str | None:
-    """The client whose replies go to the queue of that name; None when it is no reply queue."""
+    """Return the client whose replies go to `queue`, or None if it is not a reply queue."""
     found = _REPLY_QUEUE.fullmatch(queue)
     return found[1] if found else None
 
 
 def receipt_queue(client: str, token: str) -> str:
-    """The queue for the receipts to one Outbox of `client`; `token`: 24 hexadecimal digits."""
+    """Return the name of the queue for the receipts to one Outbox of `client`.
+
+    `token` is 24 hexadecimal digits that identify the Outbox.
+    """
     return f"{client}/receipts-{token}"
 
 
 def receipt_queue_owner(queue: str) -> str | None:
-    """The client whose receipts go to the queue of that name; None when it is no such queue."""
+    """Return the client whose receipts go to `queue`, or None if it is not a receipt queue."""
     found = _RECEIPT_QUEUE.fullmatch(queue)
     return found[1] if found else None
 
 
 def check_topic(name: str) -> str:
-    """Return `name`, or raise `UsageError` with the rule that it breaks."""
+    """Return `name` if it is a valid topic, or raise `UsageError` with the rule that it breaks."""
     if _CLIENT_ID.fullmatch(name) is None:
         raise UsageError(
             f"{name!r} can't be a `topic`: 1 to {limits.MAX_CLIENT_ID} letters of a to z or "
@@ -115,19 +125,22 @@ def check_topic(name: str) -> str:
 
 
 def topic_queue(subscriber: str, topic: str) -> str:
-    """The queue in which a client gets the messages of a topic."""
+    """Return the name of the queue in which a client gets the messages of a topic."""
     return f"{subscriber}/topic:{topic}"
 
 
 def topic_subscriber(queue: str) -> str | None:
-    """The client that gets a topic in the queue of that name; None when it is no such queue."""
+    """Return the client that gets a topic in `queue`, or None if it is not a topic's queue."""
     found = _TOPIC_QUEUE.fullmatch(queue)
     return found[1] if found is not None and is_client_id(found[1]) else None
 
 
 def new_batch_id(now_ms: int) -> bytes:
-    """Generate a batch id: 16 bytes, the last ten bits zero. It never looks like a manifest's id
-    (see `payload`), nor like one of `new_keyed_id`."""
+    """Generate a batch id: 16 bytes, of which the last ten bits are zero.
+
+    The random bits are drawn again if they would make the id look like a manifest's id (see
+    `payload`) or like a result of `new_keyed_id`.
+    """
     high = low = 0
     while 0 <= high - low % PAYLOAD_DIVISOR <= 1:
         high, low = divmod(chance.ids.getrandbits(64), 1 << 52)
@@ -135,17 +148,21 @@ def new_batch_id(now_ms: int) -> bytes:
 
 
 def new_keyed_id(now_ms: int) -> bytes:
-    """Generate the id of an Outbox's message that has a key.
+    """Generate the id for an Outbox message that has an ordering key.
 
-    Its first 12 free bits are one more than a manifest's. That tells a receiver not to let the
-    receipt linger, and needs no field that an older receiver would refuse or show.
+    The first 12 random bits are one more than they would be in a manifest's id. This mark tells the
+    receiver to send the receipt at once. A mark in the id needs no new field, which an older
+    receiver would refuse or pass on to its application.
     """
     low = chance.ids.getrandbits(52)
     return _batch_id(now_ms, low % PAYLOAD_DIVISOR + 1, low)
 
 
 def is_keyed(batch_id: bytes) -> bool:
-    """Whether an id may be from `new_keyed_id`. One in 4,096 ids of older senders looks so too."""
+    """Return whether an id has the mark of `new_keyed_id`.
+
+    One in 4,096 ids from older senders has the mark by chance.
+    """
     value = int.from_bytes(batch_id, "big")
     return value >> 64 & 0xFFF == (value >> INDEX_BITS & (1 << 52) - 1) % PAYLOAD_DIVISOR + 1
 
@@ -156,7 +173,7 @@ def _batch_id(now_ms: int, high: int, low: int) -> bytes:
 
 
 def is_batch_id(data: bytes) -> bool:
-    """Whether `data` is a UUIDv7 of 16 bytes whose index bits are zero."""
+    """Return whether `data` is a UUIDv7 of 16 bytes whose index bits are zero."""
     return (
         len(data) == 16
         and data[6] >> 4 == 7
@@ -166,15 +183,15 @@ def is_batch_id(data: bytes) -> bool:
 
 
 def message_id(batch_id: bytes, index: int) -> str:
-    """The id of one message, in the usual UUID spelling."""
+    """Return the id of message `index` of a batch, in the usual UUID spelling."""
     text = f"{int.from_bytes(batch_id, 'big') | index:032x}"
     return f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"
 
 
 def parse_message_id(text: str | uuid.UUID) -> tuple[bytes, int]:
-    """Split a message id into batch id and index. Raises `UsageError` if it is no message id."""
+    """Split a message id into batch id and index. Raises `UsageError` for an invalid id."""
     try:
-        value = uuid.UUID(str(text)).int  # a column of the type uuid gives back no text
+        value = uuid.UUID(str(text)).int  # a database's uuid column yields a UUID object
     except ValueError:
         raise UsageError(f"{text!r} is not a message id (a UUID was expected)") from None
     batch_id = (value & ~_INDEX_MASK).to_bytes(16, "big")
@@ -184,7 +201,7 @@ def parse_message_id(text: str | uuid.UUID) -> tuple[bytes, int]:
 
 
 def batch_of(text: str) -> bytes | None:
-    """The batch id of a message id; None when it is no message id."""
+    """Return the batch id in a message id, or None if `text` is not a message id."""
     try:
         return parse_message_id(text)[0]
     except UsageError:

@@ -1,4 +1,4 @@
-"""Key records as bytes: the codec, without any cryptography.
+"""Encodes and decodes key records. This module does no cryptography.
 
 A key record says "messages for this client are sealed to this public key" and is signed by the
 client itself. Integers are big-endian, times are in milliseconds since 1970::
@@ -10,7 +10,7 @@ client itself. Integers are big-endian, times are in milliseconds since 1970::
                 | str client                  a client id
                 | u8 suite | str public key   raw bytes, of the size that the suite has
                 | 16 bytes key id             of suite and public key
-                | u64 version of the record   rises with each that the client makes
+                | u64 version of the record   rises with each new record of the client
                 | u64 not before | u64 not after
                 | 32 bytes                    SHA-256 of the client's certificate (DER)
     str       = u16 length | bytes
@@ -43,7 +43,7 @@ _U16: Final = struct.Struct(">H")
 
 
 class KeyRecord(msgspec.Struct, frozen=True):
-    """A client's statement about its own key."""
+    """The content of a key record: a client's public sealing key, as stated by that client."""
 
     client: str
     suite: Suite
@@ -75,7 +75,8 @@ def encode_body(record: KeyRecord) -> bytes:
                 ),
             ]
         )
-        # Decoding the result is the check: no client signs a record that others would refuse.
+        # Validate the record by decoding it again, so that no client signs a record that others
+        # would refuse.
         if _decode_body(body) != record:
             raise UsageError("a hash or an id in the key record has the wrong length")
     except (struct.error, UnicodeEncodeError, KeyRecordMalformed) as error:

@@ -14,10 +14,11 @@ Payload = bytes | bytearray | memoryview | str
 NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 
 REQUEST_HEADER: Final = "ciphermq-request"
-"""Marks a request, whose sender waits for a reply. The value is ``TOKEN.NUMBER``, and the reply
-goes to the sender's queue `ids.reply_queue` for that token."""
+"""The header that marks a request, whose sender waits for a reply. Its value is ``TOKEN.NUMBER``.
+The reply goes to the queue that `ids.reply_queue` names for the sender and that token.
+"""
 REPLY_HEADER: Final = "ciphermq-reply"
-"""Marks a reply. Its value is that of the request's header."""
+"""The header that marks a reply. Its value repeats the request's `REQUEST_HEADER`."""
 
 
 class Properties(NamedTuple):
@@ -25,8 +26,9 @@ class Properties(NamedTuple):
 
     content_type: str | None = None
     headers: Mapping[str, str] = NO_HEADERS
-    """In the order in which the sender gave them. Read-only, because messages of a batch share
-    equal ones."""
+    """The headers, in the order in which the sender gave them. The mapping is read-only, because
+    messages of a batch with equal headers share one object.
+    """
 
 
 NO_PROPERTIES: Final = Properties()
@@ -40,14 +42,14 @@ class OutgoingMessage(msgspec.Struct, frozen=True):
         headers: Application headers, sealed like the payload.
         content_type: The payload's media type. None and the empty string both mean that there is
             none.
-        sent_ms: What the receiver sees as `Message.sent_ms`, in milliseconds since 1970. It is not
-            filled in.
+        sent_ms: What the receiver sees as `Message.sent_ms`, in milliseconds since 1970. It stays 0
+            unless you set it.
     """
 
     payload: bytes
     headers: Mapping[str, str] = NO_HEADERS
     content_type: str | None = None
-    """None and the empty string both mean that there is none."""
+    """The payload's media type. None and the empty string both mean that there is none."""
     sent_ms: int = 0
     """When the application handed the message over, in milliseconds since 1970."""
 

@@ -1,6 +1,6 @@
-"""What a sender says inside the seal about a batch's messages: their stream, numbers and ids.
+"""Encodes and decodes a batch's numbering: the stream, numbers and ids of its messages.
 
-::
+The sender puts the numbering inside the seal, as a header of the batch's first message::
 
     header name  = "ciphermq-numbers-" | the last 8 bytes of the batch's id, in hexadecimal
     header value = base64 of:
@@ -11,14 +11,15 @@
     run          = 16 bytes id | u16 count | u64 first | u8 length | skip
 
 The header's name ends in random bits that are drawn after the application has given its headers. So
-an application can neither forge this header nor collide with it, and one that a released receiver
-has copied to another message means nothing there.
+an application can neither forge this header nor collide with it, and if an older receiver copies
+the header to another message, it means nothing there.
 
-A batch consists of runs: messages with consecutive ids and numbers. An Outbox gives ids when it
-stores messages, and they keep them in every batch that carries them.
+A batch consists of runs, and a run is a series of messages with consecutive ids and numbers. An
+Outbox assigns ids when it stores messages, and a message keeps its id in every batch that carries
+it.
 
-A sender seals a batch before it knows whether the broker will store the ones before it. So a number
-that doesn't arrive proves nothing, unless a later batch names it as confirmed.
+A sender seals a batch before it knows whether the broker will store the earlier batches. So a
+number that doesn't arrive proves no loss, unless a later batch lists that number as confirmed.
 """
 
 from __future__ import annotations
@@ -37,13 +38,19 @@ from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.spans import Spans
 
 MAX_RUNS: Final = 256
-"""Runs of one batch. Their header takes 11 kB at most, for which a full batch leaves space."""
+"""The maximum number of runs (series of messages with consecutive ids) in one batch. The header
+that lists them takes at most 11 kB, and a full batch leaves space for that.
+"""
 
 MAX_CONFIRMED: Final = 16
-"""Ranges of confirmed numbers in one batch. A batch that is refused or cancelled ends a range."""
+"""The maximum number of ranges of confirmed message numbers that one batch lists. A new range
+begins after each batch that was refused or cancelled.
+"""
 
 MAX_NUMBER: Final = 1 << 62
-"""Numbers fit a database's signed integers."""
+"""The upper bound of a message's number in its stream, so that it fits a database's signed
+integers.
+"""
 
 HEADER_PREFIX: Final = "ciphermq-numbers-"
 
@@ -58,27 +65,31 @@ class Run(msgspec.Struct, frozen=True):
     """Messages that follow each other in a batch, with consecutive ids and numbers."""
 
     batch_id: bytes
-    """Their ids are those of a batch with this id. Empty: the id of the batch that carries them,
-    whose only run they are."""
+    """The batch id from which these messages' ids are formed. It is empty if that is the id of the
+    batch that carries them, which then has only this run.
+    """
     count: int
     first: int = 0
-    """The number of the first, from 1; 0: they have no numbers."""
+    """The first message's number, counted from 1, or 0 if the messages have no numbers."""
     skip: Bitmap = 0
-    """Those that only hold their places: a receiver acks them, and delivers nothing."""
+    """The messages that are only placeholders. A receiver acks them without delivering them."""
 
 
 class Numbering(msgspec.Struct, frozen=True):
-    """The content of the header."""
+    """The decoded numbering header of one batch."""
 
     stream: bytes
     runs: tuple[Run, ...]
     confirmed: Spans = ()
-    """Numbers of this stream that the broker had confirmed when the batch was sealed."""
+    """The numbers of this stream that the broker had confirmed when the batch was sealed."""
     receipts: str = ""
-    """The token in the name of the sender's queue for receipts; empty: none is owed."""
+    """The token in the name of the sender's receipt queue, or empty if no receipt is wanted."""
     again: bool = False
-    """Whether messages are sent again. The body's layout says so, not the header: released
-    receivers refuse that layout, since they would take the messages for new ones."""
+    """Whether the messages are resent.
+
+    This flag is stored in the body's layout number, not in the header. Older receivers would take
+    resent messages for new ones, and the unknown layout makes them refuse the batch instead.
+    """
 
 
 def new_stream(now_ms: int) -> bytes:
@@ -87,14 +98,14 @@ def new_stream(now_ms: int) -> bytes:
 
 
 def began_ms(stream: bytes) -> int:
-    """When a stream began, by its sender's clock."""
+    """Return when a stream began, by its sender's clock."""
     return int.from_bytes(stream[:6], "big")
 
 
 def encode(numbering: Numbering, count: int) -> bytes:
-    """The header's value for a batch of `count` messages.
+    """Return the numbering header's value for a batch of `count` messages.
 
-    Raises `UsageError` if receivers would refuse it.
+    Raises `UsageError` if receivers would refuse the numbering.
     """
     if (fault := _fault(numbering, count)) is not None:
         raise UsageError(f"the batch can't be numbered: {fault}")
@@ -112,7 +123,7 @@ def encode(numbering: Numbering, count: int) -> bytes:
 
 
 def decode(value: bytes, count: int, *, again: bool = False) -> Numbering:
-    """Decode the header's value in a batch of `count` messages.
+    """Decode the numbering header's value, for a batch of `count` messages.
 
     Raises `BodyRefused` for anything that `encode` would not write.
     """

@@ -1,10 +1,14 @@
-"""Names and ids of large payloads: they link a manifest with its chunks.
+"""The queue names and batch ids that link a large payload's manifest with its chunks.
 
-A payload id has 12 bits that follow from 52 random ones. The sender puts the chunks into a queue of
-their own, ``CLIENT/payload-ID``. The ids of its batches tell the broker what each one is: a batch
-id has 64 random bits beside its time, and here they are the payload's id plus the number of the
-chunk. Number 0 is the manifest, the message that describes the payload. By the 12 bits, a server
-that does not know all payloads can tell which batches may be manifests.
+The manifest is the small message that describes a large payload. The sender puts the payload's
+chunks into a queue of their own, ``CLIENT/payload-ID``.
+
+A batch's id tells the broker which part of which payload the batch is. A batch id normally has 64
+random bits beside its time. Here these bits are the payload's id plus the chunk's number, and
+number 0 is the manifest.
+
+A payload id is 52 random bits, preceded by 12 check bits that are computed from them. The check
+bits let a server tell which batches may be manifests, even if it does not know all payloads.
 """
 
 from __future__ import annotations
@@ -32,14 +36,16 @@ def new_id() -> int:
 
 
 def queue_of(client: str, payload: int) -> str:
-    """The queue for the chunks of a payload that `client` sends."""
+    """Return the name of the queue for the chunks of a payload that `client` sends."""
     return f"{client}{_MARK}{payload:016x}"
 
 
 @lru_cache(maxsize=4096)
 def parse_queue(name: str) -> tuple[str, int] | None:
-    """The client and the payload whose chunks are in the queue of that name; None when it is no
-    such queue. Cached, because it is called for each batch."""
+    """Return the client and the payload id in a chunk queue's name, or None for any other queue.
+
+    The result is cached, because this is called for each batch.
+    """
     found = _QUEUE.fullmatch(name)
     if found is None or not ids.is_client_id(found[1]):
         return None
@@ -47,7 +53,7 @@ def parse_queue(name: str) -> tuple[str, int] | None:
 
 
 def batch_id(payload: int, number: int, now_ms: int) -> bytes:
-    """The id of the batch with chunk `number`, from 1. Number 0 is the manifest."""
+    """Return the id of the batch that holds chunk `number`, from 1. Number 0 is the manifest."""
     low = (payload + number) & _NUMBERS
     value = (now_ms & (1 << 48) - 1) << 80 | 0x7 << _VERSION_AND_TIME_SHIFT
     value |= (payload >> _NUMBER_BITS) << _HIGH_SHIFT | 0b10 << 62 | low << ids.INDEX_BITS
@@ -55,21 +61,29 @@ def batch_id(payload: int, number: int, now_ms: int) -> bytes:
 
 
 def payload_of_manifest(batch: int) -> int:
-    """The id of the payload that this batch would be the manifest of. The payload need not
-    exist."""
+    """Return the payload id that this batch id stands for if the batch is a manifest.
+
+    This does not check that the batch is a manifest, or that the payload exists.
+    """
     return (batch >> _HIGH_SHIFT & _HIGH) << _NUMBER_BITS | batch >> ids.INDEX_BITS & _NUMBERS
 
 
 def may_be_manifest(batch: int) -> bool:
-    """Whether a batch with this id may be a manifest. One in 4,093 other batches from clients of
-    2.0.0a1 is a false positive, and none from newer clients."""
+    """Return whether a batch with this id may be a manifest.
+
+    One in 4,093 ordinary batches from clients of 2.0.0a1 passes this test by chance. Newer clients
+    avoid such ids.
+    """
     return (
         batch >> ids.INDEX_BITS & _NUMBERS
     ) % ids.PAYLOAD_DIVISOR == batch >> _HIGH_SHIFT & _HIGH
 
 
 def number_of(payload: int, batch: int) -> int:
-    """The number of the chunk in a batch with this id; a huge number for any other batch."""
+    """Return the number of the payload's chunk that has this batch id.
+
+    For a batch that does not belong to the payload, the result is a huge number.
+    """
     found = payload_of_manifest(batch)
     if found >> _NUMBER_BITS != payload >> _NUMBER_BITS:
         return _NUMBERS

@@ -1,6 +1,7 @@
-"""A receipt: a receiver's signed statement that messages are done or rejected.
+"""Encodes and decodes receipts, a receiver's signed statements that messages are done or rejected.
 
-It is a signed record (`ciphermq.protocol.signedrecord`) with the magic ``CMQD`` and this body::
+A receipt is a signed record (`ciphermq.protocol.signedrecord`) with the magic ``CMQD`` and this
+body::
 
     body  = u8 format (1) | 32 bytes SHA-256 of the signer's certificate | u64 signed at
             | u64 reached | str sender | str receiver | str queue | u16 n | n * range
@@ -8,8 +9,9 @@ It is a signed record (`ciphermq.protocol.signedrecord`) with the magic ``CMQD``
     str   = u16 length | UTF-8
 
 A range names messages by their ids, which no other message of that sender ever has. So a receipt
-stays true, and a replay of it settles nothing else. `reached` is the time of the newest batch that
-carried one of these messages: it shows the sender how far the receiver has read its queue.
+stays true, and replaying it can't settle any other message. `reached` is the time of the newest
+batch that carried one of these messages. It shows the sender how far the receiver has read its
+queue.
 """
 
 from __future__ import annotations
@@ -28,10 +30,12 @@ from ciphermq.protocol.envelope import MAX_TIME_MS
 from ciphermq.protocol.signedrecord import SignedRecord, SignedRecordKind
 
 MAX_RECEIPT_RANGES: Final = 1024  # limit
-"""Ranges of messages in one receipt. The proof of one message has all of them, 19 bytes each."""
+"""The maximum number of message ranges in one receipt. The proof of a single message's delivery
+contains the whole receipt, and each range takes 19 bytes.
+"""
 
 MAX_RECEIPT: Final = 64 * limits.KIB
-"""A whole receipt: its ranges, its names and a certificate."""
+"""The maximum size of a whole receipt, with its ranges, its names and a certificate."""
 
 _FORMAT: Final = 1
 _HEAD: Final = struct.Struct(">B32sQQ")
@@ -42,24 +46,24 @@ _REJECTED: Final = 2
 
 
 class SettledRange(NamedTuple):
-    """Messages with consecutive ids and one outcome."""
+    """A range of messages with consecutive ids and the same outcome."""
 
     base_id: bytes
-    """Their ids without the index."""
+    """The id that the messages share, with its index bits set to zero."""
     first: int
-    """The index of the first."""
+    """The index of the first message."""
     length: int
     done: bool
-    """False: they are rejected."""
+    """True if the messages are done, and False if they are rejected."""
 
     @property
     def bits(self) -> Bitmap:
-        """Their indices."""
+        """The messages' indices as a bitmap."""
         return bitmap.full(self.length) << self.first
 
 
 class Receipt(msgspec.Struct, frozen=True):
-    """What a receipt says. Not verified."""
+    """The content of a receipt. Decoding it does not verify its signature."""
 
     certificate_sha256: bytes
     at_ms: int
@@ -67,13 +71,13 @@ class Receipt(msgspec.Struct, frozen=True):
     sender: str
     """The client that sent the messages."""
     receiver: str
-    """The client or group that they were sealed for."""
+    """The client or group that the messages were sealed for."""
     queue: str
     ranges: tuple[SettledRange, ...]
 
 
 def ranges_of(base_id: bytes, bits: Bitmap, *, done: bool) -> Iterator[SettledRange]:
-    """The fewest ranges that have exactly these messages."""
+    """Yield the fewest ranges that cover exactly the messages in `bits`."""
     while bits:
         first = (bits & -bits).bit_length() - 1
         rest = bits >> first
@@ -83,7 +87,7 @@ def ranges_of(base_id: bytes, bits: Bitmap, *, done: bool) -> Iterator[SettledRa
 
 
 def encode_body(receipt: Receipt) -> bytes:
-    """The bytes whose hash is signed."""
+    """Encode a receipt's body, which is the part that is hashed and signed."""
     parts = [_HEAD.pack(_FORMAT, receipt.certificate_sha256, receipt.at_ms, receipt.reached_ms)]
     for name in (receipt.sender, receipt.receiver, receipt.queue):
         parts += _U16.pack(len(name.encode())), name.encode()
@@ -132,7 +136,7 @@ build: Final = _KIND.build
 
 
 def parse(data: bytes) -> SignedRecord[Receipt]:
-    """Decode a receipt. Raises `ReceiptInvalid` if `data` is not exactly one."""
+    """Decode a receipt. Raises `ReceiptInvalid` if `data` is not exactly one receipt."""
     try:
         return _KIND.parse(data)
     except KeyRecordMalformed as error:

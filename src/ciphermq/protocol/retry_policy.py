@@ -1,7 +1,7 @@
-"""What follows a message's failed delivery attempt: a retry after a delay, or a dead letter.
+"""Decides what follows a failed delivery attempt: a retry after a delay, or a dead letter.
 
-The broker, a keyed receiver, an Inbox that stores payloads and a `Service` each count attempts in a
-store of their own. All of them ask this policy what a count means.
+The broker, a keyed receiver, an Inbox that stores payloads and a `Service` each count attempts in
+their own store. All of them pass their count to this policy, so that they decide alike.
 """
 
 from __future__ import annotations
@@ -13,41 +13,44 @@ from ciphermq.protocol.ids import DEAD_PREFIX
 
 
 class Retry(NamedTuple):
-    """Deliver the message again."""
+    """The decision to deliver the message again."""
 
     delay: float
-    """Seconds until then."""
+    """The seconds to wait before the next delivery."""
 
 
 class Reject(NamedTuple):
-    """Make the message a dead letter."""
+    """The decision to make the message a dead letter."""
 
     reason: str
 
 
 class RetryPolicy(NamedTuple):
-    """The retries of one queue."""
+    """The rules for retrying the messages of one queue."""
 
     queue: str
     max_tries: int | None
-    """None: the broker hasn't said, so the default applies."""
+    """The queue's limit on attempts, or None if the broker has not reported one."""
 
     @property
     def limit(self) -> int:
-        """The attempts that a message has, unless it is a dead letter."""
+        """The maximum number of attempts for a message. It does not apply to dead letters."""
         return self.max_tries or limits.MAX_TRIES
 
     def is_exhausted(self, failures: int) -> bool:
-        """Whether a message with that many failed attempts has none left. A dead letter always has
-        one: it has no further queue to go to."""
+        """Return whether a message with this many failed attempts has no attempt left.
+
+        A message in a dead-letter queue never runs out of attempts, because it has no further queue
+        to go to.
+        """
         return failures >= self.limit and not self.queue.startswith(DEAD_PREFIX)
 
     def after(
         self, failures: int, delay: float | None = None, *, timed_out: bool = False
     ) -> Retry | Reject:
-        """Decide on a message that has just failed, for the `failures`-th time.
+        """Decide what happens to a message that has just failed for the `failures`-th time.
 
-        `delay` is the receiver's own choice, in place of the back-off.
+        If the receiver has chosen a `delay`, it replaces the back-off.
         """
         if self.is_exhausted(failures):
             return Reject("timeout" if timed_out else "tries")
@@ -55,7 +58,8 @@ class RetryPolicy(NamedTuple):
 
 
 def backoff(failures: int) -> float:
-    """Seconds to wait after that many failed attempts. No failure counts as one."""
-    # The exponent is bounded, since a float overflows where a queue allows a thousand attempts.
+    """Return the seconds to wait after this many failed attempts. 0 is treated like 1."""
+    # A queue may allow a thousand attempts, and that many doublings would overflow a float. So the
+    # exponent is capped.
     doublings = min(max(failures - 1, 0), 30)
     return min(limits.NACK_BACKOFF_INITIAL * 2.0**doublings, limits.NACK_BACKOFF_MAX)

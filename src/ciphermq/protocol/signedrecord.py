@@ -5,7 +5,7 @@
     record    = 4 bytes magic | u32 len(body) | u16 len(chain) | u16 len(signature)
                 | body | chain | signature
 
-    signature = ECDSA, DER, over 64 * 0x20 | "CipherMQ/2 " | what it is | 0 | SHA-256(body)
+    signature = ECDSA, DER, over 64 * 0x20 | "CipherMQ/2 " | name of the kind | 0 | SHA-256(body)
 
 The lengths add up to the whole, so each record has one encoding. `ciphermq.protocol.keyrecord` and
 `ciphermq.protocol.grouprecord` define the bodies.
@@ -26,7 +26,9 @@ from ciphermq.protocol.envelope import MAX_TIME_MS, Buffer, decode_chain, encode
 from ciphermq.protocol.suites import Suite
 
 MAX_VERSION: Final = (1 << 63) - 1
-"""The greatest version of a record: the catalogs store it as a signed 64-bit integer."""
+"""The highest version that a record may have, because the catalogs store it as a signed 64-bit
+integer.
+"""
 
 _HEAD: Final = struct.Struct(">4sIHH")
 _SUITES: Final = {int(suite): suite for suite in Suite}
@@ -45,19 +47,25 @@ class SignedRecord(msgspec.Struct, Generic[RecordT], frozen=True):
 
 
 class SignedRecordKind(Generic[RecordT]):
-    """A kind of signed record."""
+    """Builds and parses the records of one kind, such as key records or receipts."""
 
     def __init__(
         self, magic: bytes, what: str, most: int, decode: Callable[[bytes], RecordT]
     ) -> None:
-        """`what`: its name in errors and signatures; `most`: the greatest size of a whole record;
-        `decode` decodes a body."""
+        """Define a kind of record.
+
+        `what` is the kind's name in error messages and in the signature label. `most` is the
+        maximum size of a whole record, and `decode` decodes a record's body.
+        """
         self._magic, self._what, self._most, self._decode = magic, what, most, decode
         self._signed = b"\x20" * 64 + f"CipherMQ/2 {what}\0".encode()
 
     def signed_bytes(self, body: bytes) -> bytes:
-        """The bytes that are signed for `body`. Their label keeps the signatures of batches and of
-        other records from being valid here."""
+        """Return the bytes that are signed for `body`.
+
+        They begin with this kind's label, so the signature of a batch or of another kind of record
+        is never valid here.
+        """
         return self._signed + sha256(body).digest()
 
     def build(self, body: bytes, chain: tuple[bytes, ...], signature: bytes) -> bytes:
@@ -71,7 +79,7 @@ class SignedRecordKind(Generic[RecordT]):
     def parse(self, data: Buffer) -> SignedRecord[RecordT]:
         """Decode a record.
 
-        Raises `KeyRecordMalformed` if `data` is not exactly one of this kind.
+        Raises `KeyRecordMalformed` if `data` is not exactly one record of this kind.
         """
         what = self._what
         if len(data) > self._most:
@@ -96,7 +104,10 @@ class SignedRecordKind(Generic[RecordT]):
 
 
 def suite_of(number: int, whose: str) -> Suite:
-    """The suite of that number, of a key of the client or group `whose`."""
+    """Return the suite with this number, or raise `KeyRecordMalformed` if it is unknown.
+
+    `whose` is the client or group that owns the key, for the error message.
+    """
     suite = _SUITES.get(number)
     if suite is None:
         raise KeyRecordMalformed(
@@ -115,7 +126,10 @@ def check_key(suite: Suite, size: int, whose: str) -> None:
 
 
 def check_time(what: str, version: int, not_before_ms: int, not_after_ms: int) -> None:
-    """Raise `KeyRecordMalformed` for a record, `what`, with an impossible version or time."""
+    """Raise `KeyRecordMalformed` if a record's version or validity period is out of range.
+
+    The message calls the record `what`.
+    """
     if not 0 < version <= MAX_VERSION:
         raise KeyRecordMalformed(f"{what} has version {version}")
     if not not_before_ms < not_after_ms <= MAX_TIME_MS:

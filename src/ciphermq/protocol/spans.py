@@ -1,4 +1,4 @@
-"""A set of numbers, as ranges: ascending, and with at least one number between any two."""
+"""Represents a set of numbers as ascending ranges that neither overlap nor touch."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from ciphermq.protocol.bitmap import Bitmap
 
 Spans = tuple[tuple[int, int], ...]
-"""Each range is its first number, and the number after its last."""
+"""A set of numbers as ranges. Each range is its first number, and the number after its last."""
 
 
 def of(ranges: Iterable[tuple[int, int]]) -> Spans:
-    """The numbers in any of `ranges`, which may overlap, be empty and come in any order."""
+    """Return the numbers in any of `ranges`, which may overlap, be empty and come in any order."""
     merged: list[tuple[int, int]] = []
     for start, stop in sorted(ranges):
         if merged and start <= merged[-1][1]:
@@ -22,7 +22,7 @@ def of(ranges: Iterable[tuple[int, int]]) -> Spans:
 
 
 def of_bits(first: int, bits: Bitmap) -> Spans:
-    """The numbers of some messages of a batch whose message 0 has the number `first`."""
+    """Return the numbers of the messages in `bits`, if the batch's message 0 has number `first`."""
     found = []
     while bits:
         zeros = (bits & -bits).bit_length() - 1
@@ -35,12 +35,12 @@ def of_bits(first: int, bits: Bitmap) -> Spans:
 
 
 def union(one: Spans, other: Spans) -> Spans:
-    """The numbers in either."""
+    """Return the numbers that are in either set."""
     return of(one + other) if one and other else one or other
 
 
 def without(spans: Spans, taken: Spans) -> Spans:
-    """The numbers of `spans` that are not in `taken`."""
+    """Return the numbers of `spans` that are not in `taken`."""
     left = []
     at = 0
     for first, stop in spans:
@@ -58,10 +58,10 @@ def without(spans: Spans, taken: Spans) -> Spans:
 
 
 def common(one: Spans, other: Spans) -> Spans:
-    """The numbers in both."""
+    """Return the numbers that are in both sets."""
     return without(one, without(one, other))
 
 
 def count(spans: Spans) -> int:
-    """How many numbers there are."""
+    """Return how many numbers the set contains."""
     return sum(stop - start for start, stop in spans)

@@ -18,22 +18,29 @@ class Suite(IntEnum):
     """The suites by their numbers on the wire, which are never reused."""
 
     MLKEM768_X25519 = 1
-    """Hybrid: secure as long as ML-KEM-768 or X25519 is. The default."""
+    """The default suite. It is a hybrid, and stays secure as long as ML-KEM-768 or X25519 does."""
     X25519 = 2
     P256 = 3
-    """The suite of keys on hardware tokens, which only support the NIST curves. There is no hybrid
-    suite with it, because the Internet-Draft that specifies MLKEM768-P256 still changes."""
+    """The suite for keys on hardware tokens, which support only the NIST curves. It has no hybrid
+    variant, because the Internet-Draft that specifies MLKEM768-P256 is still changing.
+    """
 
     @property
     def public_key_size(self) -> int:
-        """Size of a public key in bytes: ML-KEM's 1184 and X25519's 32; a raw X25519 key; an
-        uncompressed point."""
+        """The size of a public key in bytes.
+
+        A hybrid key is ML-KEM's 1184 bytes and X25519's 32. An X25519 key is raw, and a P-256 key
+        is an uncompressed point.
+        """
         return _SIZES[self][0]
 
     @property
     def private_key_size(self) -> int:
-        """Size of a stored private key in bytes: ML-KEM's 64-byte seed and X25519's 32; a raw
-        X25519 key; a scalar."""
+        """The size of a stored private key in bytes.
+
+        A hybrid key is ML-KEM's 64-byte seed and X25519's 32 bytes. An X25519 key is raw, and a
+        P-256 key is a scalar.
+        """
         return _SIZES[self][1]
 
     @property

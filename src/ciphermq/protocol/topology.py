@@ -23,25 +23,29 @@ class QueueSpec(msgspec.Struct, frozen=True, omit_defaults=True):
 
     name: str
     owner: str = ""
-    """The client id of the queue's creator; empty: the administrator."""
+    """The client id of the queue's creator, or empty if the administrator created it."""
     inbox: bool = False
-    """Whether this is a client's inbox: the queue with the client's own name, made together with
-    its key. Only that client consumes from it."""
+    """Whether this is a client's inbox queue, which has the client's own name and is created when
+    the client registers its key. Only that client consumes from it.
+    """
     max_messages: int = limits.MAX_QUEUE_MESSAGES
     max_bytes: int = limits.MAX_QUEUE_BYTES
     ttl_ms: int = 0
-    """The longest time that a message waits in the queue; 0: until its batch expires."""
+    """The longest time that a message waits in the queue, or 0 to wait until its batch expires."""
     dead_letter_exchange: str | None = None
-    """None: the queue ``dead.<queue>``."""
+    """The exchange for the queue's dead letters, or None to put them in ``dead.<queue>``."""
     dead_letter_key: str | None = None
-    """None: the batch's own routing key."""
+    """The routing key for the queue's dead letters, or None to keep each batch's own."""
     max_tries: int = limits.MAX_TRIES
     ack_timeout_ms: int = int(limits.ACK_TIMEOUT * 1000)
     declared: QueueSpec | None = None
-    """The settings before the first update; None: there was none. A declaration may still name
-    them, so that an update doesn't stop the programs that declare the queue at each start."""
+    """The settings from before the first update, or None if the queue was never updated.
+
+    A declaration with these original settings is still accepted. So an update doesn't break the
+    programs that declare the queue at each start.
+    """
     paused: bool = False
-    """Whether an operator has stopped its deliveries. That is no part of a declaration."""
+    """Whether an operator has paused the queue's deliveries. Declarations ignore this."""
 
 
 QUEUE_PROPERTIES: Final = (
@@ -82,28 +86,29 @@ class QueueInfo(msgspec.Struct, frozen=True):
     bytes: int
     consumers: int
     messages_onex: int = 0
-    """How many of all these messages are in the format of CipherMQ 1.x."""
+    """How many of the queue's messages are in the format of CipherMQ 1.x."""
     oldest_ms: int = 0
-    """When the oldest message that can be delivered entered the queue; 0: there is none."""
+    """When the oldest deliverable message entered the queue, or 0 if there is none."""
     received: int = 0
     """Messages that entered the queue since the broker started."""
     given: int = 0
-    """Messages delivered since then; each delivery counts."""
+    """Messages delivered since the broker started. Each redelivery counts again."""
     acked: int = 0
     messages_delayed: int = 0
     """Messages that were sent with a delay and are not due yet. They don't count as ready."""
     switches: int = 0
-    """Deliveries since the broker started that went to another consumer than the one before, or to
-    a fetch. A receiver sees from it whether it has had the queue to itself."""
+    """How often, since the broker started, a delivery went to a different consumer than the
+    previous delivery, or to a fetch. This tells a receiver whether it has had the queue to itself.
+    """
     consumed_ms: int = 0
-    """When the broker started, if messages were taken from the queue before that; otherwise 0."""
+    """The broker's start time, if messages were taken from the queue before it started, else 0."""
 
 
 class DeadPart(msgspec.Struct, frozen=True, array_like=True):
-    """Why some messages of a batch are dead letters. The members are those of `DeadInfo`."""
+    """Why some messages of a batch are dead letters. The other fields are as in `DeadInfo`."""
 
     messages: tuple[int, ...]
-    """Their indexes in the batch."""
+    """The messages' indices in the batch."""
     reason: str
     detail: str
     at_ms: int
@@ -118,5 +123,6 @@ class DeadInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     detail: str = ""
     at_ms: int = 0
     parts: tuple[DeadPart, ...] = ()
-    """Inside the broker: the messages of the same batch that have another reason, detail or time.
-    Clients get each part as a delivery of its own."""
+    """Used only inside the broker: the messages of the same batch that have another reason, detail
+    or time. Clients get each part as a separate delivery.
+    """

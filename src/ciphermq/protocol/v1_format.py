@@ -1,7 +1,7 @@
-"""What ``cmq/2`` and the stored formats say about messages of CipherMQ 1.x.
+"""The little that the core must know about messages of CipherMQ 1.x.
 
-A DELIVER frame or a journal record can hold such a message, TRACE takes its id, the catalog stores
-a hash of that id, and ``identity.toml`` names a dialect. The core therefore knows about all four.
+Such messages touch the core in four places. A DELIVER frame or a journal record can hold one, TRACE
+takes its id, the catalog stores a hash of that id, and ``identity.toml`` names a 1.x dialect.
 Parsing, sealing and opening are in the extension ``ciphermq.v1``.
 """
 
@@ -16,49 +16,51 @@ from ciphermq.errors import MalformedBatch
 from ciphermq.protocol.envelope import Buffer
 
 START: Final = b"{"
-"""How every 1.x message begins, and no sealed batch."""
+"""The first byte of every 1.x message. No sealed batch begins with it."""
 
 MAX_V1_ID: Final = 255
-"""The id of a 1.x message, which PostgreSQL indexes. 1.x clients make ids of about 40
-characters.
+"""The maximum length of a 1.x message's id, which PostgreSQL has to index. 1.x clients make ids of
+about 40 characters.
 """
 
 ID_LABEL: Final = b"CipherMQ/2 1.x message id\0"
 SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
-"""JSON can encode single surrogates, UTF-8 can't."""
+"""Matches a lone surrogate, which JSON can encode but UTF-8 can't."""
 _NO_ID: Final = re.compile(r"[\s\x00-\x1f\x7f-\x9f]")
-"""White space of any script, and control characters."""
+"""Matches what an id must not contain: white space of any script, and control characters."""
 _PLAIN_ID: Final = re.compile(rf"[!-~]{{1,{MAX_V1_ID}}}")
-"""Matches nearly all ids, and only valid ones: a fast check."""
+"""A fast check for ids. It matches nearly all valid ids, and never an invalid one."""
 
 
 class SessionSeal(StrEnum):
-    """How a session key is sealed to a receiver's X25519 key. A peer's version is configured, never
-    guessed."""
+    """How 1.x seals a session key to a receiver's X25519 key, which depends on its version.
+
+    A peer's version comes from the configuration, and is never guessed.
+    """
 
     V1_4 = "ciphermq-1.4"
     """A NaCl sealed box."""
     V1_5 = "ciphermq-1.5"
-    """The construction that ``ciphermq.v1.keys`` describes, with another key and nonce."""
+    """The construction that ``ciphermq.v1.keys`` describes. Its key and nonce differ from 1.4's."""
 
 
 class PayloadCipher(StrEnum):
-    """The cipher for the text. 1.x uses the first; its documentation names the second."""
+    """The cipher of a 1.x payload. 1.x uses ChaCha20-Poly1305, though its manual says AES-GCM."""
 
     CHACHA20_POLY1305 = "chacha20-poly1305"
     AES_256_GCM = "aes-256-gcm"
 
 
 def is_v1(sealed: Buffer) -> bool:
-    """Whether these bytes are a 1.x message and not a sealed batch."""
+    """Return whether these bytes are a 1.x message, as opposed to a sealed batch."""
     return sealed[:1] == START
 
 
 def check_message_id(text: str) -> str:
-    """Return `text` if it is valid, or raise `MalformedBatch` with the rule that it breaks.
+    """Return `text` if it is a valid 1.x message id, or raise `MalformedBatch`.
 
-    The protocol sends ``Message: ID JSON``, so with a space or a line break in its id, a message
-    could pass for another.
+    The 1.x protocol sends ``Message: ID JSON``. So a message with a space or a line break in its id
+    could pass for another message.
     """
     if _PLAIN_ID.fullmatch(text):
         return text
@@ -74,7 +76,7 @@ def check_message_id(text: str) -> str:
 
 
 def is_message_id(text: str) -> bool:
-    """Whether a 1.x message may have this id."""
+    """Return whether `text` is a valid id for a 1.x message."""
     try:
         return bool(check_message_id(text))
     except MalformedBatch:
@@ -82,11 +84,11 @@ def is_message_id(text: str) -> bool:
 
 
 def internal_id(message_id: str) -> bytes:
-    """The 16 bytes that identify this message in the rest of the program.
+    """Return the 16 bytes that identify a 1.x message in the rest of the program.
 
-    A hash of the id's text in the form of a UUIDv8 (RFC 9562 section 5.8). Equal texts have equal
-    hashes, and none is a batch id, which is a UUIDv7. With 122 bits of SHA-256, two texts with the
-    same hash occur neither by chance nor by search.
+    The result is a hash of the id's text in the form of a UUIDv8 (RFC 9562 section 5.8). It can't
+    equal a batch id, which is a UUIDv7. It has 122 bits of SHA-256, so two texts with the same hash
+    occur neither by chance nor by search.
     """
     found = bytearray(hashlib.sha256(ID_LABEL + message_id.encode()).digest()[:16])
     found[6] = found[6] & 0x0F | 0x80
@@ -95,10 +97,10 @@ def internal_id(message_id: str) -> bytes:
 
 
 def is_internal_id(data: bytes) -> bool:
-    """Whether `data` has the form of an `internal_id`."""
+    """Return whether `data` has the form of an `internal_id`."""
     return len(data) == 16 and data[6] >> 4 == 8 and data[8] >> 6 == 2
 
 
 def shortened(text: str, most: int = 64) -> str:
-    """`text` for an error message: a sender's id may be a megabyte long."""
+    """Truncate `text` for an error message, because a sender's id may be a megabyte long."""
     return text if len(text) <= most else text[:most] + "…"

@@ -31,14 +31,15 @@ from ciphermq.protocol.cmq2.frames import (
 from ciphermq.protocol.cmq2.rules import RULES
 
 READ_BUFFER: Final = 64 * limits.KIB  # limit
-"""The read buffer, which all connections of an event loop share. One read brings up to twenty
-batches of one message, and little of a large batch has to be copied."""
+"""The size of the read buffer that all connections of an event loop share. One read can fetch up to
+twenty single-message batches, and only a small part of a large batch has to be copied.
+"""
 
 
 Buffer = bytes | bytearray | memoryview
 
 HEAD: Final = Struct("!IB")
-"""Length of type and body, then type."""
+"""The head of every frame: the combined length of type and body, followed by the type."""
 
 LENGTH_SIZE: Final = 4
 
@@ -55,15 +56,15 @@ _HEAD_DELIVER: Final = Struct("!IBIQIBQ")
 _HEAD_ACK: Final = Struct("!IBQQH")
 
 _FLAG: Final = 1
-"""`restart` in PUBLISH, `redelivered` in DELIVER."""
+"""The flag bit that means `restart` in a PUBLISH, and `redelivered` in a DELIVER."""
 _DUE: Final = 2
-"""In PUBLISH: the time `due_ms` is before the sealed batch."""
+"""The PUBLISH flag that says that the time `due_ms` precedes the sealed batch."""
 _TRANSIENT: Final = 4
-"""In PUBLISH: the batch need not be stored."""
+"""The PUBLISH flag that says that the batch need not be stored."""
 REPEAT: Final = 2
-"""In DELIVER: the sealed batch is left out, see `RepeatedBatches`."""
+"""The DELIVER flag that says that the sealed batch is left out. See `slots.RepeatedBatches`."""
 DELIVER_FLAGS: Final = 16
-"""Where the flags are in the body of a DELIVER."""
+"""The offset of the flags in the body of a DELIVER."""
 
 
 def _encode_publish(frame: PublishFrame) -> list[Buffer]:
@@ -82,7 +83,7 @@ def _encode_confirm(frame: ConfirmFrame) -> list[Buffer]:
 
 
 def encode_deliver(frame: DeliverFrame, flags: int = 0) -> list[Buffer]:
-    """Encode a DELIVER; with `REPEAT` in `flags`, without its batch."""
+    """Encode a DELIVER. If `flags` has `REPEAT`, the sealed batch is left out."""
     bitmap, dead, sealed = frame.bitmap, frame.dead, b"" if flags & REPEAT else frame.sealed
     length = 1 + _DELIVER.size + 4 + len(bitmap) + len(dead) + len(sealed)
     head = _HEAD_DELIVER.pack(
@@ -107,7 +108,7 @@ def _encode_ack(frame: AckFrame) -> list[Buffer]:
 
 
 _COPIED: Final = READ_BUFFER
-"""Smaller frames are copied into one buffer."""
+"""A msgpack body below this size is copied into one buffer together with its frame's head."""
 
 _pack: Final = msgspec.msgpack.Encoder().encode
 
@@ -116,7 +117,7 @@ def _encode_packed(frame: Packed) -> list[Buffer]:
     body = _pack(frame)
     kind: FrameType = frame.TYPE  # type: ignore[attr-defined]
     head = HEAD.pack(1 + len(body), kind)
-    # The answer to READ_PIECE has a megabyte.
+    # A body can be large, such as the megabyte that answers READ_PIECE. Don't copy such a body.
     return [head + body] if len(body) < _COPIED else [head, body]
 
 
@@ -129,7 +130,7 @@ _ENCODERS: Final[Mapping[FrameType, Callable[[Any], list[Buffer]]]] = {
 
 
 def encode(frame: Frame) -> list[Buffer]:
-    """The frame's bytes as a list of buffers. A sealed batch is the last buffer, unchanged.
+    """Return the frame's bytes as a list of buffers. A sealed batch is the last one, not copied.
 
     Raises `LocalProtocolError` for a member that can't be encoded.
     """
@@ -155,7 +156,7 @@ def _decode_confirm(body: memoryview) -> ConfirmFrame:
 
 
 def _prefixed(body: memoryview, at: int, member: str) -> tuple[bytes, int]:
-    """The bytes after the u16 length at `at`, and the position after them."""
+    """Read the length-prefixed (u16) bytes at `at`. Return them and the position after them."""
     if len(body) < at + 2:
         raise ValueError(f"it ends before the length of `{member}`")
     start = at + 2
@@ -196,22 +197,26 @@ _DECODERS: Final[Mapping[int, Callable[[memoryview], Any]]] = {
 
 
 def decode(kind: int, body: memoryview) -> Frame:
-    """The frame of a known type with this body; a sealed batch in it is a view of `body`.
+    """Decode the body of a frame whose type is known. A sealed batch remains a view of `body`.
 
-    Raises `MalformedFrame` naming the frame, and the member where there is one.
+    Raises `MalformedFrame`, which names the frame and, if possible, the faulty member.
     """
     try:
         frame: Frame = _DECODERS[kind](body)
     except (StructError, ValueError, OverflowError, RecursionError) as error:
-        # ValueError: msgspec's own errors and bad UTF-8. RecursionError: nested too deeply.
+        # ValueError covers msgspec's own errors and bad UTF-8. RecursionError means that the
+        # msgpack is nested too deeply.
         name = FrameType(kind).name
         raise MalformedFrame(f"a malformed {name} frame of {len(body)} bytes: {error}") from error
     return frame
 
 
 def check_members(frame: Frame) -> None:
-    """Raise `LocalProtocolError` if a member has the wrong type. Encoding checks no types, and the
-    peer would end the connection over such a frame, with everything that is in flight."""
+    """Raise `LocalProtocolError` if a member of `frame` has the wrong type.
+
+    Encoding does not check types. The peer would close the connection on receiving such a frame,
+    which would also fail everything else that is in flight.
+    """
     try:
         decode(frame.TYPE, memoryview(b"".join(encode(frame)))[HEAD.size :])
     except MalformedFrame as error:

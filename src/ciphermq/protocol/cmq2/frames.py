@@ -1,19 +1,23 @@
-"""The frames of ``cmq/2``: ``u32 length | u8 type | body``, big-endian, length of type and body.
+"""The frames of ``cmq/2``.
 
-Four have a fixed binary layout, because every batch needs them::
+A frame is ``u32 length | u8 type | body``. Integers are big-endian, and `length` counts the type
+and the body.
+
+Four frames have a fixed binary layout, because every batch needs them::
 
     PUBLISH   u64 seq | u8 flags (1: restart, 2: due, 4: transient) | u64 due_ms, only if due
               | sealed batch
     CONFIRM   u8 kind (0: publish, 1: ack) | u64 number
-              answers all up to `number` that have no other answer
+              confirms every publish or ack up to `number` that has had no other answer
     DELIVER   u32 consumer | u64 tag | u32 redeliveries | u8 flags (1: redelivered)
               | u64 published_ms | u16 n | bitmap[n] | u16 m | msgpack DeadInfo[m] | sealed batch
-              flag 2: no sealed batch; it is that in the slot `flags >> 4`, see `takes_repeats`
-    ACK       u64 number | u64 tag | u16 n | bitmap[n]          empty bitmap: all that is left
+              with flag 2 the batch is left out, since the client has it in slot `flags >> 4`
+    ACK       u64 number | u64 tag | u16 n | bitmap[n]          empty bitmap: all unsettled messages
 
-The others are msgpack maps. Unknown members are ignored, so that both sides can add some. A request
-has an id chosen by its sender; the answer is OK or ERROR with that id. Publishes and acks are
-numbered for each connection, from 1 without gaps; a RETURN answers the publish that it names.
+The bodies of all other frames are msgpack maps. Unknown members are ignored, so that both sides can
+add new ones. A request has an id that its sender chooses, and is answered by an OK or an ERROR with
+that id. Each request's class says what the OK's `result` is. Publishes and acks are numbered for
+each connection, from 1 without gaps. A RETURN refuses the publish whose number it names.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ Sealed = bytes | bytearray | memoryview
 
 
 class FrameType(IntEnum):
-    """Numbers on the wire; never reused."""
+    """The frames' type numbers on the wire. A number is never reused."""
 
     HELLO = 1
     OK = 2
@@ -92,10 +96,11 @@ class PublishFrame(msgspec.Struct, frozen=True):
     restart: bool
     sealed: Sealed
     due_ms: int = 0
-    """When the messages may first be delivered; 0: at once. Only for a server whose HELLO has the
-    guarantee `delay`."""
+    """When the messages may first be delivered, or 0 for at once. Send it only to a server whose
+    HELLO has the guarantee `delay`.
+    """
     transient: bool = False
-    """A server whose HELLO has `takes_transient` doesn't store the batch; others do."""
+    """Asks the server not to store the batch. A server without `takes_transient` ignores this."""
 
 
 class ConfirmFrame(msgspec.Struct, frozen=True):
@@ -113,7 +118,7 @@ class DeliverFrame(msgspec.Struct, frozen=True):
     published_ms: int
     bitmap: bytes
     dead: bytes
-    """msgpack of `ciphermq.protocol.topology.DeadInfo`; empty outside dead-letter queues."""
+    """A `ciphermq.protocol.topology.DeadInfo` in msgpack, or empty if this is no dead letter."""
     sealed: Sealed
 
 
@@ -132,86 +137,109 @@ class Packed(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
 
 FIRST_TRANSIENT_TAG: Final = 1 << 62
-"""The tags of transient deliveries begin here, far above those of any engine."""
+"""The first tag for deliveries of transient batches. It is far above the tags of any engine."""
 
 LARGEST_NUMBER: Final = (1 << 64) - 1
-"""The largest integer of msgpack. It stands for any larger CRL number, which can have 160 bits."""
+"""The largest integer of msgpack. CRL numbers can have 160 bits, so this value also stands for any
+larger CRL number.
+"""
 
 
 class Hello(Packed, frozen=True):
-    """First frame of each side. The client sends its own first."""
+    """The first frame that each side sends. The client's HELLO comes before the server's."""
 
     TYPE: ClassVar = FrameType.HELLO
     version: int = 2
     software: str = ""
     now_ms: int = 0
-    """The sender's clock, so that a wrong one is reported at once."""
+    """The sender's current time, so that a wrong clock is reported at once."""
     heartbeat_ms: int = 20_000
     max_plaintext: int = 0
-    """Server only: the plaintext of the largest batch that it takes; 0: `COMMON_PLAINTEXT`."""
+    """Server only: the largest plaintext that a batch may have. 0 means `COMMON_PLAINTEXT`."""
     max_publish_window: int = 0
-    """Server only: how many unconfirmed batches it allows."""
+    """Server only: how many of a client's batches may be unconfirmed at a time."""
     guarantees: dict[str, bool] = {}
-    """Server only: the engine's guarantees."""
+    """Server only: which guarantees its engine gives, by name."""
     crl_number: int = 0
-    """Server only: the number of the newest CRL, up to `LARGEST_NUMBER`."""
+    """Server only: the number of its newest CRL, capped at `LARGEST_NUMBER`."""
     client: str = ""
     """Server only: the client id in the client's certificate."""
     max_payload: int = 0
-    """Server only: the largest payload in bytes, for a server with the guarantee `payloads`."""
+    """Server only: the size limit of a large payload, if it has the guarantee `payloads`."""
     audit_head: TrailHead | None = None
-    """Server only: the newest entry of its audit trail on disk. The client may then request later
-    ones with AUDIT_HEAD."""
+    """Server only: the newest entry of its audit trail that is on disk. If this is set, the client
+    may ask for later entries with AUDIT_HEAD.
+    """
     takes_crls: dict[str, int] = {}
-    """Server only: the number of its CRL for each CA whose newer CRL it takes with CRL_PUT. A CA
-    is the first 16 hexadecimal digits of the SHA-256 of its certificate."""
+    """Server only: the CAs for which it accepts a newer CRL with CRL_PUT, each with the number of
+    the CRL that it has. A CA is named by the first 16 hexadecimal digits of the SHA-256 of its
+    certificate.
+    """
     takes_alerts: bool = False
-    """Server only: whether it knows ALERTS."""
+    """Server only: whether it supports ALERTS."""
     takes_updates: bool = False
-    """Server only: whether it knows UPDATE."""
+    """Server only: whether it supports UPDATE."""
     takes_pauses: bool = False
-    """Server only: whether it knows PAUSE."""
+    """Server only: whether it supports PAUSE."""
     takes_dead_ids: bool = False
-    """Server only: whether it knows DEAD_READ, DEAD_REDRIVE and DEAD_DROP."""
+    """Server only: whether it supports DEAD_READ, DEAD_REDRIVE and DEAD_DROP."""
     takes_transient: bool = False
     """Server only: whether it passes transient batches on without storing them."""
     store_id: str = ""
-    """Server only: changes when the broker has lost its queues or its key records as a whole."""
+    """Server only: an id of the broker's stored data. It changes if the broker loses all its queues
+    or all its key records.
+    """
     awaits_records: bool = False
-    """Server only: it has lost this client's key record, or that of one of its groups."""
+    """Server only: whether it has lost the key record of this client or of one of its groups."""
     takes_renewals: bool = False
-    """Server only: whether it knows RENEWAL_ASK, RENEWAL_LIST and RENEWAL_PUT."""
+    """Server only: whether it supports RENEWAL_ASK, RENEWAL_LIST and RENEWAL_PUT."""
     renews_only: bool = False
-    """Client only: it wants only CRLs and renewals, which a server allows after an expiry too."""
+    """Client only: whether it connects only to get CRLs and renew its certificate. A server allows
+    such a connection even if the client's certificate has expired.
+    """
     takes_repeats: bool = False
     """Client only: whether a DELIVER may omit a sealed batch that the client has just received."""
     has_other_servers: bool = False
-    """Client only: it has further addresses to try, so a server that is cut off refuses it."""
+    """Client only: whether it has further addresses to try. If so, a server that is cut off from
+    its cluster refuses the client, which then tries another server.
+    """
 
 
 class Ok(Packed, frozen=True):
     TYPE: ClassVar = FrameType.OK
     request: int
     result: Any = None
-    """Plain msgpack values, described at each request."""
+    """The request's result, as plain msgpack values. Each request's class describes its own."""
     ack_timeout_ms: int | None = None
-    """Answers CONSUME: the queue's acknowledgement timeout, so that the client can extend it in
-    time."""
+    """Only in the answer to CONSUME: the queue's ack timeout, so that the client can extend a
+    delivery before it times out.
+    """
     max_tries: int | None = None
-    """Answers CONSUME: the queue's limit of delivery attempts, for a client that stores messages
-    before it handles them."""
+    """Only in the answer to CONSUME: the queue's limit on delivery attempts. A client that stores
+    messages before it handles them enforces this limit itself.
+    """
     switches: int | None = None
-    """Answers CONSUME, on an engine with exact counts: the queue's `switches` before this consumer,
-    less one if it had others then. One more is this consumer's own."""
+    """Only in the answer to CONSUME, from an engine with exact counts: the queue's
+    `QueueInfo.switches` before this consumer started.
+
+    This consumer's first delivery adds one switch, so a later count that is more than one higher
+    reveals another consumer. A consumer that is already there can take messages without adding a
+    switch, so the value is lowered by one if the queue has such a consumer.
+    """
     consumed_ms: int = 0
-    """Answers CONSUME: consumers that `switches` doesn't count may have had what was published
-    until then."""
+    """Only in the answer to CONSUME: the broker's start time, if the queue was consumed before it.
+
+    `switches` counts only from that start. So earlier consumers that it does not reveal may have
+    received messages that were published until then.
+    """
     now_ms: int = 0
-    """Answers CONSUME: the broker's time, which tells the waiting batches from later ones."""
+    """Only in the answer to CONSUME: the broker's current time. It lets the client tell batches
+    that were already waiting from batches that are published later.
+    """
 
 
 class Error(Packed, frozen=True):
-    """Refuses a request; with request 0 it is the reason why the connection closes."""
+    """Refuses a request. If `request` is 0, this frame says why the connection is closing."""
 
     TYPE: ClassVar = FrameType.ERROR
     request: int = 0
@@ -220,18 +248,18 @@ class Error(Packed, frozen=True):
 
 
 class Return(Packed, frozen=True):
-    """Publish `seq` is refused; later ones are refused until one is flagged `restart`."""
+    """Refuses the publish `seq`. Later publishes are refused too, until one has `restart` set."""
 
     TYPE: ClassVar = FrameType.RETURN
     seq: int
     code: str
     message: str = ""
     maybe_stored: bool = False
-    """Without it, this publish is in no queue."""
+    """Whether the batch may have been stored all the same. If False, it is in no queue."""
 
 
 class Dropped(Packed, frozen=True):
-    """From the server: these messages of a transient batch were not acked, and never will be."""
+    """From the server: these messages of a transient batch were dropped without being acked."""
 
     TYPE: ClassVar = FrameType.DROPPED
     batch_id: bytes
@@ -241,7 +269,10 @@ class Dropped(Packed, frozen=True):
 
 
 class Nack(Packed, frozen=True):
-    """Requeue messages, or without `requeue` dead-letter them. OK: None, once durable."""
+    """Requeue messages, or make them dead letters if `requeue` is False.
+
+    The OK has no result, and is sent once the change is durable.
+    """
 
     TYPE: ClassVar = FrameType.NACK
     request: int
@@ -251,9 +282,9 @@ class Nack(Packed, frozen=True):
     reason: str = "rejected"
     detail: str = ""
     delay_ms: int | None = None
-    """With `requeue`: delay before the next delivery. None: the usual back-off."""
+    """With `requeue`: the delay before the next delivery, or None for the usual back-off."""
     tried: bool = True
-    """With `requeue`: whether this counts as a delivery attempt."""
+    """With `requeue`: whether the delivery that ends here counts as a delivery attempt."""
 
 
 class MessageRoute(Packed, frozen=True):
@@ -263,36 +294,44 @@ class MessageRoute(Packed, frozen=True):
     routing_key: str = ""
     receivers: tuple[str, ...] = ()
     size: int = 0
-    """The bytes of its payload, if they are known."""
+    """The size of the message's payload in bytes, or 0 if it is unknown."""
 
 
 class Declare(Packed, frozen=True):
-    """Declare a queue or an exchange. OK: None, but see `reuse`."""
+    """Declare a queue or an exchange. The OK has no result, unless `reuse` is set."""
 
     TYPE: ClassVar = FrameType.DECLARE
     request: int
     queue: dict[str, Any] | None = None
-    """Members of `QueueSpec` except `owner` and `inbox`, which the server decides."""
+    """The members of `QueueSpec`, except `owner` and `inbox`, which the server decides."""
     exchange: dict[str, Any] | None = None
     route: MessageRoute | None = None
-    """Only in the declaration of a payload's chunk queue: where the payload's manifest will go. The
-    server refuses now what it would refuse then."""
+    """Only when declaring the queue for a large payload's chunks: where the payload's manifest will
+    be sent. The server can then refuse a bad route now, before any chunk is sent.
+    """
     reuse: bool = False
-    """Only for a reply queue: the server may answer with the name of an unused one instead."""
+    """Only for a reply queue: the server may reuse an idle reply queue instead of making this one.
+    The OK's result is then the name of the reused queue.
+    """
 
 
 class Update(Packed, frozen=True):
-    """Change properties of a queue. Only for a server whose HELLO had `takes_updates`. OK: None."""
+    """Change properties of a queue. The OK has no result.
+
+    Send it only to a server whose HELLO has `takes_updates`.
+    """
 
     TYPE: ClassVar = FrameType.UPDATE
     request: int
     queue: str
     properties: dict[str, Any] | None = None
-    """New values for some of `ciphermq.protocol.topology.QUEUE_PROPERTIES`; nil: the default."""
+    """New values for some of `ciphermq.protocol.topology.QUEUE_PROPERTIES`. A nil value resets its
+    property to the default.
+    """
 
 
 class Delete(Packed, frozen=True):
-    """OK: number of messages that were in the queue."""
+    """Delete a queue or an exchange. The OK's result is how many messages the queue held."""
 
     TYPE: ClassVar = FrameType.DELETE
     request: int
@@ -301,7 +340,7 @@ class Delete(Packed, frozen=True):
     if_empty: bool = False
     if_unused: bool = False
     reuse: bool = False
-    """Only for a reply queue: the server may keep it for a later DECLARE with `reuse`."""
+    """Only for a reply queue: the server may keep the queue for a later DECLARE with `reuse`."""
 
 
 class Bind(Packed, frozen=True):
@@ -321,7 +360,7 @@ class Unbind(Packed, frozen=True):
 
 
 class Consume(Packed, frozen=True):
-    """OK: the consumer's number (int)."""
+    """Start a consumer on a queue. The OK's result is the consumer's number (int)."""
 
     TYPE: ClassVar = FrameType.CONSUME
     request: int
@@ -329,27 +368,31 @@ class Consume(Packed, frozen=True):
     name: str = ""
     credit: int = 0
     instance: str = ""
-    """Identifies one receiver across all its connections."""
+    """An id that identifies one receiver across all its connections."""
     shares: bool = False
-    """The receiver wants few messages at a time, and leaves the rest of a batch to other
-    receivers."""
+    """Whether the receiver wants only a few messages at a time, and leaves the rest of a batch to
+    other receivers.
+    """
     exclusive: bool = False
-    """The consumer must have the queue to itself. Only for a broker with that guarantee."""
+    """Whether the consumer must have the queue to itself. Set it only for a server whose HELLO has
+    the guarantee `exclusive`.
+    """
 
 
 class Cancel(Packed, frozen=True):
-    """End deliveries to this consumer. OK: None."""
+    """End deliveries to this consumer. The OK has no result."""
 
     TYPE: ClassVar = FrameType.CANCEL
     request: int
     consumer: int
     release: bool = False
-    """Also requeue its unacked messages, without counting a delivery attempt: for a receiver that
-    stops."""
+    """Whether to also requeue the consumer's unacked messages, without counting a delivery attempt.
+    A receiver sets this when it stops.
+    """
 
 
 class Cancelled(Packed, frozen=True):
-    """From the server: it has ended the consumer."""
+    """From the server: tells the client that the server has cancelled this consumer."""
 
     TYPE: ClassVar = FrameType.CANCELLED
     consumer: int
@@ -358,7 +401,7 @@ class Cancelled(Packed, frozen=True):
 
 
 class Credit(Packed, frozen=True):
-    """Has no answer."""
+    """Allow the server to deliver `messages` more messages to a consumer. It is not answered."""
 
     TYPE: ClassVar = FrameType.CREDIT
     consumer: int
@@ -366,7 +409,11 @@ class Credit(Packed, frozen=True):
 
 
 class Fetch(Packed, frozen=True):
-    """DELIVER frames with consumer 0, then OK: number of messages delivered (int)."""
+    """Take waiting messages from a queue without a consumer.
+
+    The server sends DELIVER frames with consumer 0, and then an OK whose result is the number of
+    messages delivered (int).
+    """
 
     TYPE: ClassVar = FrameType.FETCH
     request: int
@@ -375,21 +422,21 @@ class Fetch(Packed, frozen=True):
 
 
 class ReadPiece(Packed, frozen=True):
-    """OK: a chunk (a sealed batch) of the payload that a manifest describes.
+    """Read one chunk of the large payload that a manifest describes.
 
-    The chunk stays stored.
+    The OK's result is the chunk, a sealed batch. Reading a chunk does not remove it.
     """
 
     TYPE: ClassVar = FrameType.READ_PIECE
     request: int
     tag: int
-    """The manifest's delivery, which this connection has not settled."""
+    """The tag of the manifest's delivery, which this connection must not have settled yet."""
     piece: int
     """The chunk's number, from 1."""
 
 
 class Purge(Packed, frozen=True):
-    """OK: number of messages removed (int)."""
+    """Remove a queue's messages. The OK's result is how many were removed (int)."""
 
     TYPE: ClassVar = FrameType.PURGE
     request: int
@@ -397,21 +444,30 @@ class Purge(Packed, frozen=True):
 
 
 class Peek(Packed, frozen=True):
-    """OK: list of maps, one for each batch, with what is visible without a key."""
+    """Look at a queue's batches without consuming them.
+
+    The OK's result is a list with a map for each batch, of what can be seen without a key.
+    """
 
     TYPE: ClassVar = FrameType.PEEK
     request: int
     queue: str
     batches: int = 10
     start: tuple[int, int, int] | None = None
-    """How many batches to skip, and then how many maps of the next batch, which has one for each
-    reason of its dead letters. The third number is that batch's place, or 0 if it is unknown. With
-    a `start`, each map has the one after it as `next`."""
+    """Where to continue an earlier PEEK, as three numbers.
+
+    The first is how many batches to skip. The second is how many maps of the next batch to skip,
+    because a batch of dead letters has a map for each reason. The third is that batch's place in
+    the queue, or 0 if it is unknown. If `start` is given, each map in the result has a member
+    `next`, which is the `start` that continues after that map.
+    """
 
 
 class Redrive(Packed, frozen=True):
-    """OK: number of messages moved (int). `queue` is the dead-letter queue; None `messages`:
-    all."""
+    """Move messages from the dead-letter queue `queue` back to where they came from.
+
+    If `messages` is None, all are moved. The OK's result is how many were moved (int).
+    """
 
     TYPE: ClassVar = FrameType.REDRIVE
     request: int
@@ -420,7 +476,10 @@ class Redrive(Packed, frozen=True):
 
 
 class Pause(Packed, frozen=True):
-    """Stop or resume a queue's deliveries. Only for a server with `takes_pauses`. OK: None."""
+    """Stop or resume a queue's deliveries. The OK has no result.
+
+    Send it only to a server whose HELLO has `takes_pauses`.
+    """
 
     TYPE: ClassVar = FrameType.PAUSE
     request: int
@@ -429,19 +488,23 @@ class Pause(Packed, frozen=True):
 
 
 class DeadRead(Packed, frozen=True):
-    """OK: a map as for PEEK of the batch that has this dead letter, with its `sealed` bytes."""
+    """Read the batch that contains one dead letter.
+
+    The OK's result is a map like those of PEEK, with the batch's bytes added as `sealed`.
+    """
 
     TYPE: ClassVar = FrameType.DEAD_READ
     request: int
     queue: str
     broker_id: bytes
-    """The id of the sealed batch plus the message's index in it: 16 bytes."""
+    """The dead letter's 16-byte id: its batch's id plus the message's index in the batch."""
 
 
 class DeadRedrive(Packed, frozen=True):
-    """Redrive one dead letter. OK: None.
+    """Redrive one dead letter. The OK has no result.
 
-    This is no member of REDRIVE, because an older server would ignore it and move all of them.
+    This is a frame of its own, and not a member of REDRIVE, because an older server would ignore an
+    unknown member and redrive all dead letters.
     """
 
     TYPE: ClassVar = FrameType.DEAD_REDRIVE
@@ -451,7 +514,7 @@ class DeadRedrive(Packed, frozen=True):
 
 
 class DeadDrop(Packed, frozen=True):
-    """Delete one dead letter. OK: None."""
+    """Delete one dead letter. The OK has no result."""
 
     TYPE: ClassVar = FrameType.DEAD_DROP
     request: int
@@ -460,7 +523,10 @@ class DeadDrop(Packed, frozen=True):
 
 
 class List(Packed, frozen=True):
-    """OK: list of maps. `what`: queues, exchanges, bindings, consumers, connections."""
+    """List the broker's objects of one kind. The OK's result is a list of maps.
+
+    `what` is ``queues``, ``exchanges``, ``bindings``, ``consumers`` or ``connections``.
+    """
 
     TYPE: ClassVar = FrameType.LIST
     request: int
@@ -468,80 +534,101 @@ class List(Packed, frozen=True):
     prefix: str = ""
     offset: int = 0
     exact: bool = False
-    """Only the queue whose name is `prefix`. Older brokers ignore it."""
+    """Whether to list only the queue whose whole name is `prefix`. Older brokers ignore this."""
     sealed_since_ms: int | None = None
-    """Adds `oldest_sealed_ms` and `sealed_complete` to each queue's map, for the batches that were
-    sealed from this time on. Older brokers add neither."""
+    """If set, each queue's map also has `oldest_sealed_ms` and `sealed_complete`, which describe
+    its batches that were sealed from this time on. Older brokers add neither.
+    """
 
 
 class Status(Packed, frozen=True):
-    """OK: a map of maps: server, engine, journal, catalog, log."""
+    """Ask for the broker's status.
+
+    The OK's result has a map for each of ``server``, ``engine``, ``journal``, ``catalog`` and
+    ``log``.
+    """
 
     TYPE: ClassVar = FrameType.STATUS
     request: int
 
 
 class Trace(Packed, frozen=True):
-    """OK: a map of the batch's metadata, or the 1.x message's, or None."""
+    """Ask what the broker has recorded about a batch, or about a message of CipherMQ 1.x.
+
+    The OK's result is a map of that metadata, or None if there is no record.
+    """
 
     TYPE: ClassVar = FrameType.TRACE
     request: int
     batch_id: bytes = b""
     message_id: str = ""
-    """A 1.x message's id, instead of a batch's."""
+    """The id of a CipherMQ 1.x message, given instead of `batch_id`."""
 
 
 class Page(Packed, frozen=True):
-    """OK: a map with the ``address`` of the broker's page for operators, and a ``token`` that
-    admits a browser as this client, once."""
+    """Ask for access to the broker's web page for operators.
+
+    The OK's result is a map with the page's ``address``, and a single-use ``token`` that logs a
+    browser in as this client.
+    """
 
     TYPE: ClassVar = FrameType.PAGE
     request: int
 
 
 class KeyPut(Packed, frozen=True):
-    """A signed key record of the client itself, or the record of a group that it owns. Also makes
-    the inbox queue, or the group's queue. OK: None."""
+    """Register the client's own signed key record, or the record of a group that it owns.
+
+    This also creates the client's inbox queue, or the group's queue. The OK has no result.
+    """
 
     TYPE: ClassVar = FrameType.KEY_PUT
     request: int
     record: bytes
     group: str = ""
-    """The group's name; empty: it is the client's own record."""
+    """The group's name, or empty if the record is the client's own."""
     replaces: int = 0
-    """The version of the group's record that this one was made from; 0: none."""
+    """The version of the group's record that this record was made from, or 0 for a new group."""
 
 
 class KeyGet(Packed, frozen=True):
-    """OK: the newest record of a client or group (bytes)."""
+    """Get the newest record of a client or group. The OK's result is the record (bytes)."""
 
     TYPE: ClassVar = FrameType.KEY_GET
     request: int
     client: str
     awaited: bool = False
-    """The answer for a record that the broker has lost is to be `unavailable`, not `not-found`."""
+    """If True, the server answers `unavailable` instead of `not-found` for a record that it has
+    lost with its data.
+    """
     revoked_ms: int = 0
-    """The date of the latest revocation that the client knows. The answer for a group's record from
-    before it is to be `unavailable` if a restore has brought that record back."""
+    """The date of the latest revocation that the client knows. If a restore from a backup has
+    brought back a group's record from before this date, the server answers `unavailable`.
+    """
     known: bytes = b""
-    """The SHA-256 of the record that the client has. If that is the newest, the answer is empty.
-    Older brokers ignore this."""
+    """The SHA-256 of the record that the client already has. If that record is the newest, the
+    result is empty. Older brokers ignore this.
+    """
 
 
 class CrlGet(Packed, frozen=True):
-    """OK: the newest CRL (DER bytes)."""
+    """Get the broker's newest CRL. The OK's result is the CRL (DER bytes)."""
 
     TYPE: ClassVar = FrameType.CRL_GET
     request: int
     known: tuple[bytes, ...] = ()
-    """The SHA-256 of each CRL that earlier answers had. The answer is then another CRL that the
-    broker uses or has set aside, if there is one. Older brokers ignore this."""
+    """The SHA-256 of each CRL that the client got in earlier answers. If the broker uses or has set
+    aside a further CRL, it answers with that CRL. Older brokers ignore this.
+    """
     only_new: bool = False
-    """The answer is to be empty if all CRLs are `known`. Older brokers ignore this."""
+    """If True, the result is empty when all CRLs are in `known`. Older brokers ignore this."""
 
 
 class CrlPut(Packed, frozen=True):
-    """Only for a server whose HELLO had `takes_crls`. OK: whether the CRL was newer (bool)."""
+    """Offer the server a CRL. The OK's result is whether the CRL was newer (bool).
+
+    Send it only to a server whose HELLO has `takes_crls`.
+    """
 
     TYPE: ClassVar = FrameType.CRL_PUT
     request: int
@@ -549,7 +636,10 @@ class CrlPut(Packed, frozen=True):
 
 
 class RenewalAsk(Packed, frozen=True):
-    """Leave the client's signed request for its next certificate. OK: a `RenewalAnswer`."""
+    """Leave the client's signed renewal request at the broker, for the CA to collect.
+
+    The OK's result is a `RenewalAnswer`.
+    """
 
     TYPE: ClassVar = FrameType.RENEWAL_ASK
     request: int
@@ -560,11 +650,14 @@ class RenewalAnswer(msgspec.Struct, frozen=True):
     certificates: bytes = b""
     """The client's newer certificates in PEM, if the CA has published any."""
     refusal: str = ""
-    """Why the CA has refused its last request."""
+    """Why the CA refused the client's last request, or empty if it did not."""
 
 
 class RenewalList(Packed, frozen=True):
-    """Only for the CA's own command. OK: a `RenewalPage`."""
+    """Collect waiting renewal requests. The OK's result is a `RenewalPage`.
+
+    Only the CA's command ``ciphermq ca renew`` may send this.
+    """
 
     TYPE: ClassVar = FrameType.RENEWAL_LIST
     request: int
@@ -574,13 +667,18 @@ class RenewalList(Packed, frozen=True):
 class RenewalPage(msgspec.Struct, frozen=True):
     requests: tuple[bytes, ...] = ()
     last: str = ""
-    """The next page's `after`; empty: this is the last page."""
+    """The value of `after` that asks for the next page, or empty if this is the last page."""
     answers: tuple[bytes, ...] = ()
-    """The CA's last answers to these holders, which it may have forgotten in a restore."""
+    """The CA's last answers to these holders. A CA that was restored from a backup may no longer
+    have these certificates.
+    """
 
 
 class RenewalPut(Packed, frozen=True):
-    """Only for the CA's own command: its certificates for a holder, or its refusal. OK: None."""
+    """Publish the CA's renewed certificates for a holder, or its refusal. The OK has no result.
+
+    Only the CA's command ``ciphermq ca renew`` may send this.
+    """
 
     TYPE: ClassVar = FrameType.RENEWAL_PUT
     request: int
@@ -590,8 +688,11 @@ class RenewalPut(Packed, frozen=True):
 
 
 class CheckAccess(Packed, frozen=True):
-    """OK: a map of `allowed` (bool), `reason` and `rule` (str): a rule that would allow it, if
-    any."""
+    """Ask whether the access rules let `client` do `action` on `object`.
+
+    The OK's result is a map of `allowed` (bool), `reason` (str) and `rule` (str). `rule` is a rule
+    that would allow the action, if there is one.
+    """
 
     TYPE: ClassVar = FrameType.CHECK_ACCESS
     request: int
@@ -604,12 +705,15 @@ class CheckAccess(Packed, frozen=True):
 
 
 CLIENT_ALERTS: Final = ("state_directory", "mount", "key_retention", "key_service")
-"""The names that ALERTS can have. A server ignores others."""
+"""The names of the alerts that a client can report with ALERTS. A server ignores other names."""
 
 
 class Alerts(Packed, frozen=True):
-    """All that needs a person at this client now, for the server's metrics. Only for a server whose
-    HELLO had `takes_alerts`. OK: None."""
+    """Report all alerts that need an operator's attention at this client now.
+
+    The server shows them in its metrics. The OK has no result. Send it only to a server whose HELLO
+    has `takes_alerts`.
+    """
 
     TYPE: ClassVar = FrameType.ALERTS
     request: int
@@ -617,30 +721,36 @@ class Alerts(Packed, frozen=True):
 
 
 class AuditHead(Packed, frozen=True):
-    """Only for a server whose HELLO had `audit_head`. OK: the current head of its audit trail."""
+    """Ask for the newest entry of the server's audit trail, which is the OK's result.
+
+    Send it only to a server whose HELLO has `audit_head`.
+    """
 
     TYPE: ClassVar = FrameType.AUDIT_HEAD
     request: int
 
 
 class Ping(Packed, frozen=True):
-    """OK: None. Either side may send it."""
+    """Check that the peer is alive. Either side may send it. The OK has no result."""
 
     TYPE: ClassVar = FrameType.PING
     request: int
 
 
 class Reconnect(Packed, frozen=True):
-    """From the server: open a new connection, then close this one."""
+    """From the server: asks the client to open a new connection, and then close this one."""
 
     TYPE: ClassVar = FrameType.RECONNECT
     reason: str = ""
     now_ms: int = 0
-    """The server's time, if its clock was corrected since its HELLO."""
+    """The server's current time if its clock was corrected after its HELLO, otherwise 0."""
 
 
 class Close(Packed, frozen=True):
-    """This side sends no more frames. The other settles what it must, then closes too."""
+    """Announces that this side sends no more frames.
+
+    The other side sends the answers and acks that it still owes, and then its own CLOSE.
+    """
 
     TYPE: ClassVar = FrameType.CLOSE
     reason: str = ""

@@ -49,7 +49,7 @@ _MOVING: Final = frozenset({FrameType.HELLO, FrameType.CLOSE})
 
 
 def new_scratch() -> memoryview:
-    """A buffer for `Cmq2Machine`; all machines of one thread can share it."""
+    """Return a scratch buffer for `Cmq2Machine`. All machines of one thread can share it."""
     return memoryview(bytearray(READ_BUFFER))
 
 
@@ -61,14 +61,14 @@ class Cmq2Machine:
         receive_data(data)                            any part of the stream
         get_buffer() → fill it → buffer_updated(n)    as `asyncio.BufferedProtocol` does
 
-    Bytes first go into a scratch buffer, which is split into frames. An incomplete frame gets a
-    buffer of exactly its length, after its type and length were checked; the rest of it is read
-    straight into that buffer, which becomes the frame's body. So a large batch isn't copied, and
-    idle connections hold no buffer. Machines of one loop can share the scratch buffer, since none
-    keeps anything in it between calls.
+    Bytes first go into a scratch buffer, which is split into frames. Once the type and length of an
+    incomplete frame have been checked, the frame gets a buffer of exactly its length. The rest of
+    the frame is read straight into that buffer, which becomes the frame's body. So a large batch
+    isn't copied, and idle connections hold no buffer. Machines of one loop can share the scratch
+    buffer, since none keeps anything in it between calls.
 
-    If the peer breaks the protocol, `fault` holds the error, after the valid frames before it. No
-    frame follows.
+    If the peer breaks the protocol, `fault` holds the error. `events` still returns the valid
+    frames that came before the error, and all later bytes are ignored.
     """
 
     def __init__(self, role: Role, scratch: memoryview | None = None) -> None:
@@ -78,7 +78,7 @@ class Cmq2Machine:
         self.theirs = FIRST_STATE[role.peer]
         """State of the direction in which this side receives."""
         self.fault: RemoteProtocolError | None = None
-        """How the peer broke the protocol. No frame follows it."""
+        """The error if the peer has broken the protocol, else None. Later bytes are ignored."""
         self._scratch = new_scratch() if scratch is None else scratch
         self._head = b""
         self._kind = 0
@@ -87,15 +87,17 @@ class Cmq2Machine:
         self._events: list[Frame] = []
         self._numbering = SequenceNumbers()
         self._repeats: RepeatedBatches | None = None
-        """None unless the client's HELLO has `takes_repeats`."""
+        """The cache of batches that a DELIVER may omit, or None unless the client's HELLO has
+        `takes_repeats`.
+        """
         self._note_states()
 
     # --- frames in, bytes out ---------------------------------------------------------------
 
     def send(self, frame: Frame) -> list[Buffer]:
-        """The bytes of `frame` as a list of buffers, to be sent in this order.
+        """Encode `frame`, and return a list of buffers that the caller must write in order.
 
-        Raises `LocalProtocolError` if this side may not send it now.
+        Raises `LocalProtocolError` if this side may not send the frame now.
         """
         kind = frame.TYPE
         most = self._sendable.get(kind)
@@ -114,7 +116,9 @@ class Cmq2Machine:
         if kind in _MOVING:
             self._note_repeats(frame, self.role)
             self.ours = AFTER_OWN[self.ours, kind]
-            if kind is FrameType.HELLO:  # the peer may not know of a CLOSE yet
+            # Our HELLO changes what the peer may send at once. Our CLOSE does not, because the peer
+            # may send more frames before it sees the CLOSE.
+            if kind is FrameType.HELLO:
                 self.theirs = AFTER_PEER.get((self.theirs, kind), self.theirs)
             self._note_states()
         return buffers
@@ -123,7 +127,7 @@ class Cmq2Machine:
 
     @property
     def mid_frame(self) -> bool:
-        """Whether a frame is incomplete."""
+        """Whether only a part of the next frame has been received."""
         return self._body is not None or bool(self._head)
 
     def receive_data(self, data: Buffer) -> None:
@@ -137,13 +141,13 @@ class Cmq2Machine:
             rest = rest[size:]
 
     def get_buffer(self) -> memoryview:
-        """Buffer for the next bytes; never empty. Call `buffer_updated` after writing into it."""
+        """Return a non-empty buffer for the next bytes. Call `buffer_updated` after filling it."""
         if self._body is not None:
             return memoryview(self._body)[self._filled :]
         return self._scratch[len(self._head) :]
 
     def buffer_updated(self, size: int) -> None:
-        """`size` bytes were written to the start of the buffer from `get_buffer`."""
+        """Process the `size` bytes that were written to the start of `get_buffer`'s buffer."""
         if self.fault is not None:
             return
         try:
@@ -156,7 +160,7 @@ class Cmq2Machine:
             self._body, self._head = None, b""
 
     def events(self) -> list[Frame]:
-        """The frames completed since the last call, oldest first."""
+        """Return the frames that were completed since the last call, oldest first."""
         events, self._events = self._events, []
         return events
 
@@ -174,7 +178,7 @@ class Cmq2Machine:
             self._head, end = b"", len(head) + size
         while end - at >= HEAD.size:
             length, kind = HEAD.unpack_from(scratch, at)
-            # Checked before any memory is allocated for the frame.
+            # Check the length before allocating any memory for the frame.
             if not 1 <= length <= self._takeable.get(kind, 0):
                 self._refuse(kind, length)
             start, stop = at + HEAD.size, at + LENGTH_SIZE + length
@@ -184,7 +188,9 @@ class Cmq2Machine:
                 self._body[: self._filled] = scratch[start:end]
                 return
             body = scratch[start:stop]
-            if kind in _CARRY_BATCHES:  # a batch is used longer than the scratch buffer's content
+            # A batch outlives this call, and the next read overwrites the scratch buffer. So copy
+            # it.
+            if kind in _CARRY_BATCHES:
                 body = memoryview(bytes(body))
             self._take(kind, body)
             at = stop
@@ -192,7 +198,7 @@ class Cmq2Machine:
             self._head = bytes(scratch[at:end])
 
     def _refuse(self, kind: int, length: int) -> NoReturn:
-        """Raise why a frame of this type and length may not come now."""
+        """Raise the error that says why a frame of this type and length is not allowed now."""
         most = self._takeable.get(kind)
         if kind not in RULES:
             raise UnknownFrame(f"a frame of unknown type {kind}, {length} bytes long")
@@ -228,6 +234,6 @@ class Cmq2Machine:
             self._repeats = RepeatedBatches()
 
     def _note_states(self) -> None:
-        """Cache what the current states allow."""
+        """Cache the frame types and lengths that each direction allows in its current state."""
         self._sendable = LENGTHS[self.role, self.ours]
         self._takeable = LENGTHS[self.role.peer, self.theirs]

@@ -25,13 +25,15 @@ from ciphermq.protocol.cmq2.frames import (
 )
 
 MAX_REQUEST_FRAME: Final = 32 * limits.KIB
-"""A client's request: names and numbers, or a key record with its chain."""
+"""The maximum size of a client's request frame. A request holds only names and numbers, or a key
+record with its certificate chain.
+"""
 
 MAX_ANSWER_FRAME: Final = limits.MAX_CRL + 64 * limits.KIB
-"""The broker's answer. The largest is the CRL."""
+"""The maximum size of the broker's answer to a request. The largest answer is a CRL."""
 
 MAX_FRAME: Final = limits.MAX_SEALED + 64 * limits.KIB
-"""PUBLISH and DELIVER: a sealed batch and the fields before it."""
+"""The maximum size of a PUBLISH or DELIVER frame: a sealed batch and the fields before it."""
 
 
 class Role(Enum):
@@ -50,18 +52,21 @@ class ConnectionState(Enum):
     """The state of one direction of a connection."""
 
     WAITING = "waiting"
-    """The server's state until the client's HELLO."""
+    """The server's state until it receives the client's HELLO."""
     NEW = "new"
-    """HELLO comes next."""
+    """This side must send its HELLO next."""
     OPEN = "open"
     CLOSING = "closing"
-    """The other side has sent CLOSE: settle what is owed, then send CLOSE."""
+    """The other side has sent CLOSE. This side sends the answers that it owes, then its CLOSE."""
     CLOSED = "closed"
-    """CLOSE has been sent; nothing follows."""
+    """This side has sent CLOSE, and sends nothing more."""
 
 
 class FrameRule(NamedTuple):
-    """A frame type's class, and the greatest length for each role (0: not allowed)."""
+    """A frame type's class, and its maximum length when the client or the server sends it.
+
+    A length of 0 means that this side may not send the frame.
+    """
 
     frame: type[Frame]
     client: int
@@ -156,7 +161,7 @@ def _lengths(role: Role, state: ConnectionState) -> dict[int, int]:
 LENGTHS: Final[Mapping[tuple[Role, ConnectionState], Mapping[int, int]]] = {
     (role, state): _lengths(role, state) for role in Role for state in ConnectionState
 }
-"""What `role` may send in `state`: allowed frame types with their greatest length."""
+"""For each role and state, the frame types that may be sent and their maximum lengths."""
 
 FIRST_STATE: Final[Mapping[Role, ConnectionState]] = {
     Role.CLIENT: ConnectionState.NEW,
@@ -167,7 +172,7 @@ AFTER_OWN: Final[Mapping[tuple[ConnectionState, FrameType], ConnectionState]] = 
     (ConnectionState.NEW, FrameType.HELLO): ConnectionState.OPEN,
     **{(state, FrameType.CLOSE): ConnectionState.CLOSED for state in ConnectionState},
 }
-"""The state of a direction after one of its frames; other frames don't change it."""
+"""The next state of a side after it has sent a frame. Frames not listed don't change the state."""
 
 AFTER_PEER: Final[Mapping[tuple[ConnectionState, FrameType], ConnectionState]] = {
     (ConnectionState.WAITING, FrameType.HELLO): ConnectionState.NEW,
@@ -176,4 +181,4 @@ AFTER_PEER: Final[Mapping[tuple[ConnectionState, FrameType], ConnectionState]] =
         for state in (ConnectionState.WAITING, ConnectionState.NEW, ConnectionState.OPEN)
     },
 }
-"""The state of a direction after a frame in the other direction."""
+"""The next state of a side after its peer has sent a frame. Other frames don't change it."""

@@ -1,8 +1,9 @@
 """Checks the numbers of publishes and acks, and of their answers.
 
 Publishes and acks are numbered for each connection, from 1 without gaps, so an answer needs only
-a number. Both sides run the same check: the sender's finds its own mistakes, the receiver's finds
-the peer's. So neither side gets an answer to something that it never sent.
+a number. Both sides run the same check on each numbered frame: the frame's sender finds its own
+mistakes, and its receiver finds the peer's. So neither side gets an answer to something that it
+never sent.
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ NUMBERED: Final = (PublishFrame, AckFrame, ConfirmFrame, Return)
 
 
 class SequenceNumbers:
-    """The numbers used on one connection, and those answered so far."""
+    """Tracks the last publish and ack numbers that were sent and confirmed on one connection."""
 
     def __init__(self) -> None:
         self._asked = {ConfirmKind.PUBLISH: 0, ConfirmKind.ACK: 0}
         self._confirmed = {ConfirmKind.PUBLISH: 0, ConfirmKind.ACK: 0}
 
     def check(self, frame: PublishFrame | AckFrame | ConfirmFrame | Return) -> str:
-        """Record `frame`; returns what is wrong with its number, or ""."""
+        """Record `frame`. Return what is wrong with its number, or "" if the number is right."""
         if isinstance(frame, PublishFrame):
             kind, number = ConfirmKind.PUBLISH, frame.seq
         elif isinstance(frame, AckFrame):

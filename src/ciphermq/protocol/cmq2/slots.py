@@ -1,4 +1,4 @@
-"""Slots in which a client keeps a batch that is delivered in several parts."""
+"""Lets a client cache a batch that is delivered in several parts, so that it is sent only once."""
 
 from __future__ import annotations
 
@@ -27,21 +27,24 @@ _MAX_SLOT_BYTES: Final = 8 * limits.MIB
 
 
 class RepeatedBatches:
-    """Sends a sealed batch once for several deliveries of parts of it.
+    """One connection's cache of batches that are delivered in parts. Both sides have one.
 
-    A seal can't be divided. Without this, a batch of 1,000 dead letters with a reason each would
-    cross the connection 1,000 times. The client keeps the batch of each DELIVER that has a bitmap,
-    in a slot that the server chooses, so a connection that gets only whole batches keeps nothing.
-    Dead letters of several batches may alternate, and share all slots but one. Other parts follow
-    each other, and have slot 0.
+    A sealed batch can't be split, so a delivery of some of its messages needs the whole batch.
+    Without this cache, a batch of 1,000 dead letters with 1,000 different reasons would cross the
+    connection 1,000 times.
+
+    A DELIVER of a part has a bitmap. The client keeps its batch in a slot that the server chooses,
+    and later DELIVERs name that slot instead of repeating the batch. A connection that gets only
+    whole batches caches nothing. Dead letters from several batches may alternate, so they share
+    slots 1 to 15. The parts of any other batch follow each other, so they only need slot 0.
     """
 
     def __init__(self) -> None:
         self._slots: dict[int, Buffer] = {}
-        """The server keeps these in order of use, the least recent first."""
+        """The cached batch in each slot. The server keeps the least recently used first."""
 
     def encode(self, frame: DeliverFrame) -> list[Buffer]:
-        """Return the bytes of a DELIVER with a bitmap, without its batch if the client has that."""
+        """Encode a DELIVER of a part of a batch, leaving the batch out if the client has it."""
         slots, sealed = self._slots, frame.sealed
         slot = next((slot for slot, kept in slots.items() if _is_same(kept, sealed)), None)
         flags = 0 if slot is None else REPEAT
@@ -63,7 +66,10 @@ class RepeatedBatches:
         return next(slot for slot in range(1, _SLOTS) if slot not in slots)
 
     def complete(self, frame: DeliverFrame, flags: int) -> DeliverFrame:
-        """Return a received DELIVER with its batch; raise `MalformedFrame` if there is none."""
+        """Return a received DELIVER with its batch, which comes from the cache if it was left out.
+
+        Raises `MalformedFrame` if a repeat names an empty slot or contains a batch.
+        """
         slot = flags >> _SLOT_SHIFT
         if not flags & REPEAT:
             if frame.bitmap:
@@ -77,6 +83,7 @@ class RepeatedBatches:
 def _is_same(one: Buffer, other: Buffer) -> bool:
     if one is other:
         return True
-    # Batches end with their signatures. Views are compared item by item, which takes a hundred
-    # times as long as for `bytes`.
+    # Batches end with their signatures, so comparing the ends rules out most pairs quickly. The
+    # full comparison converts to `bytes`, because memoryviews are compared item by item, which
+    # takes a hundred times as long.
     return len(one) == len(other) and one[-64:] == other[-64:] and bytes(one) == bytes(other)
