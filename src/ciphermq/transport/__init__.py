@@ -1,9 +1,9 @@
 """Connections between clients and servers: TLS 1.3 with certificates on both sides.
 
-`dialler` makes a connection. `listener`, `handshakes` and `acceptor` take one from the listening
-socket to an authenticated client, and choose its protocol by the name in TLS (ALPN). A
-`TlsConnection` carries bytes; a `FrameConnection` on top of it carries the frames of ``cmq/2``, and
-detects a dead peer with heartbeats.
+On a client, `dialler` makes a connection. On a server, `listener`, `handshakes` and `acceptor` take
+a connection from the listening socket to an authenticated client, and choose its protocol by the
+name that TLS has negotiated (ALPN). A `TlsConnection` carries bytes; a `FrameConnection` on top of
+it carries the frames of ``cmq/2``, and detects a dead peer with heartbeats.
 
 TCP is built in. Other transports, such as ZeroMQ, register in `extensions`.
 """

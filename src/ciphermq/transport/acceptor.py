@@ -1,7 +1,8 @@
 """Accepts or rejects clients once TLS is up, and starts the session for their protocol.
 
-Every refusal is logged with address and reason, and sent to the peer if its protocol can express
-it. One acceptor serves all listeners of a server, so that a client's connections count together.
+Every refusal is logged with the peer's address and the reason. The reason is also sent to the peer
+if its protocol can express errors. One acceptor serves all listeners of a server, so that the
+connection limits apply across all of them.
 """
 
 from __future__ import annotations
@@ -31,19 +32,22 @@ from ciphermq.transport.tls_errors import is_old_tls
 _log = get_logger("net")
 
 StartSession = Callable[[TlsConnection, str], None]
-"""Called with a new connection and its client id; attaches a `ProtocolHandler`."""
+"""Starts a session. It gets a new connection and its client id, and must attach a
+`ProtocolHandler`.
+"""
 
 Check = Callable[[bytes, ssl.SSLContext], None]
-"""Called with a client's certificate (DER) and the TLS context of its handshake. Raises
-`CertificateError` to refuse a certificate that TLS has accepted."""
+"""A further check of a client's certificate after TLS has accepted it. It gets the certificate
+(DER) and the TLS context of the handshake, and raises `CertificateError` to refuse the client.
+"""
 
 
 def accept_any(certificate: bytes, context: ssl.SSLContext) -> None:
-    """A check that accepts every certificate."""
+    """Accept every certificate. This is the default `Check`."""
 
 
 class ConnectionAcceptor:
-    """The connections that are past their TLS handshake."""
+    """Admits connections after their TLS handshake, and enforces the limits on connections."""
 
     def __init__(
         self,
@@ -55,8 +59,10 @@ class ConnectionAcceptor:
         refusals: Refusals | None = None,
         audit: AuditTrail | None = None,
     ) -> None:
-        """`sessions`: by the protocol's name in TLS; None is for peers that name none. `audit`:
-        records refusals."""
+        """`sessions` maps each ALPN protocol name to the function that starts its session.
+
+        The key None is for peers that name no protocol. Refusals are recorded in `audit`.
+        """
         self.refusals = refusals or Refusals(clock.now_ms)
         self._audit = audit or NoTrail()
         self.counters = Counters(
@@ -64,9 +70,9 @@ class ConnectionAcceptor:
         )
         self.max_connections = max_connections
         self.handshaking = 0
-        """Number of connections in their handshake, of all listeners."""
+        """The number of connections that are still in their handshake, across all listeners."""
         self.accept_failure: str | None = None
-        """Why the system lets a listener accept no connections now."""
+        """Why a listener can't accept connections now, such as too many open files, or None."""
         self._displacers: list[Callable[[], bool]] = []
         self._observers: list[Callable[[TlsConnection, str], None]] = []
         self._displaced = 0
@@ -87,8 +93,10 @@ class ConnectionAcceptor:
         return list(self._clients)
 
     def on_full(self, displace: Callable[[], bool]) -> None:
-        """Call `displace` before a peer is refused at the limit on connections. It returns whether
-        it has ended the connection of an unauthenticated peer."""
+        """Register `displace`, which is called to make room when the connection limit is reached.
+
+        It should close the connection of an unauthenticated peer, and return whether it did.
+        """
         self._displacers.append(displace)
 
     def on_client(self, observer: Callable[[TlsConnection, str], None]) -> None:
@@ -96,14 +104,17 @@ class ConnectionAcceptor:
         self._observers.append(observer)
 
     def why_all_refused(self) -> str | None:
-        """Return why no new client can connect, whatever its certificate; None if one can."""
+        """Return why no new client can connect, whatever its certificate, or None if one can."""
         if len(self._clients) >= self.max_connections:
             return f"all {self.max_connections} connections are in use (server.max_connections)"
         return self.accept_failure
 
     def full(self, peer: str) -> bool:
-        """Whether the limit on connections is reached, and no unauthenticated peer can be
-        displaced; then `peer` is recorded as refused."""
+        """Return whether there is no room for the new `peer`, and if so record it as refused.
+
+        At the connection limit, this first tries to make room by closing the connection of an
+        unauthenticated peer.
+        """
         if self.connections < self.max_connections or any(each() for each in self._displacers):
             return False
         error = ResourceLimit(f"all {self.max_connections} connections are in use")
@@ -111,9 +122,9 @@ class ConnectionAcceptor:
         return True
 
     def failed(self, peer: str, error: CipherMQError, *, probed: bool = False) -> None:
-        """Record a failed handshake; `probed`: see `TlsConnection.probed`."""
+        """Record a failed handshake. `probed` says that the peer was only testing the port."""
         if probed:
-            # Monitors do this every few seconds.
+            # Monitors test the port every few seconds, so don't report this as an error.
             self.counters.add("probes")
             _log.debug("only looked whether the broker is there", peer=peer)
             return
@@ -130,8 +141,10 @@ class ConnectionAcceptor:
         self._audit.note_unauthenticated("TLS handshake failed", _host(peer), reason=reason)
 
     def displaced(self, peer: str) -> None:
-        """Record that a handshake was ended for a newer one. This may happen thousands of times a
-        second, so it is logged once a second."""
+        """Record that an unfinished handshake was closed to make room for a newer connection.
+
+        This may happen thousands of times a second, so it is logged at most once a second.
+        """
         self.counters.add("refused")
         self.counters.add("displaced")
         self.refusals.count(ResourceLimit.code)
@@ -151,13 +164,15 @@ class ConnectionAcceptor:
         self._audit.note_unauthenticated("connection refused", _host(peer), reason=str(error))
 
     def accept(self, connection: TlsConnection, context: ssl.SSLContext) -> None:
-        """Identify the client after its TLS handshake with `context`, and start the session for its
-        protocol."""
+        """Identify the client of a finished TLS handshake, and start its protocol's session.
+
+        `context` is the TLS context that the handshake used.
+        """
         self._clients[connection] = ""
         connection.on_end(partial(self._forget, connection))
         try:
-            # A client that names no protocol speaks 1.x, whose certificates have no usages.
-            # `_start_of` refuses that client unless 1.x is enabled.
+            # A client that names no protocol speaks CipherMQ 1.x, whose certificates have no
+            # extended key usage. `_start_of` refuses such a client unless 1.x is enabled.
             required = connection.protocol is not None
             client = client_id_of(connection.peer_certificate, usage_required=required)
             self._check(connection.peer_certificate, context)
@@ -194,7 +209,7 @@ class ConnectionAcceptor:
         if connection.protocol == ALPN:
             self.refused(connection.peer, error)
             FrameConnection(connection).fail(error)
-        else:  # the peer's protocol has no frames
+        else:  # only cmq/2 has a frame that could tell the peer why
             connection.abort(error)
 
     def _forget(self, connection: TlsConnection) -> None:
@@ -206,5 +221,5 @@ class ConnectionAcceptor:
 
 
 def _host(peer: str) -> str:
-    """The address without the port, which differs with each attempt."""
+    """Return the peer's address without its port, which differs with each attempt."""
     return peer.rpartition(":")[0] or peer

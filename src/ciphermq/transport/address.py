@@ -1,6 +1,6 @@
 """Addresses of servers: ``cmq://host:port`` or ``zmq+tls://host:port``.
 
-Servers that work on the same queues can share a URL: ``cmq://a:7443,b:7443``.
+One URL can list several servers that serve the same queues: ``cmq://a:7443,b:7443``.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from urllib.parse import urlsplit
 from ciphermq.errors import UsageError
 
 SCHEME: Final = "cmq"
-"""TLS over TCP."""
+"""The URL scheme for TLS over TCP."""
 ZMQ_SCHEME: Final = "zmq+tls"
-"""TLS over ZeroMQ."""
+"""The URL scheme for TLS over ZeroMQ."""
 
 DEFAULT_PORT: Final = 7443
 DEFAULT_ZMQ_PORT: Final = 7444
@@ -24,23 +24,28 @@ HostPort = tuple[str, int]
 
 
 def split_url(url: str) -> list[str]:
-    """The URL of each server in `url`."""
+    """Split a URL that may list several servers into one URL for each server."""
     scheme, mark, hosts = url.strip().partition("://")
     if not mark:
         return [url]
-    start = scheme + mark  # which may stand before each host
+    start = scheme + mark  # users may repeat the scheme before each host
     return [start + host.strip().removeprefix(start) for host in hosts.split(",")]
 
 
 def parse_url(url: str) -> HostPort:
-    """Host and port of the first server in `url`. Raises `UsageError` if one of them is invalid."""
+    """Return the host and port of the first server in `url`.
+
+    Raises `UsageError` if the address of any server in `url` is invalid.
+    """
     servers = [parse_address(each)[1] for each in split_url(url)]
     return servers[0]
 
 
 def parse_address(url: str) -> tuple[str, HostPort]:
-    """The scheme of a single server's URL, which decides the transport, its host and its port.
-    Raises `UsageError`."""
+    """Return the scheme, and the host and port, of a single server's URL.
+
+    The scheme decides the transport. Raises `UsageError` for an invalid URL.
+    """
     url = url.strip()  # pasted URLs may have spaces around them
     try:
         parts = urlsplit(url)
@@ -62,7 +67,7 @@ def parse_address(url: str) -> tuple[str, HostPort]:
 
 
 def format_address(name: object) -> str:
-    """``host:port`` for an address as sockets return it."""
+    """Format a socket's address as ``host:port``."""
     if not isinstance(name, tuple) or len(name) < 2:
         return str(name) if name else "an unknown address"
     host, port = name[0], name[1]

@@ -1,7 +1,8 @@
-"""Waits for the ClientHello of a new connection, without any TLS state.
+"""Waits for the ClientHello of a new connection, without creating any TLS state.
 
-A peer that sends nothing, or a part of its ClientHello, costs a descriptor and the bytes that it
-sent. So thousands of them can wait, and none takes the slot of a TLS handshake.
+A peer that sends nothing, or only a part of its ClientHello, costs just a file descriptor and the
+bytes that it sent. So thousands of such peers can wait without using up the limited slots for TLS
+handshakes.
 """
 
 from __future__ import annotations
@@ -12,10 +13,14 @@ from collections.abc import Callable
 from typing import Final
 
 MAX_HELLO: Final = 16 * 1024
-"""Bytes that are collected at most. A ClientHello has less than 2 KiB, even with ML-KEM."""
+"""The most bytes that a server collects while it waits for a complete ClientHello. A ClientHello
+has less than 2 KiB, even with ML-KEM.
+"""
 
 _MAX_RECORDS: Final = 8
-"""Records that are parsed at most, so that a peer can't have thousands parsed after each byte."""
+"""The most TLS records that are parsed. The data is parsed again after each read, so without this
+limit a peer could make each further byte cost thousands of records.
+"""
 
 _HANDSHAKE_RECORD: Final = 22
 _RECORD_HEADER: Final = 5
@@ -23,10 +28,10 @@ _MESSAGE_HEADER: Final = 4
 
 
 def is_incomplete(data: bytes) -> bool:
-    """Whether TLS could only wait for more after `data`, a connection's first bytes.
+    """Return whether a connection's first bytes are only the beginning of a ClientHello.
 
-    Only lengths are read (RFC 8446, sections 4 and 5.1). Whether the bytes are valid is for TLS to
-    decide.
+    Only lengths are read (RFC 8446, sections 4 and 5.1). Data that is too long or is no handshake
+    does not count as incomplete, so that TLS gets it and decides whether it is valid.
     """
     if len(data) >= MAX_HELLO:
         return False
@@ -49,21 +54,21 @@ def is_incomplete(data: bytes) -> bool:
 
 
 class HelloReader:
-    """Reads from an accepted socket until TLS has something to do."""
+    """Reads from an accepted socket until the ClientHello is complete, or can't become so."""
 
     def __init__(self, sock: socket.socket, peer: str) -> None:
-        """`sock` must be non-blocking."""
+        """Read from `sock`, which must be non-blocking."""
         self.socket = sock
         self.peer = peer
         self.data = b""
         self.ended = False
         """Whether the peer has closed or reset the connection."""
         self.error: OSError | None = None
-        """The error of a connection that was reset."""
+        """The error that ended the connection, such as a reset, or None."""
         self._watched = False
 
     def read(self) -> bool:
-        """Read what has arrived; return whether the waiting is over."""
+        """Read what has arrived. Return False if more of the ClientHello must be waited for."""
         try:
             data = self.socket.recv(MAX_HELLO - len(self.data))
         except BlockingIOError:
@@ -75,7 +80,7 @@ class HelloReader:
         return self.ended or not is_incomplete(self.data)
 
     def has_left(self) -> bool:
-        """Whether the peer has closed or reset the connection since the last `read`."""
+        """Return whether the peer has closed or reset the connection since the last `read`."""
         try:
             return not self.socket.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
@@ -89,7 +94,7 @@ class HelloReader:
         self._watched = True
 
     def unwatch(self) -> None:
-        """Undo `watch`. Idempotent."""
+        """Stop calling the callback that `watch` has set. Do nothing if there is none."""
         if self._watched:
             asyncio.get_running_loop().remove_reader(self.socket)
             self._watched = False

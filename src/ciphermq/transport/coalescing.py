@@ -1,7 +1,8 @@
 """Joins small buffers into one write.
 
-Each write becomes TLS records of its own, and a record costs 22 bytes and about a microsecond. So
-small buffers are joined; copying a large one would cost more than the record saves.
+Each write produces at least one TLS record, and a record costs 22 bytes and about a microsecond. So
+small buffers are joined. Large buffers are not, because copying them would cost more than the saved
+record.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ _COPY_BELOW: Final = CHUNK
 
 
 def coalesce(buffers: list[Buffer]) -> Iterable[Buffer]:
-    """The bytes of `buffers` in the same order, in parts of at most `CHUNK` bytes."""
+    """Return the bytes of `buffers` in the same order, in parts of at most `CHUNK` bytes."""
     if sum(map(len, buffers)) <= CHUNK:
         return (b"".join(buffers),)
     return _parts(buffers)

@@ -35,7 +35,9 @@ from ciphermq.transport.tls import ALPN
 from ciphermq.transport.tls_connection import TlsConnection
 
 _NO_SUCH_NAME: Final = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
-"""Other look-up errors, such as a name server that does not answer, may be temporary."""
+"""The look-up errors that mean that a host name does not exist. Other errors, such as a name server
+that does not answer, may be temporary.
+"""
 
 
 async def dial(
@@ -49,12 +51,14 @@ async def dial(
     server_name: str | None = None,
     options: LinkOptions | None = None,
 ) -> FrameConnection:
-    """Connect to a server at `url` and exchange HELLOs; the server's is `FrameConnection.hello`.
-    If `url` has several servers, they are tried in a random order, so that clients spread. One
-    that is cut off from its queues is the last resort.
+    """Connect to a server at `url`, exchange HELLOs, and return the connection.
 
-    `server_name` is the name in the server's certificate, by default the URL's host. `options`
-    limit every wait. Frames right after the server's HELLO may reach `on_frame` before this
+    The server's HELLO is in the result's `hello`. If `url` lists several servers, they are tried in
+    a random order, to spread the clients. A server that is cut off from its queues is only used
+    when all others have failed.
+
+    `server_name` is the name in the server's certificate, by default the URL's host. `options` has
+    the timeouts. Frames that come right after the server's HELLO may reach `on_frame` before this
     returns. `on_lost` is called only for a connection that was returned.
 
     Raises `ConnectFailed`, `TlsFailed`, `ProtocolNotOffered`, `WaitTimeout`, `ConnectionLost`,
@@ -92,14 +96,20 @@ async def dial(
 
 
 def _error_of_all(errors: list[CipherMQError]) -> CipherMQError:
-    """One error for all servers. Whether it is temporary doesn't depend on their random order."""
+    """Choose the error to raise when every server has failed.
+
+    The servers were tried in a random order, which must not affect whether the error counts as
+    temporary.
+    """
     if revocation := next(filter(tls_errors.is_own_revocation, errors), None):
         return revocation
-    # A server that is down may accept this client later, although another has refused it.
+    # If one server has refused this client and another is down, the failure is temporary: the
+    # second server may accept the client later.
     outages = [each for each in errors if not _is_refusal(each)]
     last = errors[-1]
     if outages and isinstance(last, TlsFailed):
-        last.temporary = True  # the caller needs this error to notice that its CRL has expired
+        # Keep the TLS error, because the caller needs it to notice that its CRL has expired.
+        last.temporary = True
         return last
     resolved = [each for each in outages if not isinstance(each, HostUnknown)]
     return (resolved or outages or errors)[-1]
@@ -143,7 +153,8 @@ async def _over_extension(
 ) -> FrameConnection:
     """Connect with `transport` to the address that the TCP connection `probe` has reached.
 
-    If nothing listens, ZeroMQ retries for ever without an error. The probe fails with a reason.
+    If no server listens, ZeroMQ retries for ever without reporting an error. So the caller first
+    makes the plain TCP connection `probe`, which fails with a reason in that case.
     """
     try:
         where: HostPort = probe.getpeername()[:2]
@@ -162,8 +173,10 @@ async def _over_extension(
 
 
 async def connect_tcp(where: HostPort, limit: float) -> socket.socket:
-    """A TCP connection to the first of the host's addresses that answers, within `limit` seconds.
-    Raises `ConnectFailed` or `HostUnknown`."""
+    """Connect over TCP to the first of the host's addresses that answers.
+
+    `limit` is the timeout in seconds. Raises `ConnectFailed` or `HostUnknown`.
+    """
     try:
         async with asyncio.timeout(limit):
             return await sockets.connect(where)
@@ -183,7 +196,7 @@ async def connect_tcp(where: HostPort, limit: float) -> socket.socket:
 
 
 class _Greeting:
-    """Exchanges the HELLOs between the TLS handshake and the caller's frames."""
+    """Exchanges the HELLOs after the TLS handshake, then hands the connection to the caller."""
 
     def __init__(
         self,
@@ -210,7 +223,7 @@ class _Greeting:
             )
 
     def refused(self, error: CipherMQError | None) -> None:
-        """The connection ended before the server's HELLO."""
+        """Fail `done`, because the connection has ended before the server's HELLO."""
         if not self.done.done():
             self.done.set_exception(
                 error or ConnectionLost("the server closed the connection before its HELLO")
@@ -221,5 +234,7 @@ class _Greeting:
             connection.attach(*self._callers)
             keepalive_thread.keep_alive(connection)
             self.done.set_result(connection)
-        elif isinstance(frame, Close):  # a refusal: the connection keeps it as its reason
+        # The server has refused this client. The connection has already stored the CLOSE's error,
+        # and reports it when it ends.
+        elif isinstance(frame, Close):
             connection.abort()

@@ -1,4 +1,4 @@
-"""The seam at which extensions add transports other than TCP."""
+"""The interfaces that an extension implements to add a transport other than TCP."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class TransportExtension(Protocol):
         server_name: str,
         options: LinkOptions,
     ) -> TlsConnection:
-        """Start a TLS handshake with the server; one of the two callbacks gets the outcome."""
+        """Start a TLS handshake with the server, and later call `on_secure` or `on_failed`."""
 
     def listener(
         self,
@@ -54,4 +54,4 @@ class TransportExtension(Protocol):
 
 
 TRANSPORTS: Final = Seam[TransportExtension]("transports")
-"""A transport under the scheme of its URLs."""
+"""The transports that extensions have registered, by the scheme of their URLs."""

@@ -1,12 +1,12 @@
 """Keeps a forked child from using its parent's connections.
 
-A forked child has a copy of each socket. If it wrote to one, even just the last bytes of an object
-that is deleted, it would end its parent's connection or break its encryption. And while it holds
-the copy, the server does not notice the parent's death. So at the fork, each copy in the child is
-replaced by a socket whose other end is closed.
+A forked child has a copy of each socket. If the child wrote to one, even just the goodbye of an
+object that is being garbage-collected, it would end its parent's connection or break the
+encryption. Also, while the child holds the copy, the server can't notice that the parent has died.
+So at the fork, each copy in the child is replaced by a socket whose other end is closed.
 
-ZeroMQ's threads stay with the parent, so a child's call of an inherited ZeroMQ socket raises an
-error at once.
+ZeroMQ's threads exist only in the parent. So an inherited ZeroMQ socket is marked as abandoned, and
+using it in the child raises an error at once.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ AFTER_FORK: Final = (
 
 class _Abandoned(Protocol):
     def abandon(self) -> None:
-        """Called in a forked child."""
+        """Mark this socket as unusable, without affecting the parent. Called in a forked child."""
 
 
 _sockets: WeakSet[socket.socket] = WeakSet()
@@ -32,7 +32,7 @@ _left_to_parent: WeakSet[_Abandoned] = WeakSet()
 
 
 def forked(process: int, what: str = "client") -> str:
-    """The error message for a child that uses an object made by `process`."""
+    """Return the error message for a forked child that uses an object made by `process`."""
     return f"this {what} belongs to process {process}, and this is {os.getpid()}: {AFTER_FORK}"
 
 
@@ -42,12 +42,12 @@ def keep_from_children(sock: socket.socket) -> None:
 
 
 def leave_to_parent(sock: _Abandoned) -> None:
-    """Abandon `sock` in every child forked from now on."""
+    """Call `sock.abandon` in every child forked from now on."""
     _left_to_parent.add(sock)
 
 
 def why_closed(process: int) -> str:
-    """The error message for a closed socket that `process` made."""
+    """Return the error message for the use of a closed socket that `process` made."""
     return "this socket is closed" if os.getpid() == process else forked(process, "socket")
 
 
@@ -64,8 +64,8 @@ def _after_fork() -> None:
     theirs.close()
     with ours:
         for sock in inherited:
-            # The descriptor's number stays in use: an object that still closes it must not close
-            # another file.
+            # Replace the descriptor instead of closing it, so that its number stays in use.
+            # Otherwise the socket object could later close an unrelated file that got the number.
             os.dup2(ours.fileno(), sock.fileno(), inheritable=False)
 
 

@@ -1,6 +1,6 @@
 """A connection that carries the frames of ``cmq/2``.
 
-It ends in one of these ways, and `on_lost` gets the reason:
+The connection ends in one of these ways, and `on_lost` gets the reason:
 
 - both sides sent CLOSE, which is no error;
 - the peer or the network ended it;
@@ -25,12 +25,12 @@ from ciphermq.transport.tls_errors import where_to_look
 OnFrame = Callable[[Frame], None]
 
 _OWN_REQUEST: Final = 0
-"""Request id of the connection's own PINGs, whose answers the session doesn't see."""
+"""The request id of the connection's own PINGs. Their answers are not passed to the session."""
 
 _KEEPALIVE_PING: Final = b"".join(encode(Ping(request=_OWN_REQUEST)))
 
 _BLOCKED: Final = 0.25
-"""An event loop that is late by this part of a heartbeat counts as blocked."""
+"""An event loop counts as blocked if it is late by this fraction of the heartbeat interval."""
 
 _HANDLED_HERE: Final = frozenset({Ping, Ok, Hello, Close, Error})
 _MAX_REASON: Final = 4096
@@ -40,19 +40,21 @@ class FrameConnection(MessageConnection):
     """A connection that carries frames. Only the event loop's thread may use it."""
 
     def __init__(self, tls: TlsConnection) -> None:
-        """`tls` must have finished its handshake."""
+        """Attach to `tls`, which must have finished its handshake."""
         self._machine = Cmq2Machine(tls.role, tls.buffers.scratch)
         super().__init__(tls, self._machine, tls.options)
         self.role = tls.role
         self.protocol = tls.protocol
         """The protocol that both sides agreed on (ALPN)."""
         self.hello: Hello | None = None
-        """The peer's HELLO, once it has come."""
+        """The peer's HELLO, or None until it has arrived."""
         self.url = ""
-        """The URL of this one server, where `dial` has connected to it."""
+        """The URL of the one server that `dial` has connected to. Empty on the server's side."""
         self._on_frame: OnFrame = ignore
         self.owed: Callable[[], bool] = lambda: False
-        """Whether the peer owes answers; called regularly."""
+        """A callback that returns whether this side is waiting for answers. It is called regularly,
+        and a peer that owes answers gets a shorter timeout.
+        """
         self._replacing = False
         self._ticked = clock.source.monotonic()
         tls.attach(self)
@@ -60,10 +62,11 @@ class FrameConnection(MessageConnection):
     def attach(
         self, on_frame: OnFrame, on_lost: OnLost, on_writable: Callable[[], None] | None = None
     ) -> None:
-        """Set the callbacks for frames, for the end, and for `writable` becoming True.
+        """Set the connection's callbacks.
 
-        `on_frame` gets all frames but the connection's own heartbeats. `on_lost` is called once,
-        with the reason, or with None when both sides closed in order.
+        `on_frame` gets every frame except heartbeats. `on_lost` is called once when the connection
+        ends, with the reason, or with None if both sides closed it cleanly. `on_writable` is called
+        whenever `writable` becomes True.
         """
         self._on_frame, self._on_lost = on_frame, on_lost
         self._on_writable = on_writable or ignore
@@ -72,13 +75,16 @@ class FrameConnection(MessageConnection):
 
     @property
     def open(self) -> bool:
-        """Whether this side can still send all that its role allows."""
+        """Whether this side has sent its HELLO, and has neither sent nor received a CLOSE."""
         return not self._lost and self._machine.ours is ConnectionState.OPEN
 
     def send(self, frame: Frame, *, linger: float = 0.0, urgent: bool = False) -> None:
-        """Write `frame` together with all others of this iteration of the loop, or with the next
-        one that is sent within `linger` seconds; never blocks. An `urgent` frame, which the peer
-        waits for and no other is likely to follow, is written at once.
+        """Queue `frame` for writing, without blocking.
+
+        Normally the frame is written together with all others from this iteration of the event
+        loop. With `linger`, it waits up to that many seconds for another frame to share the write.
+        An `urgent` frame is written at once. Use that if the peer is waiting for the frame and no
+        other frame is likely to follow.
 
         Does nothing once this side has closed or the connection is lost, which can happen at any
         time. Raises `LocalProtocolError` for a frame that this side may not send now.
@@ -91,11 +97,11 @@ class FrameConnection(MessageConnection):
     # --- the end ----------------------------------------------------------------------------
 
     def close(self, reason: str = "", code: str = "") -> None:
-        """Send CLOSE, with an error's `code` if there is one, and end once the peer has sent its
-        own.
+        """Send CLOSE, and end the connection once the peer has sent its own CLOSE.
 
-        Frames that the peer sent before its CLOSE still arrive. The connection ends after
-        `options.linger` in any case. Idempotent.
+        `code` is the error's code, if an error is the reason. Frames that the peer sent before its
+        CLOSE still arrive. The connection ends after `options.linger` in any case. Further calls do
+        nothing.
         """
         if self._lost or self._machine.ours is ConnectionState.CLOSED:
             return
@@ -117,7 +123,7 @@ class FrameConnection(MessageConnection):
             self._tls.close()
 
     def _key_limit_reached(self, records: int) -> None:
-        """Request a replacement, and end the connection if none is made."""
+        """Ask for a new connection, and abort this one if it reaches twice the record limit."""
         if not self._replacing:
             self._replacing = True
             frame = Reconnect(reason="this connection has reached the limit of its TLS keys")
@@ -169,13 +175,16 @@ class FrameConnection(MessageConnection):
             self.close(str(fault), fault.code)
         if self._tls.records >= self.options.tls_records:
             self._key_limit_reached(self._tls.records)
-        # Only on the server: if both sides waited for the other to read, they would wait for ever.
+        # Stop reading from a client that is not reading its answers. Only the server does this: if
+        # both sides stopped reading until the other read, they would deadlock.
         if self.role is Role.SERVER and self.behind:
             self._read(paused=self._paused, stopped=True)
 
     def send_if_blocked(self) -> None:
-        """From another thread: if the event loop has been blocked for long, send a PING, so that
-        the server does not take this side for dead."""
+        """Send a PING if the event loop has been blocked for long. Called from another thread.
+
+        The PING keeps the server from treating this client as dead.
+        """
         late = clock.source.monotonic() - self._ticked - self.options.tick
         if self.open and late > self.options.heartbeat * _BLOCKED:
             self._send_from_thread(_KEEPALIVE_PING)

@@ -1,16 +1,17 @@
-"""Takes accepted TCP connections through their TLS handshakes, so that no unauthenticated peer
-delays a client.
+"""Runs the TLS handshakes of accepted connections, so that unauthenticated peers delay no client.
 
 A connection passes three stages, all within one handshake timeout:
 
-1. *Silent*: its ClientHello is not complete. It has no TLS state, so only the limit on connections
-   bounds this stage. At that limit, the oldest silent connection is displaced by each new one,
-   after a grace period in which new ones wait in the kernel.
+1. *Silent*: its ClientHello is not complete. The connection has no TLS state, so only the server's
+   connection limit bounds this stage. At that limit, each new connection displaces the oldest
+   silent one, which is closed. A silent connection has a short grace period first, during which new
+   connections wait in the kernel's queue.
 2. *Queued*: its ClientHello waits for one of `limits.MAX_HANDSHAKES` slots. When many clients
-   reconnect at once they wait here, and each handshake that has begun can finish. Hosts are served
-   round-robin: answering a ClientHello costs a signature, and one host can send thousands.
-3. *Active*: TLS runs. Anybody can replay a ClientHello and then stall, so if no handshake has
-   succeeded for `STALL` seconds, the oldest ones are displaced by queued connections.
+   reconnect at once they wait here, so that the handshakes that have begun can finish. Hosts are
+   served round-robin, because answering a ClientHello costs a signature, and one host can send
+   thousands.
+3. *Active*: the TLS handshake is running. Anybody can replay a ClientHello and then stall. So if no
+   handshake has succeeded for `STALL` seconds, queued connections displace the oldest active ones.
 """
 
 from __future__ import annotations
@@ -35,20 +36,26 @@ from ciphermq.transport.tcp_connection import TcpTlsConnection
 from ciphermq.transport.tls_connection import HTTP_STARTS, ReadBuffers, TlsConnection
 
 STALL: Final = 1.0
-"""Seconds after which a handshake counts as stalled: three round trips to the other side of the
-earth."""
+"""The seconds after which a handshake counts as stalled. That is enough for three round trips to
+the other side of the earth.
+"""
 
 GRACE_PER_PEER: Final = 0.0005
-"""Seconds for which a new connection can't be displaced, times the number of silent ones. A client
-needs a moment for its ClientHello; and however few slots are left, 2,000 peers a second pass
-through them, so that the kernel's queue keeps moving."""
+"""A new connection's grace period, in seconds for each connection that is silent.
+
+A client needs a moment to send its ClientHello, and can't be displaced during the grace period. The
+period is proportional to the number of silent connections. So 2,000 peers a second pass through the
+silent stage, however few places it has, and the kernel's queue keeps moving.
+"""
 
 _MAX_STARTS: Final = 4
-"""Handshakes begun in one iteration of the event loop: each holds up messages for a signature."""
+"""The most handshakes that begin in one iteration of the event loop. Each one computes a signature,
+and other connections' messages wait meanwhile.
+"""
 
 
 class _AcceptedConnection(TcpTlsConnection):
-    """A server's connection whose first bytes were read before it had a transport."""
+    """A server's connection that replays the ClientHello, which was read before TLS began."""
 
     first_bytes = b""
 
@@ -60,7 +67,7 @@ class _AcceptedConnection(TcpTlsConnection):
 
 
 class _Pending(HelloReader):
-    """A connection in any of the three stages."""
+    """An accepted connection whose handshake is not finished: silent, queued or active."""
 
     timeout: asyncio.TimerHandle
     accepted_at = 0.0
@@ -75,7 +82,7 @@ class _Pending(HelloReader):
 
 
 class _RoundRobin:
-    """Connections in the order of their arrival for each host, and round-robin among the hosts."""
+    """A queue of connections that serves their hosts round-robin, and each host's in order."""
 
     def __init__(self) -> None:
         self._hosts: OrderedDict[str, OrderedDict[_Pending, None]] = OrderedDict()
@@ -98,7 +105,7 @@ class _RoundRobin:
         self._hosts.setdefault(pending.host, OrderedDict())[pending] = None
 
     def rotate(self) -> _Pending:
-        """Return the next connection, and put its host behind the others."""
+        """Return the next connection without removing it, and move its host to the back."""
         pending = next(iter(self))
         self._hosts.move_to_end(pending.host)
         return pending
@@ -113,7 +120,7 @@ class PendingHandshakes:
         acceptor: ConnectionAcceptor,
         options: LinkOptions,
     ) -> None:
-        """`context` returns the TLS context for a handshake that begins now."""
+        """`context` returns the current TLS context, and is called when each handshake begins."""
         self._context = context
         self._acceptor = acceptor
         self._options = options
@@ -138,7 +145,7 @@ class PendingHandshakes:
             pending.watch(partial(self._read, pending))
 
     def backpressure(self) -> float:
-        """Seconds until another connection should be accepted; 0: now."""
+        """Return the seconds to wait before accepting another connection, or 0 to accept now."""
         if not self._silent or self._acceptor.connections < self._acceptor.max_connections:
             return 0
         grace = min(STALL, len(self._silent) * GRACE_PER_PEER)
@@ -185,7 +192,8 @@ class PendingHandshakes:
         self._start_soon()
 
     def _start(self, pending: _Pending) -> None:
-        if pending.has_left():  # the peer has stopped waiting, and is not worth a signature
+        # The peer has given up while it was queued, so don't spend a signature on it.
+        if pending.has_left():
             self._fail(pending, EOFError(), probed=pending.data[:2] in HTTP_STARTS)
             return
         loop, context = asyncio.get_running_loop(), self._context()
@@ -214,7 +222,8 @@ class PendingHandshakes:
             self._forget(pending)
             self._acceptor.refused(pending.peer, ConnectionLost(str(error)))
             return
-        if pending.aborted:  # when it had no transport to close
+        # The connection was aborted while it had no transport to close, so abort it again now.
+        if pending.aborted:
             connection.abort()
 
     def _on_secure(
@@ -227,17 +236,19 @@ class PendingHandshakes:
     def _on_failed(self, pending: _Pending, error: CipherMQError) -> None:
         self._forget(pending)
         if not pending.displaced and pending.connection is not None:
-            # If the timeout came before the transport, TLS has not seen the peer's first bytes.
+            # If the handshake timed out before the transport was attached, TLS has seen no bytes.
+            # The peer then looks like a port probe, although it has sent a ClientHello.
             probed = pending.connection.probed and not pending.aborted
             self._acceptor.failed(pending.peer, error, probed=probed)
 
     # --- ending connections -----------------------------------------------------------------
 
     def _displace_any(self) -> bool:
-        """End one connection for a new one, at the limit on connections; return whether it did."""
+        """Close one unauthenticated connection to make room, and return whether that worked."""
         while self._silent:
             oldest, before = next(iter(self._silent)), self._acceptor.connections
-            # A ClientHello may have arrived that the event loop has not reported yet.
+            # Read once more before displacing it, because its ClientHello may have arrived without
+            # the event loop having reported that yet.
             if not self._read(oldest):
                 self._displace(oldest)
             if self._acceptor.connections < before:
@@ -251,7 +262,7 @@ class PendingHandshakes:
         return True
 
     def _until_stalled(self) -> float:
-        """Seconds until the oldest active handshake may be displaced."""
+        """Return the seconds until the oldest active handshake may be displaced."""
         since = max(next(iter(self._active)).active_since, self._succeeded_at)
         return since + STALL - asyncio.get_running_loop().time()
 
@@ -282,7 +293,7 @@ class PendingHandshakes:
             pending.connection.abort(error)
 
     def _forget(self, pending: _Pending) -> None:
-        """Free the connection's slot. Idempotent."""
+        """Remove the connection from its stage, which frees its slot. Further calls do nothing."""
         for stage in (self._silent, self._queued, self._active):
             if pending in stage:
                 del stage[pending]

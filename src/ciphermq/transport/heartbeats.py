@@ -1,6 +1,6 @@
 """Decides when to send a heartbeat, and when a silent peer counts as dead.
 
-`now` is any monotonic clock, in seconds.
+Each `now` is a time in seconds, from any monotonic clock.
 """
 
 from __future__ import annotations
@@ -11,15 +11,20 @@ from ciphermq.errors import ConnectionLost, TransportError, WaitTimeout
 from ciphermq.transport.options import LinkOptions
 
 SILENT_HEARTBEATS: Final = 3
-"""Heartbeats without a byte after which the peer counts as gone."""
+"""A peer counts as dead when it has sent nothing for this many heartbeat intervals."""
 
 ASKED_AFTER: Final = 0.25
-"""Heartbeats without a byte after which a peer that owes an answer gets a PING."""
+"""A peer that owes an answer gets a PING when it has sent nothing for this many heartbeat
+intervals.
+"""
 
 UNANSWERED_HEARTBEATS: Final = 1.3
-"""Heartbeats without a byte after which a peer that owes an answer counts as gone. A peer that has
-stopped reading, because its disk is too slow, does not answer, but sends a PING of its own after
-one heartbeat."""
+"""A peer that owes an answer counts as dead when it has sent nothing for this many heartbeat
+intervals.
+
+The value must be above 1. A peer that has stopped reading because its disk is too slow does not
+answer PINGs, but it sends a PING of its own after one interval.
+"""
 
 
 class Keepalive:
@@ -39,8 +44,11 @@ class Keepalive:
         self._due = now + options.tick
 
     def received_data(self, now: float, *, frames: bool, mid_frame: bool) -> None:
-        """Bytes have come; `frames`: whether they completed a frame, `mid_frame`: whether one is
-        incomplete."""
+        """Record that bytes have arrived.
+
+        `frames` says whether they completed any frame, and `mid_frame` whether they left a frame
+        incomplete.
+        """
         self._received_at = now
         if not mid_frame:
             self._frame_since = None
@@ -48,25 +56,29 @@ class Keepalive:
             self._frame_since = now
 
     def reading(self, now: float, *, on: bool) -> None:
-        """This side stopped or resumed reading. Meanwhile the peer's silence doesn't count."""
+        """Record that this side has stopped or resumed reading.
+
+        While this side is not reading, the peer's silence doesn't count.
+        """
         self._reading = on
         if on:
             self._received_at = now
             self._frame_since = now if self._frame_since is not None else None
 
     def owed(self, now: float, *, answers: bool) -> None:
-        """Whether the peer owes any `answers` now. If so, it may be silent for a shorter time."""
+        """Record whether the peer owes any `answers`. If it does, its timeout is shorter."""
         if not answers:
             self._owed_since = None
         elif self._owed_since is None:
             self._owed_since = now
 
     def ping_due(self, now: float) -> bool:
-        """Whether to send a PING now; the caller must then send it."""
+        """Return whether to send a PING now. If so, the caller must send it."""
         interval, received_data = self._options.heartbeat, self._received_at
         if self._owed_since is not None:
             interval, received_data = interval * ASKED_AFTER, max(received_data, self._owed_since)
-        # A side that has stopped reading sends PINGs too, so that the peer knows that it is alive.
+        # A side that has stopped reading receives nothing, so it sends PINGs too. They tell the
+        # peer that this side is alive.
         if now - received_data < interval or now - self._pinged < interval:
             return False
         self._pinged = now
@@ -75,9 +87,10 @@ class Keepalive:
     def check(
         self, now: float, *, hello_received: bool, sent: int, unsent: int
     ) -> TransportError | None:
-        """Why the connection must end now, or None. Called about once a tick.
+        """Return the error that must end the connection now, or None if no timeout has passed.
 
-        `sent` counts the bytes sent so far, `unsent` those that wait.
+        Call this about every `options.tick` seconds. `sent` is the number of bytes sent so far, and
+        `unsent` the number that wait to be sent.
         """
         self._allow_for_delay(now)
         if sent != self._sent or not unsent:
@@ -108,10 +121,10 @@ class Keepalive:
         return None
 
     def _allow_for_delay(self, now: float) -> None:
-        """Move all times forward if this call is late.
+        """Move all recorded times forward by the delay, if this check runs late.
 
-        If the loop was blocked or the machine slept, this side has not read what the peer sent, so
-        the peer was not silent.
+        If the event loop was blocked or the machine slept, this side has not read what the peer
+        sent. That time must not count as the peer's silence.
         """
         late = now - self._due
         self._due = now + self._options.tick

@@ -1,9 +1,10 @@
 """Sends PINGs for clients whose event loop is blocked.
 
-An application may block its event loop for minutes. Then the client neither reads, nor answers or
-sends PINGs, and after a minute of silence the server would take it for dead and give its messages
-to another. So one thread for all clients of a process checks their connections, and sends PINGs
-where the loop has not run for a while: see `TcpTlsConnection.exchange`.
+An application may block its event loop for minutes. The client then can't read, answer PINGs or
+send them. After a minute of silence the server would treat the client as dead, and deliver its
+messages to another client. So one thread checks the connections of all clients in the process, and
+sends a PING on each whose event loop has not run for a while. `TcpTlsConnection.exchange` does the
+sending.
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ from ciphermq._common.background import surviving
 from ciphermq.transport.frame_connection import FrameConnection
 
 _OFTEN: Final = 4
-"""How many times in a heartbeat the thread checks the connections."""
+"""How many times in each heartbeat interval the thread checks the connections."""
 
 _connections: WeakSet[FrameConnection] = WeakSet()
 _starting = threading.Lock()
 _thread: threading.Thread | None = None
 _more = threading.Event()
-"""Set for a new connection, whose heartbeat may be shorter than the others'."""
+"""Wakes the thread when a connection is added, whose heartbeat interval may be the shortest."""
 
 
 def keep_alive(connection: FrameConnection) -> None:
@@ -50,7 +51,9 @@ def _keepalive() -> None:
             with surviving(_keepalive):
                 connection.send_if_blocked()
         shortest = min(connection.options.heartbeat for connection in connections)
-        del connection, connections  # references would keep the connections alive during the wait
+        # Drop these references, so that closed connections can be garbage-collected during the
+        # wait.
+        del connection, connections
         _more.wait(shortest / _OFTEN)
 
 

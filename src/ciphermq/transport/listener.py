@@ -22,19 +22,21 @@ from ciphermq.transport.tls_connection import TlsConnection
 __all__ = ["ConnectionAcceptor", "StartSession", "TcpListener"]
 
 KEEPALIVE_IDLE: Final = 30  # limit
-"""Idle time before TCP sends a keepalive. The 1.x protocol has no heartbeat, and a dead client's
-unacked messages must be requeued."""
+"""How long a client's connection is idle before the server's TCP sends a keepalive. The 1.x
+protocol has no heartbeat, so only keepalives reveal a dead client, whose unacked messages must be
+requeued.
+"""
 
 KEEPALIVE_INTERVAL: Final = 10  # limit
-"""Time between two such keepalives."""
+"""The time between two TCP keepalives."""
 
 KEEPALIVE_COUNT: Final = 3  # limit
-"""Unanswered keepalives until the connection counts as lost."""
+"""How many TCP keepalives may go unanswered before the connection counts as lost."""
 
 
 _MAX_ACCEPTS: Final = 64
 _ACCEPT_PAUSE: Final = 1.0
-"""Seconds until the next attempt to accept after descriptors ran out."""
+"""The seconds to wait before accepting again, after the process ran out of file descriptors."""
 
 _NO_FILES: Final = frozenset({errno.EMFILE, errno.ENFILE})
 
@@ -52,8 +54,10 @@ class TcpListener:
         *,
         options: LinkOptions | None = None,
     ) -> None:
-        """`context` returns the TLS context for each new connection; `acceptor` may be shared with
-        other listeners."""
+        """`context` returns the TLS context for each new connection.
+
+        Several listeners may share one `acceptor`.
+        """
         self.where = where
         self.acceptor = acceptor
         self.counters = acceptor.counters
@@ -70,9 +74,9 @@ class TcpListener:
         return self.acceptor.established
 
     def start(self) -> HostPort:
-        """Listen; returns the bound address.
+        """Start listening, and return the bound address.
 
-        Raises `ConfigError` with the address if that fails.
+        Raises `ConfigError`, which names the address, if that fails.
         """
         try:
             self._socket = sockets.listen(self.where)
@@ -131,7 +135,10 @@ class TcpListener:
         self._handshakes.add(sock, peer)
 
     def _pause(self, error: OSError) -> None:
-        """Out of descriptors or memory: current connections go on, new ones wait in the kernel."""
+        """Stop accepting for a while, because the process is out of file descriptors or memory.
+
+        Existing connections continue, and new ones wait in the kernel's queue.
+        """
         self.counters.add("accept_pauses")
         self._accept_in(_ACCEPT_PAUSE)
         advice = "; raise the limit of open files (ulimit -n)" if error.errno in _NO_FILES else ""
@@ -145,18 +152,19 @@ class TcpListener:
 
     def _try_again(self) -> None:
         self._accepting(True)
-        self._accept()  # clears `accept_failure` even if no peer waits any more
+        # Accept once even if no peer is waiting any more, because that clears `accept_failure`.
+        self._accept()
 
 
 def _keep_alive(sock: socket.socket) -> None:
-    """Have the kernel detect peers that are gone without closing."""
+    """Switch on TCP keepalives, so that the kernel detects peers that vanish without closing."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (
         ("TCP_KEEPIDLE", KEEPALIVE_IDLE),
         ("TCP_KEEPINTVL", KEEPALIVE_INTERVAL),
         ("TCP_KEEPCNT", KEEPALIVE_COUNT),
     ):
-        if hasattr(socket, name):  # some systems can't set it for one socket
+        if hasattr(socket, name):  # some systems can't set these options for each socket
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 

@@ -1,10 +1,12 @@
 """The part of a connection that all protocols share: write coalescing, backpressure, timeouts.
 
 Everything sent in one iteration of the event loop is written together, so that small frames share
-TLS records and packets. A frame that may linger is written with the next one that may not, and an
-urgent one at once, with all before it. While too much waits for a peer that does not read, nothing
-is read from it either. One timer checks all timeouts, and `on_lost` is called once, with the
-reason.
+TLS records and packets. A frame that may linger waits to be written with the next frame that may
+not. An urgent frame is written at once, together with all frames before it.
+
+If too much output is waiting for a peer that does not read, the connection can stop reading from
+that peer too. One timer checks all timeouts. When the connection ends, `on_lost` is called once
+with the reason.
 """
 
 from __future__ import annotations
@@ -22,13 +24,13 @@ from ciphermq.transport.options import LinkOptions
 from ciphermq.transport.tls_connection import TlsConnection
 
 _SMALL: Final = 16 * 1024
-"""A socket that is ready for writing accepts this much at once."""
+"""The number of bytes that a writable socket accepts in one write, without blocking."""
 
 OnLost = Callable[[CipherMQError | None], None]
 
 
 def ignore(*_: object) -> None:
-    """The callback until a session attaches its own."""
+    """Do nothing. This is the default callback until a session attaches its own."""
 
 
 class _FrameParser(Protocol):
@@ -36,20 +38,20 @@ class _FrameParser(Protocol):
 
     @property
     def mid_frame(self) -> bool:
-        """Whether a frame is incomplete."""
+        """Whether only a part of the next frame has been received."""
 
     def get_buffer(self) -> memoryview:
-        """Buffer for the next bytes."""
+        """Return the buffer into which the next bytes are read."""
 
     def buffer_updated(self, nbytes: int) -> None:
-        """`nbytes` bytes were written into the buffer."""
+        """Process the `nbytes` bytes that were written into the buffer."""
 
 
 class MessageConnection(ABC):
-    """A `ProtocolHandler` on a `TlsConnection`, for any protocol. Only the event loop's thread may
-    use it.
+    """The base class for a protocol's connection, which is the handler of a `TlsConnection`.
 
-    A subclass calls `tls.attach(self)` at the end of its `__init__`.
+    Only the event loop's thread may use it. A subclass calls `tls.attach(self)` at the end of its
+    `__init__`.
     """
 
     def __init__(self, tls: TlsConnection, machine: _FrameParser, options: LinkOptions) -> None:
@@ -73,7 +75,7 @@ class MessageConnection(ABC):
         self._queued = 0
         self._flush_due = False
         self._flush_timer: asyncio.TimerHandle | None = None
-        """Flushes the frames that linger."""
+        """The timer that writes lingering frames when their time is up."""
         self._paused = False
         self._stopped = False
 
@@ -81,20 +83,26 @@ class MessageConnection(ABC):
 
     @abstractmethod
     def received(self) -> None:
-        """All received bytes are processed: give the session the complete frames."""
+        """Pass the complete frames to the session. Called when all received bytes are parsed."""
 
     @abstractmethod
     def close(self, reason: str = "", code: str = "") -> None:
-        """End the connection in order."""
+        """Close the connection cleanly."""
 
     @abstractmethod
     def _key_limit_reached(self, records: int) -> None:
-        """Replace or end the connection: its TLS keys have encrypted `options.tls_records` or more,
-        and AES-GCM does not allow many more."""
+        """Replace or end the connection, whose TLS keys are nearly used up.
+
+        The keys have encrypted at least `options.tls_records` records, and AES-GCM is not safe for
+        many more.
+        """
 
     @abstractmethod
     def _end_reason(self, error: BaseException | None) -> CipherMQError | None:
-        """Why the connection ended; `error` is the TLS connection's reason."""
+        """Return why the connection ended, or None for a clean close.
+
+        `error` is the reason that the TLS connection has reported.
+        """
 
     @abstractmethod
     def _tick(self) -> None:
@@ -104,12 +112,12 @@ class MessageConnection(ABC):
 
     @property
     def writable(self) -> bool:
-        """Whether less than the high-water mark waits to be written."""
+        """Whether the output that waits to be written is below the high-water mark."""
         return self._tls.writable and self._queued < self.options.write_high_water
 
     @property
     def behind(self) -> bool:
-        """Whether so much waits to be written that this side should answer no more requests."""
+        """Whether so much output is waiting that this side should stop reading requests."""
         if self.writable or self._lost:
             return False
         return self._queued + self._tls.unsent > self.options.max_unsent
@@ -117,8 +125,12 @@ class MessageConnection(ABC):
     def _write(
         self, buffers: Iterable[Buffer], size: int, linger: float = 0.0, *, urgent: bool = False
     ) -> None:
-        """Write `buffers`, of `size` bytes in all, together with the others of this iteration of
-        the loop, or with the next ones within `linger` seconds; at once if they are `urgent`."""
+        """Queue `buffers`, which have `size` bytes in all, for writing.
+
+        They are normally written with all others from this iteration of the event loop. With
+        `linger` they wait up to that many seconds for further output. If they are `urgent`, they
+        are written at once.
+        """
         with self._tls.lock:
             self._unwritten += buffers
             self._queued += size
@@ -152,7 +164,10 @@ class MessageConnection(ABC):
     # --- while the event loop is blocked ----------------------------------------------------
 
     def _send_from_thread(self, data: Buffer) -> None:
-        """From another thread: send `data`, after the waiting bytes if they are few."""
+        """Send `data` from another thread, while the event loop is blocked.
+
+        If only a little output is queued, that output is sent too, before `data`.
+        """
         tls = self._tls
         with tls.lock:
             waiting = self._unwritten if self._queued <= _SMALL else []
@@ -162,18 +177,20 @@ class MessageConnection(ABC):
     # --- the end ----------------------------------------------------------------------------
 
     def fail(self, error: CipherMQError) -> None:
-        """End the connection because of `error`. `on_lost` gets the error, and so does the peer if
-        its protocol has errors."""
+        """Close the connection because of `error`.
+
+        `on_lost` gets the error, and so does the peer if its protocol can express errors.
+        """
         if self._reason is None:
             self._reason = error
         self.close(str(error), error.code)
 
     def abort(self, error: CipherMQError | None = None) -> None:
-        """End the connection now, without sending the rest; `on_lost` gets `error`."""
+        """End the connection now, and discard unsent output. `on_lost` gets `error`."""
         self._tls.abort(error)
 
     def _abort_later(self, error: CipherMQError) -> None:
-        """`abort` after `options.linger`, unless the connection has ended by then."""
+        """Call `abort` after `options.linger`, unless the connection has ended by then."""
         self._closer = self._loop.call_later(self.options.linger, self.abort, error)
 
     # --- receiving --------------------------------------------------------------------------
@@ -183,11 +200,15 @@ class MessageConnection(ABC):
         self._read(paused=True, stopped=self._stopped)
 
     def resume_reading(self) -> None:
-        """The reverse of `pause_reading`."""
+        """Resume reading after `pause_reading`."""
         self._read(paused=False, stopped=self._stopped)
 
     def _read(self, *, paused: bool, stopped: bool) -> None:
-        """Read, unless the session has `paused` the connection or it has `stopped` itself."""
+        """Update the two reasons for not reading, and read only while neither applies.
+
+        `paused` means that the session has called `pause_reading`. `stopped` means that the
+        connection has stopped by itself, because too much output is waiting.
+        """
         before = self._paused or self._stopped
         self._paused, self._stopped = paused, stopped
         if (paused or stopped) == before:
@@ -205,7 +226,7 @@ class MessageConnection(ABC):
             self._drained()
 
     def _drained(self) -> None:
-        """`writable` has become True."""
+        """Resume reading and notify the session, now that `writable` has become True."""
         self._read(paused=self._paused, stopped=False)
         self._on_writable()
 
@@ -220,7 +241,7 @@ class MessageConnection(ABC):
     # --- timeouts ---------------------------------------------------------------------------
 
     def _check_timeouts(self, *, hello_received: bool) -> bool:
-        """Check the timeouts; returns False after ending the connection because of one."""
+        """Abort the connection if a timeout has passed. Return whether the connection goes on."""
         tls = self._tls
         error = self._keepalive.check(
             self._loop.time(), hello_received=hello_received, sent=tls.sent, unsent=tls.unsent

@@ -1,7 +1,8 @@
-"""Has a TLS context refuse peers that only a CRL which is set aside revokes.
+"""Makes a TLS context refuse peers that are revoked by a CRL which OpenSSL does not use.
 
-OpenSSL chooses one CRL of a CA, by its dates. So the revocations of the others are checked when its
-handshake has ended, before any data is read or written.
+OpenSSL chooses one CRL of each CA, by its dates. But the revocations in CRLs that are set aside
+count too (see `crypto.pki.crl_merge`). So this module checks those CRLs when OpenSSL's handshake
+has ended, before any data is read or written.
 """
 
 from __future__ import annotations
@@ -25,8 +26,11 @@ _sources: Final[WeakKeyDictionary[ssl.SSLContext, list[_Crls]]] = WeakKeyDiction
 
 
 def refuse_revoked(context: ssl.SSLContext, crls: _Crls) -> None:
-    """Have each handshake of `context` fail for a peer that `crls(context)` revoke, with the error
-    that OpenSSL has for it. The CRLs of earlier calls still count."""
+    """Make each handshake of `context` fail if `crls(context)` revoke the peer's certificate.
+
+    The error is the same as OpenSSL's own for a revoked certificate. A second call for the same
+    context adds its CRLs to those of the first.
+    """
     if context not in _sources:
         context.sslobject_class = _checking(getattr(context, "sslobject_class", ssl.SSLObject))
         context.sslsocket_class = _checking(getattr(context, "sslsocket_class", ssl.SSLSocket))
@@ -34,7 +38,10 @@ def refuse_revoked(context: ssl.SSLContext, crls: _Crls) -> None:
 
 
 def is_revoked(peer: bytes, crls: Sequence[RevocationList]) -> bool:
-    """Whether one of `crls` lists this certificate (DER), or it can't be read to find out."""
+    """Return whether one of `crls` revokes this certificate (DER).
+
+    An unreadable certificate counts as revoked, unless the CRLs revoke nothing at all.
+    """
     if not (crls := [crl for crl in crls if crl.serials]):
         return False
     try:
@@ -58,14 +65,15 @@ def _check(session: ssl.SSLObject | ssl.SSLSocket) -> None:
 
 @cache
 def _checking(base: Any) -> Any:
-    """Return a subclass of a context's class of sessions or sockets that makes the check."""
+    """Return a subclass of an `SSLObject` or `SSLSocket` class that checks for revocation."""
 
     def do_handshake(session: Any, *arguments: Any, **options: Any) -> None:
         base.do_handshake(session, *arguments, **options)
         _check(session)
         session.is_checked = True
 
-    # OpenSSL shakes hands by itself at the first read or write, which would skip the check.
+    # If the caller never calls `do_handshake`, OpenSSL does the handshake implicitly at the first
+    # read or write, which would skip the check. So wrap those methods too.
     names_of_io = [name for name in ("read", "write", "send") if hasattr(base, name)]
     members = {name: _after_handshake(getattr(base, name)) for name in names_of_io}
     return type(

@@ -1,7 +1,7 @@
 """Makes the TCP sockets of clients and servers.
 
-All else uses the sockets that it gets from here, and the event loop. So a simulation puts its own
-network in place by replacing `listen` and `connect`.
+All other code uses only these sockets and the event loop. So a simulation can substitute its own
+network by replacing `listen` and `connect`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ciphermq.transport.forking import keep_from_children
 
 
 def listen(where: HostPort) -> socket.socket:
-    """A listening socket; with ``::`` it accepts IPv4 as well."""
+    """Return a non-blocking listening socket. With the host ``::`` it accepts IPv4 as well."""
     family = socket.getaddrinfo(*where, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0][0]
     sock = socket.create_server(
         where,
@@ -32,10 +32,11 @@ def listen(where: HostPort) -> socket.socket:
 
 
 async def connect(where: HostPort) -> socket.socket:
-    """A connection to the first of the host's addresses that answers. Raises `OSError`."""
+    """Connect to the first of the host's addresses that answers. Raises `OSError`."""
     last: OSError | None = None
-    # The event loops' own look-ups fail once the main thread has ended (asyncio), or leave threads
-    # that crash a forked child when it exits (uvloop, whose `sock_connect` also looks up names).
+    # Look up the name in our own thread, not with the event loop. asyncio's look-up fails once the
+    # main thread has ended. uvloop's leaves threads behind that crash a forked child when it exits.
+    # uvloop's `sock_connect` also looks up names, so `_connect_socket` avoids it too.
     addresses = await in_thread(socket.getaddrinfo, *where, type=socket.SOCK_STREAM)
     for family, kind, number, _, name in addresses:
         sock = socket.socket(family, kind, number)
@@ -71,5 +72,5 @@ async def _connect_socket(sock: socket.socket, name: Any) -> None:
 
 
 def duplicate(descriptor: int) -> socket.socket:
-    """Another descriptor for a socket that a library owns."""
+    """Return a socket object with a duplicate of a descriptor that a library owns."""
     return socket.socket(fileno=os.dup(descriptor))

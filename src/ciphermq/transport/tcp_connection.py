@@ -23,8 +23,9 @@ from ciphermq.transport.tls_connection import (
 from ciphermq.transport.tls_pump import CHUNK, Buffer, TlsPump
 
 _MAX_READ_AHEAD: Final = 1024
-"""Maximum reads of `CHUNK` while the event loop is blocked: 64 MiB, twice what a client holds at
-once."""
+"""The most reads of `CHUNK` bytes that are buffered while the event loop is blocked. That makes 64
+MiB, twice the amount of deliveries that a client holds at once.
+"""
 
 
 class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
@@ -40,9 +41,10 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
         options: LinkOptions | None = None,
         buffers: ReadBuffers | None = None,
     ) -> None:
-        """With a `server_name` this is a client.
+        """Create the client's side if `server_name` is given, and otherwise the server's.
 
-        Calls either `on_secure`, which must `attach` a handler or `abort`, or `on_failed`.
+        If the handshake succeeds, `on_secure` is called, and must call `attach` or `abort`.
+        Otherwise `on_failed` is called.
         """
         role = Role.SERVER if server_name is None else Role.CLIENT
         pump = TlsPump(context, server_name=server_name)
@@ -50,13 +52,13 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
         self._transport: Any = None  # uvloop's transports and asyncio's share no base class
         self._written = 0
         self._inode = 0
-        """Identifies the socket, since its descriptor may be reused."""
+        """The socket's inode, which identifies it even if its descriptor's number gets reused."""
         self._filling = False
         """Whether the transport is reading into the buffer now."""
         self._reading_paused = False
         """Whether the handler has paused reading."""
         self._early: deque[bytes] = deque()
-        """Data read while the event loop was blocked."""
+        """The data that another thread has read while the event loop was blocked."""
 
     # --- for the handler --------------------------------------------------------------------
 
@@ -70,7 +72,8 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
 
     def write(self, parts: Iterable[Buffer]) -> None:
         pump, encrypted, high_water = self._pump, list[bytes](), self.options.write_high_water
-        # The handler may answer data from before a bad record until its `lost` is called.
+        # After a bad TLS record, the handler may still answer earlier data until its `lost` is
+        # called. Drop those writes.
         if self._discarding or pump.error is not None:
             return
         with self.lock:
@@ -80,8 +83,8 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
             self._written += sum(map(len, encrypted))
             self._transport.writelines(encrypted)
         if self.writable and self._transport.get_write_buffer_size() > high_water:
-            # Before Python 3.12.9 and 3.13.2, asyncio's writelines does not check the high-water
-            # mark (CVE-2024-12254). Setting the limits does.
+            # Before Python 3.12.9 and 3.13.2, asyncio's `writelines` does not check the high-water
+            # mark (CVE-2024-12254). Setting the limits again triggers that check.
             self._transport.set_write_buffer_limits(high=high_water)
 
     def pause_reading(self) -> None:
@@ -111,14 +114,18 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
     # --- while the event loop is blocked ----------------------------------------------------
 
     def exchange(self, data: Buffer) -> bool:
-        """From another thread: send `data` directly if the transport has nothing to send, and read
-        what has come. Without reading, a server that can't write for long would end the connection
-        too."""
+        """Send `data` and read waiting input from another thread, while the event loop is blocked.
+
+        Return whether `data` was sent, which is only possible if the transport has nothing else to
+        send. Reading matters too, because a server closes a connection that it can't write to for
+        long.
+        """
         with self.lock:
             if self._discarding or self._ended.done() or self._loop.is_closed():
                 return False
-            # A duplicate: the loop may close the transport's descriptor at any moment, and another
-            # file may then get its number.
+            # The event loop may close the transport's descriptor at any moment, and another file
+            # may then get its number. So work on a duplicate, and check that it is still our
+            # socket.
             fd = os.dup(self._transport.get_extra_info("socket").fileno())
             try:
                 if os.fstat(fd).st_ino != self._inode:
@@ -134,7 +141,7 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
         self._pump.write(data)
         encrypted = self._pump.outgoing()
         self._written += len(encrypted)
-        with suppress(OSError):  # the connection is lost, which the loop will notice
+        with suppress(OSError):  # the event loop will notice that the connection is lost
             os.write(fd, encrypted)
         return True
 
@@ -142,14 +149,14 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
         if self._filling or self._reading_paused:
             return
         before = len(self._early)
-        with suppress(OSError):  # nothing to read, or the connection is lost
+        with suppress(OSError):  # there is nothing to read, or the connection is lost
             while len(self._early) < _MAX_READ_AHEAD and (data := os.read(fd, CHUNK)):
                 self._early.append(data)
         if len(self._early) > before:
             self._loop.call_soon_threadsafe(self._catch_up)
 
     def _catch_up(self) -> None:
-        """In the event loop: process the early data before any other."""
+        """Process the data that another thread has read ahead. Runs in the event loop."""
         with self.lock:
             while self._early:
                 self._receive(memoryview(self._early.popleft()))
@@ -164,13 +171,13 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
         return bool(data)
 
     def _failed(self, error: ssl.SSLError) -> None:
-        """Send the alert, if there is one, before the connection ends."""
+        """End the connection after a TLS error, and first send OpenSSL's alert if there is one."""
         self._set_reason(error)
         if not self._write_alert():
             self._transport.close()
             return
-        # Closing a socket with unread bytes resets the connection, and the alert would be lost. So
-        # end this side only, and discard what comes until the peer ends its side.
+        # Closing a socket that has unread bytes resets the connection, and the alert would be lost.
+        # So shut down only the writing direction, and discard input until the peer closes.
         self._transport.write_eof()
         self._set_timer(self.options.linger)
 
@@ -212,7 +219,7 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
             self._failed(error)
 
     def eof_received(self) -> None:
-        """The peer has ended its side; the transport then ends this one."""
+        """Handle the end of the peer's input. The transport then closes the connection."""
         self._catch_up()
         if not self._discarding and not self._pump.established:
             try:
@@ -222,11 +229,11 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
                 self._failed(error)
 
     def pause_writing(self) -> None:
-        """The transport's buffer has exceeded its high-water mark."""
+        """Record that the transport's buffer has exceeded its high-water mark."""
         self.writable = False
 
     def resume_writing(self) -> None:
-        """The transport's buffer has drained."""
+        """Record that the transport's buffer has drained, and tell the handler."""
         self.writable = True
         if self._handler is not None:
             self._handler.resume_writing()
@@ -238,7 +245,7 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
 
 
 def _accepts_data(fd: int) -> bool:
-    """Whether a socket accepts a few bytes at once."""
+    """Return whether the socket can take a small write without blocking."""
     poll = greenlets.new_poll()
     poll.register(fd, select.POLLOUT)
     return any(event & select.POLLOUT for _, event in poll.poll(0))

@@ -1,9 +1,9 @@
 """TLS contexts for both sides: each presents a certificate, and CRLs are checked.
 
-TLS 1.3 only, except for clients of CipherMQ 1.x, which may use 1.2.
+Only TLS 1.3 is allowed, except that clients of CipherMQ 1.x may use TLS 1.2.
 
-Brokers issue no session tickets: a resumed session would skip the certificate check, and so a newer
-CRL.
+Brokers issue no session tickets. A resumed session would skip the certificate check, so a client
+that has been revoked since could still connect.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from ciphermq.crypto.pki import names, pem
 from ciphermq.errors import CertificateError, IdentityError, PassphraseError
 
 ALPN: Final = "cmq/2"
-"""The protocol's name in TLS (RFC 7301)."""
+"""The name by which TLS negotiates CipherMQ's protocol (ALPN, RFC 7301)."""
 TLS_1_3: Final = "TLSv1.3"
 _TLS_1_2_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
-"""Forward secrecy and AEAD, as always in TLS 1.3."""
+"""The ciphers for TLS 1.2. Like all ciphers of TLS 1.3, they have forward secrecy and AEAD."""
 
 
 _issuers: Final[WeakKeyDictionary[ssl.SSLContext, tuple[Path, Path]]] = WeakKeyDictionary()
-"""The files with a server's CAs and with its own chain, by its context."""
+"""For each server context, the file with its trusted CAs and the file with its own chain."""
 
 
 def server_context(
@@ -43,12 +43,16 @@ def server_context(
     tls_1_2: bool = False,
     anonymous: bool = False,
 ) -> ssl.SSLContext:
-    """A server's context, which requires a client certificate of `authority`.
+    """Return a server's context, which requires a client certificate from `authority`.
 
-    `certificate` holds the chain, leaf first; all files are PEM. Without `revocations`, no
-    certificate is refused as revoked. `tls_1_2` admits clients of CipherMQ 1.x with that version;
-    `TcpListener` refuses it for others. `anonymous` admits clients without a certificate; any
-    certificate sent must still be valid. Raises `IdentityError` and its kinds, naming the file.
+    All files are PEM, and `certificate` holds the server's chain, leaf first. Without the CRL file
+    `revocations`, no certificate is refused as revoked.
+
+    `tls_1_2` allows TLS 1.2 for clients of CipherMQ 1.x. `ConnectionAcceptor` still refuses that
+    version for other clients. `anonymous` admits clients without a certificate, but a certificate
+    that is sent must still be valid.
+
+    Raises `IdentityError` or a subclass, whose message names the faulty file.
     """
     context = _context(ssl.PROTOCOL_TLS_SERVER, authority, revocations, protocols)
     _load_own(context, certificate, key, passphrase)
@@ -70,12 +74,12 @@ def client_context(
     protocols: Iterable[str] = (ALPN,),
     tls_1_2: bool = False,
 ) -> ssl.SSLContext:
-    """A client's context, which checks the server's name, CA and revocation.
+    """Return a client's context, which checks the server's name, CA and revocation.
 
-    Omit `certificate` and `key` together if the server needs none. `protocols`: the protocols to
-    offer; none for the text protocol of 1.x.
+    Pass None for both `certificate` and `key` if the server needs no client certificate.
+    `protocols` are the ALPN names to offer, and must be empty for the text protocol of 1.x.
 
-    Raises as `server_context` does.
+    Raises the same errors as `server_context`.
     """
     context = _context(ssl.PROTOCOL_TLS_CLIENT, authority, revocations, protocols)
     if certificate is not None and key is not None:
@@ -88,14 +92,14 @@ def client_context(
 def check_issuer(context: ssl.SSLContext, certificate: bytes) -> None:
     """Raise `CertificateError` if a client's certificate (DER) has the wrong issuer.
 
-    The issuer must be a CA of the server's `context`, or an issuer of the server's own certificate.
-
-    If a server trusts a company's root, TLS accepts the certificates of every department's CA. One
-    department could then give its client the name of another's.
+    The certificate must be issued directly by a CA that the server's `context` trusts, or by a CA
+    in the server's own chain. TLS alone is not enough: if a server trusts a company's root, TLS
+    accepts certificates from every department's CA. One department could then give its client the
+    name of another department's client.
     """
     files = _issuers.get(context)
     if files is None:
-        return  # a context made by the application
+        return  # the application made this context, so its files are unknown
     trusted = [one for path in files for one in _authorities(path)]
     names.check_issued_by(names.load(certificate), trusted)
 
@@ -108,7 +112,8 @@ def _authorities(path: Path) -> list[x509.Certificate]:
 def _allow_1_2(context: ssl.SSLContext) -> None:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_ciphers(_TLS_1_2_CIPHERS)
-    # TLS 1.2 has its own option for tickets. Renegotiation could change the client's identity.
+    # TLS 1.2 needs a separate option to switch off session tickets. Renegotiation is switched off
+    # because it could change the client's identity during a connection.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
 
 
@@ -117,20 +122,21 @@ def _context(
 ) -> ssl.SSLContext:
     fips.check()
     context = ssl.SSLContext(side)
-    # Python 3.11.2 sets this option, with which an attacker's cut looks like the peer's close.
+    # Python 3.11.2 sets this option by default. With it, a connection that an attacker has cut
+    # would look as if the peer had closed it.
     context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     if offered := list(protocols):
         context.set_alpn_protocols(offered)
-    # Without this, only root CAs could be trusted; a company's root has more clients than are meant
-    # here.
+    # Allow trusting an intermediate CA. Otherwise only a root could be trusted, and a company's
+    # root certifies far more clients than should connect here.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     _trust(context, authority, "CA's certificate")
     if revocations is not None:
         trusted = context.cert_store_stats()["x509"]
         _trust(context, revocations, "CRL")
-        # OpenSSL trusts every certificate in this file. CRLs are public and downloaded unprotected,
-        # so an attacker who changed one could add a CA.
+        # OpenSSL would trust any certificate that it finds in the CRL file. CRLs are public and
+        # often downloaded without protection, so an attacker could add a CA to the file.
         if context.cert_store_stats()["x509"] != trusted:
             raise IdentityError(
                 f"the CRL file {revocations} holds a certificate, which would make its "
@@ -154,7 +160,8 @@ def _load_own(
     context: ssl.SSLContext, certificate: Path, key: Path, passphrase: str | None
 ) -> None:
     def password() -> str:
-        # Called only for an encrypted key: without it OpenSSL would prompt on the terminal.
+        # OpenSSL calls this only for an encrypted key. Without the callback it would prompt on the
+        # terminal.
         if passphrase is None:
             raise PassphraseError(
                 f"the private key {key} is encrypted, and no passphrase was given"

@@ -25,28 +25,29 @@ from ciphermq.transport.tls_pump import NOTHING, Buffer, TlsPump
 
 
 class ProtocolHandler(Protocol):
-    """A protocol on a `TlsConnection`."""
+    """The interface of a protocol that receives the plaintext of a `TlsConnection`."""
 
     def get_buffer(self) -> memoryview:
-        """Buffer for the next plaintext; never empty."""
+        """Return a non-empty buffer for the next plaintext."""
 
     def buffer_updated(self, nbytes: int) -> None:
-        """`nbytes` bytes were written into the buffer."""
+        """Process the `nbytes` bytes that were written into the buffer."""
 
     def received(self) -> None:
-        """Nothing more has arrived for now."""
+        """Act on the received data. Called when everything that has arrived is decrypted."""
 
     def resume_writing(self) -> None:
-        """`TlsConnection.writable` has become True."""
+        """Continue writing. Called when `TlsConnection.writable` has become True."""
 
     def lost(self, error: BaseException | None) -> None:
-        """The connection has ended; `error` is None if the peer ended it."""
+        """Clean up after the connection has ended. `error` is None if the peer ended it."""
 
 
 class ReadBuffers:
     """Buffers for reading.
 
-    All connections of an event loop can share them: nothing stays in them between reads.
+    All connections of an event loop can share one set, because nothing stays in the buffers between
+    reads.
     """
 
     def __init__(self) -> None:
@@ -56,7 +57,7 @@ class ReadBuffers:
 
 
 HTTP_STARTS: Final = frozenset({b"GE", b"HE", b"OP", b"PO"})
-"""The start of HTTP requests: GET, HEAD, OPTIONS, POST."""
+"""The first two bytes of the HTTP methods GET, HEAD, OPTIONS and POST."""
 
 
 class TlsConnection(ABC):
@@ -71,16 +72,19 @@ class TlsConnection(ABC):
         options: LinkOptions | None,
         buffers: ReadBuffers | None,
     ) -> None:
-        """Calls either `on_secure`, which must `attach` a handler or `abort`, or `on_failed`."""
+        """Prepare a connection whose handshake will call `on_secure` or `on_failed`.
+
+        `on_secure` must then call either `attach` or `abort`.
+        """
         self.role = role
         self.options = options or LinkOptions()
         self.buffers = buffers or ReadBuffers()
         self.peer = "an unknown address"
-        """The peer's address for messages."""
+        """The peer's address, for use in logs and error messages."""
         self.writable = True
-        """Whether less than the high-water mark waits to be sent."""
+        """Whether the output that waits to be sent is below the high-water mark."""
         self.lock = threading.RLock()
-        """Held during all encryption, decryption and writing."""
+        """Held during all encryption, decryption and writing, which another thread may do too."""
         self._pump = pump
         self._on_secure = on_secure
         self._on_failed = on_failed
@@ -106,29 +110,31 @@ class TlsConnection(ABC):
 
     @property
     def tls_version(self) -> str:
-        """``TLSv1.3`` or ``TLSv1.2``."""
+        """The negotiated version, ``TLSv1.3`` or ``TLSv1.2``."""
         return self._pump.version
 
     @property
     def peer_name(self) -> str:
-        """The peer's name for messages."""
+        """The peer's role and address, for use in logs and error messages."""
         return f"the {self.role.peer.value} at {self.peer}"
 
     @property
     def ended(self) -> bool:
-        """Whether the peer has sent close_notify; TCP may still be connected."""
+        """Whether the peer has sent TLS's close_notify. The TCP connection may still be open."""
         return self._pump.ended
 
     @property
     def probed(self) -> bool:
-        """Whether the peer only tested the port, as monitors and load balancers do: it sent
-        nothing, or HTTP."""
+        """Whether the peer only tested the port, as monitors and load balancers do.
+
+        Such a peer sends an HTTP request, or closes the connection without sending anything.
+        """
         start = self._pump.start
         return start in HTTP_STARTS or not (start or self._timed_out)
 
     @property
     def records(self) -> int:
-        """TLS records in the direction that has more."""
+        """The number of TLS records that were sent or received, whichever is higher."""
         return max(self._pump.records_in, self._pump.records_out)
 
     # --- for the handler --------------------------------------------------------------------
@@ -140,20 +146,22 @@ class TlsConnection(ABC):
     @property
     @abstractmethod
     def unsent(self) -> int:
-        """Bytes that wait to be sent."""
+        """The number of bytes that wait to be sent."""
 
     @property
     @abstractmethod
     def sent(self) -> int:
-        """Bytes sent so far."""
+        """The number of bytes sent so far."""
 
     @abstractmethod
     def write(self, parts: Iterable[Buffer]) -> None:
-        """Encrypt and send. Each part becomes records of its own, of at most `CHUNK` bytes."""
+        """Encrypt and send `parts`. Each has at most `CHUNK` bytes, and begins a new TLS record."""
 
     def exchange(self, data: Buffer) -> bool:
-        """From another thread, while the event loop is blocked: send `data`, and read what has
-        come. False when that is impossible now, or with this transport."""
+        """Send `data` and read waiting input from another thread, while the event loop is blocked.
+
+        Return False if `data` can't be sent now, or if the transport doesn't support this.
+        """
         del data
         return False
 
@@ -163,15 +171,15 @@ class TlsConnection(ABC):
 
     @abstractmethod
     def resume_reading(self) -> None:
-        """The reverse of `pause_reading`."""
+        """Resume reading after `pause_reading`."""
 
     @abstractmethod
     def close(self) -> None:
-        """Send everything written so far, then end in order."""
+        """Send everything written so far, then close the connection cleanly."""
 
     @abstractmethod
     def abort(self, error: CipherMQError | None = None) -> None:
-        """End now, without sending the rest; `error` is the reason."""
+        """End the connection now because of `error`, and discard unsent output."""
 
     def on_end(self, callback: Callable[[], None]) -> None:
         """Call `callback` soon after the connection has ended."""
@@ -184,10 +192,10 @@ class TlsConnection(ABC):
 
     @abstractmethod
     def _write_alert(self) -> bool:
-        """Send OpenSSL's own output, such as an alert; returns whether there was any."""
+        """Send OpenSSL's own output, such as an alert, and return whether there was any."""
 
     def _handshake(self) -> bool:
-        """Continue the handshake; returns whether it is finished and a handler is attached."""
+        """Continue the handshake. Return whether it is finished and a handler is attached."""
         secure = self._pump.handshake()
         self._write_alert()
         if secure:
@@ -196,7 +204,7 @@ class TlsConnection(ABC):
         return secure and self._handler is not None
 
     def _decrypt(self, handler: ProtocolHandler) -> None:
-        """Pass the plaintext to `handler`."""
+        """Decrypt all data that has arrived, and pass the plaintext to `handler`."""
         pump = self._pump
         try:
             while True:
@@ -204,20 +212,22 @@ class TlsConnection(ABC):
                 got = pump.fill(buffer)
                 if got:
                     handler.buffer_updated(got)
-                if got < len(buffer) and pump.error is None:  # the next call raises the error
+                # A short read means that no data is left. But after an error, go round once more,
+                # so that `fill` raises it.
+                if got < len(buffer) and pump.error is None:
                     break
         finally:
-            pump.unread = NOTHING  # all connections read into the same memory
-            handler.received()  # data before an error is still valid
+            pump.unread = NOTHING  # the next connection's read overwrites that shared buffer
+            handler.received()  # data that came before an error is still valid
 
     def _set_reason(self, error: ssl.SSLError) -> None:
-        """Keep a TLS error as the reason, unless there is an earlier one."""
+        """Record a TLS error as the reason why the connection ends, unless it already has one."""
         if self._reason is None:
             self._reason = tls_errors.explain(error, self.role.peer, self.peer)
         self._discarding = True
 
     def _set_timer(self, seconds: float | None) -> None:
-        """End the connection as too slow after `seconds`; None cancels that."""
+        """Abort the connection with a timeout after `seconds`, or cancel that timer if None."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None if seconds is None else self._loop.call_later(seconds, self._on_timeout)
@@ -228,7 +238,7 @@ class TlsConnection(ABC):
         self.abort(tls_errors.explain(late, self.role.peer, self.peer))
 
     def _end(self, error: BaseException | None) -> None:
-        """The transport has ended."""
+        """Report the transport's end to the handler, or to `on_failed` if none is attached."""
         self._set_timer(None)
         self._ended.set_result(None)
         if self._handler is not None:

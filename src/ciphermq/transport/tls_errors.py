@@ -1,9 +1,11 @@
 """Explains TLS errors, and says what to do about them.
 
-There are three kinds: the peer's certificate failed this side's check; the peer sent an alert
-because this side's certificate failed its check; or the data was not TLS 1.3. In TLS 1.3 a client
-finishes its handshake before the server checks its certificate, so the server's alert comes with
-the first read.
+There are three kinds of error. The peer's certificate can fail this side's check. This side's
+certificate can fail the peer's check, and the peer then sends an alert. Or the data is not TLS 1.3
+at all.
+
+In TLS 1.3 a client finishes its handshake before the server checks its certificate, so the server's
+alert comes with the first read.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ _FAST: Final = "has expired, by this machine's clock"
 _FETCH_CRL: Final = "fetch a new one from the CA"
 
 _CHECKS: Final[Mapping[int, str]] = {
-    # X509_V_ERR_* of OpenSSL's x509_vfy.h
+    # The keys are the X509_V_ERR_* codes in OpenSSL's x509_vfy.h.
     2: f"certificate {_WRONG_CA}",
     7: f"certificate {_WRONG_CA}",
     18: f"certificate {_WRONG_CA}",
@@ -43,7 +45,9 @@ _CHECKS: Final[Mapping[int, str]] = {
     "address, and this one doesn't",
     12: f"certificate can't be checked: the CRL has expired; {_FETCH_CRL}",
 }
-"""This side's check of the peer's certificate failed: OpenSSL's code to "the peer's ..."."""
+"""Explains why the peer's certificate failed this side's check, by OpenSSL's error code. Each text
+continues a sentence that begins "the peer's".
+"""
 
 _NAME_MISMATCH: Final = frozenset({62, 64})
 
@@ -64,13 +68,15 @@ _ALERTS: Final[Mapping[str, str]] = {
     "INTERNAL_ERROR": "failed inside its own TLS",
     "BAD_RECORD_MAC": "got a damaged TLS record (the alert bad_record_mac)",
 }
-"""The peer's alert (RFC 8446 section 6.2), without OpenSSL's prefix, to "the peer ..."."""
+"""Explains each alert that a peer can send (RFC 8446 section 6.2), by its name without OpenSSL's
+prefix. Each text continues a sentence that begins "the peer".
+"""
 
 _UNEXPLAINED: Final = frozenset({"CERTIFICATE_UNKNOWN", "ACCESS_DENIED", "INTERNAL_ERROR"})
 """Alerts whose reason only the peer knows."""
 
 _REFUSALS: Final = frozenset(_ALERTS) - {"INTERNAL_ERROR", "BAD_RECORD_MAC"}
-"""Alerts that are known to refuse this side's certificate or settings."""
+"""The alerts which mean that the peer refuses this side's certificate or settings."""
 
 _NOT_TLS: Final = frozenset(
     {
@@ -91,14 +97,17 @@ _DAMAGED: Final = frozenset(
 )
 
 _RECORD_START: Final = re.compile(rb"[\x14-\x17]\x03")
-"""Type and version of a TLS record (RFC 8446 section 5.1)."""
+"""Matches the first two bytes of a TLS record: its type and version (RFC 8446 section 5.1)."""
 
 _OLD_TLS: Final = frozenset({"UNSUPPORTED_PROTOCOL", "VERSION_TOO_LOW"})
 _NEEDS_TLS_1_3: Final = "doesn't speak TLS 1.3, which is required"
 
 
 def _is_tls_eof(error: BaseException) -> bool:
-    """Whether the peer has ended the connection. Which error says so depends on the Python."""
+    """Return whether `error` means that the peer has ended the connection.
+
+    Different versions of Python report that with different errors.
+    """
     is_cut = getattr(error, "reason", None) == "UNEXPECTED_EOF_WHILE_READING"
     return is_cut or isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError)
 
@@ -118,12 +127,15 @@ def _is_temporary(error: BaseException) -> bool:
 
 
 def _alert(error: ssl.SSLError) -> str:
-    """The name of the peer's alert; empty for any other error."""
+    """Return the name of the alert that the peer sent, or "" for any other error."""
     return (error.reason or "").partition("_ALERT_")[2]
 
 
 def explain(error: BaseException, peer: Role, where: str) -> TlsFailed:
-    """The `TlsFailed` for `error`, raised in the handshake or later, with the `peer` at `where`."""
+    """Turn `error`, from the handshake or later, into a `TlsFailed` that explains it.
+
+    `peer` is the other side's role, and `where` is its address.
+    """
     failure = TlsFailed(f"TLS with the {peer.value} at {where} failed: {_sentence(error, peer)}")
     failure.unfinished = isinstance(error, ConnectionError | EOFError) or _is_tls_eof(error)
     failure.temporary = failure.unfinished or _is_temporary(error)
@@ -131,12 +143,12 @@ def explain(error: BaseException, peer: Role, where: str) -> TlsFailed:
 
 
 def is_old_tls(error: Exception) -> bool:
-    """Whether `explain` has made `error` for a peer whose version of TLS is too old."""
+    """Return whether `error`, a result of `explain`, says that the peer's TLS is too old."""
     return str(error).endswith(_NEEDS_TLS_1_3)
 
 
 def is_own_revocation(error: Exception) -> bool:
-    """Whether `explain` has made `error` for a peer that calls this side's certificate revoked."""
+    """Return whether `error`, a result of `explain`, says that our certificate is revoked."""
     return str(error).endswith(_ALERTS["CERTIFICATE_REVOKED"])
 
 
@@ -150,7 +162,8 @@ def _sentence(error: BaseException, peer: Role) -> str:
     if isinstance(error, ssl.SSLError):
         return _explain_ssl_error(error, peer)
     if isinstance(error, TimeoutError | ConnectionAbortedError):
-        ours = str(error) if error.errno is None else ""  # the time limit
+        # A timeout that we raised ourselves has no errno, and its text names the time limit.
+        ours = str(error) if error.errno is None else ""
         return f"{who} did not finish the handshake {ours or 'in time'}"
     if isinstance(error, ConnectionError | EOFError):
         return f"{who} ended the connection{where_to_look(peer)}"
@@ -158,8 +171,9 @@ def _sentence(error: BaseException, peer: Role) -> str:
 
 
 def where_to_look(peer: Role) -> str:
-    """The end of a message about something that only the peer can explain."""
-    # A client's log, if any, may be out of reach for the server's operator.
+    """Return a hint to read the server's log, for a failure that only the peer can explain."""
+    # There is no hint if the peer is a client, because the server's operator may have no access to
+    # a client's log.
     return "; its log says why" if peer is Role.SERVER else ""
 
 
@@ -168,7 +182,8 @@ def _explain_ssl_error(error: ssl.SSLError, peer: Role) -> str:
     if alert := _alert(error):
         said = f"{who} {_ALERTS.get(alert, f'sent the alert {alert.lower()}')}"
         if alert == "BAD_CERTIFICATE" and peer is Role.CLIENT:
-            said += ", or for another name than it connected to"  # only clients check the name
+            # Clients check the server's name, and send the same alert if it doesn't match.
+            said += ", or for another name than it connected to"
         return said + where_to_look(peer) if alert in _UNEXPLAINED else said
     if _is_damaged(error):
         return (
@@ -187,8 +202,11 @@ def _explain_ssl_error(error: ssl.SSLError, peer: Role) -> str:
 
 
 def note_start(error: ssl.SSLError, start: bytes) -> None:
-    """Store the start of the peer's first record in `error`: OpenSSL gives the same reasons for a
-    peer that never spoke TLS and for a damaged later record."""
+    """Attach the first bytes that the peer sent to `error`, for `explain`.
+
+    OpenSSL reports the same errors for a peer that never spoke TLS and for a damaged later record.
+    The first bytes tell the two cases apart.
+    """
     error.peer_start = start  # type: ignore[attr-defined]
 
 

@@ -1,8 +1,8 @@
 """TLS without sockets: ciphertext and plaintext go through memory.
 
-The TLS of Python's event loops drops the alert when a handshake fails. A client with an expired
-certificate, for example, would only see the connection end. Here every alert is sent, TLS records
-are counted, and the transport need not be a socket::
+The TLS support in Python's event loops drops the alert when a handshake fails. A client with an
+expired certificate, for example, would only see the connection end. Here every alert is sent, TLS
+records are counted, and the transport need not be a socket::
 
     network ─receive─► incoming BIO ─┐           ┌─► handshake, fill ─► plaintext
                                      ├─ OpenSSL ─┤
@@ -10,7 +10,8 @@ are counted, and the transport need not be a socket::
 
 The caller owns the transport and the clock, and drives the connection:
 
-1. A client calls `handshake` first, for its ClientHello; a server waits for that.
+1. A client calls `handshake` first, for its ClientHello; a server waits for the ClientHello to
+   arrive.
 2. Pass all received bytes to `receive`, then call `handshake` until it returns True, then `fill`.
    Both process what has arrived and return at once; an incomplete record is no error.
 3. After every call, send the bytes from `outgoing`: handshake messages, records, an alert. After a
@@ -43,11 +44,12 @@ RECORD: Final = 16 * 1024
 """Maximum plaintext in one record (RFC 8446 section 5.1)."""
 
 _START: Final = 2
-"""Bytes that identify a TLS record: its type and the first byte of its version."""
+"""How many bytes it takes to recognise a TLS record: its type, and its version's first byte."""
 
 CHUNK: Final = 4 * RECORD
-"""Best size for one `receive` or `write`: OpenSSL's memory BIOs grow to the largest size used, and
-never shrink while the connection lives."""
+"""The best size for one `receive` or `write`. Larger sizes waste memory, because OpenSSL's memory
+BIOs grow to the largest size used, and never shrink while the connection lives.
+"""
 
 _LARGEST_RECORD: Final = 5 + RECORD + 256
 """A record's maximum size with its header and what encryption adds (RFC 8446 section 5.2)."""
@@ -55,11 +57,13 @@ NOTHING: Final = memoryview(b"")
 
 
 class TlsPump:
-    """One side of a TLS connection. Its errors are `ssl.SSLError`s, and end the connection."""
+    """One side of a TLS connection. It raises `ssl.SSLError`, and any error ends the connection."""
 
     def __init__(self, context: ssl.SSLContext, *, server_name: str | None = None) -> None:
-        """With a `server_name` this is a client, and the server's certificate must be for that
-        name."""
+        """Create the client's side if `server_name` is given, and otherwise the server's.
+
+        A client requires the server's certificate to be valid for `server_name`.
+        """
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._ssl = context.wrap_bio(
@@ -69,24 +73,27 @@ class TlsPump:
             server_hostname=server_name,
         )
         self.outgoing: Callable[[], bytes] = self._outgoing.read
-        """Returns the bytes to send to the network now."""
+        """A function that takes and returns the bytes that must be sent to the network now."""
         self._start = b""
         self.unread = NOTHING
-        """More bytes from the network, of any size, which `fill` takes as it needs them.
+        """Bytes from the network, of any size, that the caller hands to `fill` instead of
+        `receive`.
 
-        That is faster than `receive` for each `CHUNK`, after which OpenSSL fails at an incomplete
-        record. The caller calls `fill` until it returns less than a full buffer, and may then reuse
-        the memory of these bytes.
+        `fill` passes them to OpenSSL as it needs them. That is faster than calling `receive` for
+        each `CHUNK`, because OpenSSL would run into an incomplete record at the end of each. The
+        caller must call `fill` until it returns less than a full buffer, and may then reuse the
+        bytes' memory.
         """
         self.established = False
         """Whether this side has finished its handshake. In TLS 1.3 a server may still refuse the
-        client then: its alert comes with the first `fill`."""
+        client after that, and the client then gets the alert with its first `fill`.
+        """
         self.ended = False
         """Whether the peer has sent close_notify."""
         self.records_out = 0
         self.records_in = 0
         self.error: ssl.SSLError | None = None
-        """The error that `fill` and `write` raise from now on."""
+        """The error that has ended the connection, or None. `fill` and `write` keep raising it."""
 
     # --- ciphertext -------------------------------------------------------------------------
 
@@ -102,13 +109,13 @@ class TlsPump:
         return self._start[:_START]
 
     def receive_eof(self) -> None:
-        """The network connection has ended."""
+        """Tell OpenSSL that the network connection has ended."""
         self._incoming.write_eof()
 
     # --- plaintext --------------------------------------------------------------------------
 
     def handshake(self) -> bool:
-        """Continue the handshake; returns whether it is finished."""
+        """Continue the handshake, and return whether it is finished."""
         try:
             self._ssl.do_handshake()
         except ssl.SSLWantReadError:
@@ -120,9 +127,10 @@ class TlsPump:
         return True
 
     def fill(self, buffer: memoryview) -> int:
-        """Decrypt into `buffer` until it is full or nothing is left; returns the number of bytes.
+        """Decrypt into `buffer` until it is full or no input is left. Return the number of bytes.
 
-        An error after valid data is raised by the next call.
+        If an error follows valid data, this call returns the data and the next call raises the
+        error.
         """
         if self.error is not None:
             raise self.error
@@ -130,8 +138,8 @@ class TlsPump:
         incoming, undecrypted = self._incoming, self._ssl.pending
         at, size = 0, len(buffer)
         try:
-            # Ask OpenSSL only if it can have more: a useless call costs as much as reading a
-            # record, and nearly all reads are of one record.
+            # Call OpenSSL only if it may have more data. A call that finds nothing costs as much as
+            # reading a record, and nearly all network reads bring just one record.
             while at < size:
                 if (waiting := incoming.pending) < _LARGEST_RECORD and (unread := self.unread):
                     self.unread = unread[incoming.write(unread[: CHUNK - waiting]) :]
@@ -140,7 +148,9 @@ class TlsPump:
                 try:
                     got = read(size - at, buffer[at:] if at else buffer)
                 except ssl.SSLWantReadError:
-                    if self.unread:  # the records so far had no data: key updates, say
+                    # The records so far held no application data, only key updates for example. Go
+                    # on with the remaining input.
+                    if self.unread:
                         continue
                     break
                 if not got:
@@ -152,13 +162,15 @@ class TlsPump:
             self.ended = True
         except ssl.SSLError as error:
             note_start(error, self._start)
-            self.error = error  # OpenSSL reports it only once
+            self.error = error  # OpenSSL reports an error only once, so keep it for later calls
             if not at:
                 raise
         return at
 
     def write(self, data: Buffer) -> None:
-        if self.error is not None:  # OpenSSL would report that the peer has ended the connection
+        # After an error, OpenSSL would wrongly report that the peer has ended the connection. So
+        # raise the original error.
+        if self.error is not None:
             raise self.error
         if data:
             self._ssl.write(data)
@@ -166,8 +178,8 @@ class TlsPump:
 
     def end(self) -> None:
         """Send close_notify."""
-        # Raised because the peer's close_notify is missing, which is not needed, or because there
-        # is no connection to end.
+        # `unwrap` raises an error if the peer's close_notify has not arrived, or if there is no
+        # connection to end. Neither matters here.
         with contextlib.suppress(ssl.SSLError):
             self._ssl.unwrap()
 
@@ -175,12 +187,12 @@ class TlsPump:
 
     @property
     def peer_certificate(self) -> bytes:
-        """The certificate in DER; empty if there is none."""
+        """The peer's certificate in DER, or empty bytes if it has sent none."""
         return self._ssl.getpeercert(True) or b""
 
     @property
     def version(self) -> str:
-        """``TLSv1.3`` or another version; empty before both sides agree."""
+        """The negotiated version, such as ``TLSv1.3``, or "" until both sides have agreed."""
         return self._ssl.version() or ""
 
     @property
