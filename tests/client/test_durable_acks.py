@@ -20,6 +20,7 @@ from ciphermq.errors import AlreadyDone, BatchTooOld, InboxError, PartlyDone
 from support.arrivals import arrival, copy_of
 from support.databases import DRIVERS, application
 from support.failover import replicated
+from support.pruning import prune_in_the_past
 from support.waiting import until
 
 ENTRY = "INSERT INTO ciphermq_inbox_done VALUES (%s, 'alice', 'bob', 0, %s)"
@@ -171,6 +172,7 @@ def test_a_prune_deletes_no_entry_that_a_waiting_worker_needs(pruner, level, dat
         handle(new[0])
         effects.clear()
         handle(batch[1])
+        prune_in_the_past(database.url, days=2)
         with pytest.raises(LookupError):
             handle(batch[0], prune_and_fail)
         workers[0].result()

@@ -532,6 +532,7 @@ def test_a_message_that_is_forgotten_while_a_second_worker_has_it_has_one_effect
     ):
         (held,) = admit(second, arrival(1, made=start))
         do(first, arrival(1, made=start))
+        first.prune()
         now = start + 2 * DAY
         do(first, arrival(2, made=now))
         first.prune()
@@ -545,6 +546,7 @@ def test_a_stored_message_is_never_too_old_for_its_transaction(path: Path) -> No
         (batch,) = admit(inbox, arrival(1, queue="retry", made=1e9 - 3 * DAY))
         batch.settling.origin = msgspec.structs.replace(batch.origin, routing_key="bob")
         do(inbox, arrival(2, made=1e9))
+        Inbox(path, remember=DAY, clock=lambda: 1e9 - 2 * DAY).close()  # an earlier prune
         inbox.prune()
         assert inbox.apply(batch, lambda _: None)
 
@@ -576,6 +578,7 @@ def test_a_late_ack_does_not_make_the_rest_of_a_forgotten_batch_new(path: Path) 
         (batch,) = inbox.admit([first := arrival(1, made=start)], flusher)
         with inbox.transaction(batch[0]):
             pass
+        inbox.prune()
         now = start + 2 * DAY
         do(inbox, arrival(2, made=now))
         inbox.prune()
@@ -605,6 +608,7 @@ def test_new_batches_are_taken_after_all_clocks_were_ahead(path: Path, whole: bo
         (batch,) = admit(inbox, arrival(1, made=start))
         with inbox.transaction(batch if whole else batch[0]):
             pass
+        inbox.prune()
         now = start + 365 * DAY
         do(inbox, arrival(2, made=now))
         inbox.prune()

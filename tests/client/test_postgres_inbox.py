@@ -26,6 +26,7 @@ from support.broker import Broker
 from support.clients import Join
 from support.databases import Database
 from support.deployment import Deployment
+from support.pruning import prune_in_the_past
 
 NOW = now_ms()
 BATCH = ids.new_batch_id(NOW)
@@ -147,6 +148,7 @@ def test_old_messages_are_forgotten_and_then_refused(
     (late,) = deliver(inbox, other)
     with inbox.transaction(db, *deliver(inbox, old), *deliver(inbox)):
         pass
+    prune_in_the_past(database.url, days=2)
     # A clock that is years ahead forgets nothing new.
     with PostgresInbox(database.url, remember=limits.DAY, clock=lambda: NOW / 500) as forgetful:
         assert forgetful.prune() == 3
@@ -166,6 +168,8 @@ def test_a_receiver_commits_the_time_of_forgetting_before_it_deletes(
     with inbox.transaction(db, *deliver(inbox, ids.new_batch_id(old_ms)), *deliver(inbox)):
         pass
 
+    prune_in_the_past(database.url, days=2)
+
     def watched(*times: int) -> Any:
         visible.extend(db.execute("SELECT before_ms FROM ciphermq_inbox_forgotten"))
         return (yield from forget(*times))
@@ -173,7 +177,7 @@ def test_a_receiver_commits_the_time_of_forgetting_before_it_deletes(
     monkeypatch.setattr(postgres_tables, "forget", watched)
     with PostgresInbox(database.url, remember=limits.DAY) as forgetful:
         deliver(forgetful)
-    assert visible == [(old_ms + 1,)]
+    assert visible == [(0,), (old_ms + 1,)]
 
 
 def test_entries_are_inserted_in_one_order_whatever_their_names(
@@ -193,6 +197,7 @@ def test_new_batches_are_taken_after_all_clocks_were_ahead(
     ahead = NOW + 365 * limits.DAY * 1000
     with inbox.transaction(db, *deliver(inbox), *deliver(inbox, ids.new_batch_id(ahead))):
         pass
+    prune_in_the_past(database.url, days=-1)
     with PostgresInbox(database.url, remember=limits.DAY, clock=lambda: ahead / 1000) as wrong:
         assert [wrong.prune(), wrong.prune()] == [3, 0]
     assert deliver(inbox, ids.new_batch_id(NOW + 3_600_000))

@@ -19,6 +19,7 @@ from ciphermq.protocol.cmq2.frames import Nack
 from ciphermq.server.consuming import ConsumerHandler
 from support.broker import Broker
 from support.deployment import now_ms
+from support.pruning import prune_in_the_past
 
 HOSTILE = "x\n12:00:00 forged\x1b[2J\x9b\u202e"
 
@@ -81,6 +82,7 @@ async def test_refusals_of_the_receiver_and_of_its_inbox(
         for _ in range(3):
             async with bob.receiver(inbox=inbox, max_size=3, limit=1, timeout=20) as messages:
                 assert len([message async for message in messages]) == 1
+            prune_in_the_past(tmp_path / "inbox", days=2)
             inbox.prune()
     assert [each for each in nacks if each[0] != "rejected"] == [
         ("not-for-this-receiver", ""),

@@ -19,6 +19,7 @@ from ciphermq.errors import UsageError
 from ciphermq.service import pruning
 from ciphermq.testing import InlineBroker
 from support.handler_stacks import Stack
+from support.pruning import prune_in_the_past
 from support.service_processes import started
 from support.services import dead_letters
 from support.waiting import until_async
@@ -94,6 +95,8 @@ class Rig:
         await self.until_done(*self.old)
         self.new = self.send("new")
         await self.until_done(self.new)
+        where = getattr(self.where, "url", self.where)
+        await asyncio.to_thread(prune_in_the_past, where, days=2.5)
 
     async def check_that_copies_are_refused(self):
         """The relay seals each message again, in a new batch. A first delivery is as old."""
@@ -155,13 +158,16 @@ async def test_a_replica_of_b4_refuses_what_was_pruned(rig, release_b4, tmp_path
 async def test_pruning_waits_for_an_old_snapshot_and_outlasts_a_failure(rig, caplog):
     async with await rig.billing():
         await rig.fill()
-    rig.where.execute("ALTER TABLE ciphermq_inbox_forgotten ADD CONSTRAINT fails CHECK (false)")
+    rig.where.execute(
+        "ALTER TABLE ciphermq_inbox_forgotten ADD CONSTRAINT fails CHECK (before_ms = 0)"
+    )
     async with await rig.billing(remember=DAY):
         await until_async(lambda: "can't prune" in caplog.text)
         with psycopg.connect(rig.where.url) as dump:
             dump.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
             rig.where.execute("ALTER TABLE ciphermq_inbox_forgotten DROP CONSTRAINT fails")
-            await until_async(lambda: rig.rows("SELECT 1 FROM ciphermq_inbox_forgotten"))
+            decided = "SELECT 1 FROM ciphermq_inbox_forgotten WHERE before_ms > 0"
+            await until_async(lambda: rig.rows(decided))
             await rig.until_done(rig.send("meanwhile"))
             assert rig.old_entries() == OLD
         await until_async(lambda: not rig.old_entries())
@@ -201,3 +207,24 @@ def test_a_job_that_would_be_too_old_when_due_is_refused_by_send(argument, tmp_p
             service.send(db, "in time", to="billing", **after(6))
             service.send(db, "for another", to=iter(["shop"]), **after(8))
         assert [each.text for each in inline.sent(service)] == ["in time", "for another"]
+
+
+@on("sqlite", "url")
+async def test_a_replica_that_starts_after_an_outage_forgets_nothing_of_the_backlog(
+    rig, monkeypatch
+):
+    prunes = []
+    prune = pruning._prune
+
+    async def counted(*arguments):
+        await prune(*arguments)
+        prunes.append(arguments)
+
+    monkeypatch.setattr(pruning, "_prune", counted)
+    async with await rig.billing():
+        await rig.until_done(rig.send("quiet", days_ago=1.5), rig.send("new"))
+        async with await rig.billing(remember=DAY):
+            await until_async(lambda: len(prunes) >= 2)
+        assert rig.old_entries() == 1
+        await rig.until_done(rig.send("busy", days_ago=2.5))
+    assert rig.effects() == ["busy", "new", "quiet"]

@@ -6,6 +6,7 @@ The shop's operator cancels each order that billing has refused as too old, as i
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -22,6 +23,7 @@ from ciphermq.client.receiving.inbox_base import made_ms, too_old
 from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
 from ciphermq.service import pruning
+from ciphermq.service.pruning import _prune
 from simulation.applications import Application
 from simulation.features.services import BILLING, SHOP, Billing, Services, Shop
 from simulation.ledger import Ledger
@@ -51,9 +53,12 @@ class ShortMemory(Services):
     def prepare(self) -> None:
         self.record = self.world.ledger.record(Remembered)
         self.to_cancel: list[str] = []
+        self._prunes: list[tuple[int, int]] = []
+        """When each prune has ended, and the newest entry at its beginning."""
         for change in (
             patch.object(pruning, "STORE_PRUNE", _POLL),
             patch.object(pruning, "_RETRY", _POLL),
+            patch.object(pruning, "_prune", self._noting_prune),
             patch.object(sqlite_tables, "_TOGETHER", self.choices.choice((5, 1000))),
             patch.object(sqlite_tables, "too_old", self._noting_too_old),
         ):
@@ -95,12 +100,26 @@ class ShortMemory(Services):
                 resent = outbox.resend(to=BILLING, since=self._since)
                 self.world.happened("sends all orders again", str(resent))
 
+    def _entry_times(self) -> list[int]:
+        rows = self.billing.rows("SELECT batch_id FROM ciphermq_inbox_done")
+        return [made_ms(batch_id) for (batch_id,) in rows]
+
+    async def _noting_prune(self, *arguments: Any) -> None:
+        newest_ms = 0
+        with suppress(sqlite3.OperationalError):  # the first prune may create the tables
+            newest_ms = max(self._entry_times(), default=0)
+        await _prune(*arguments)
+        self._prunes.append((now_ms(), newest_ms))
+
     def _overdue_entries(self) -> int:
-        made = [
-            made_ms(it[0]) for it in self.billing.rows("SELECT batch_id FROM ciphermq_inbox_done")
-        ]
-        remember = self.billing.remember
-        return sum(each < max(made) - remember * 1000 for each in made) if remember else 0
+        """Count the entries that a prune has seen `remember` ago. The Inbox notes one prune for
+        each hour."""
+        made = self._entry_times()
+        if not (remember := self.billing.remember):
+            return 0
+        long_ago_ms = now_ms() - (remember + 3600) * 1000
+        seen_ms = max((newest for at_ms, newest in self._prunes if at_ms < long_ago_ms), default=0)
+        return sum(each <= seen_ms and each < max(made) - remember * 1000 for each in made)
 
     async def conclude(self) -> None:
         with suppress(TimeoutError):

@@ -234,10 +234,10 @@ class PostgresInbox(RemoteInbox):
         return tables.claim(work, sightings_of(work), self._now_ms(), seq)
 
     def prune(self) -> int:
-        """Forget the messages that are older than `remember`. Receivers also do this, in steps.
+        """Forget the messages that were done `remember` ago. Receivers also do this, in steps.
 
-        While a statement or a snapshot from before this call lasts, newly expired messages are
-        left to the next call.
+        That time counts from the first prune after a message was done. While a statement or a
+        snapshot from before this call lasts, newly expired messages are left to the next call.
 
         Returns:
             The number of forgotten messages.

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple, TypeVar
 from ciphermq._common import chance
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.database.schema import TableSet
+from ciphermq.client.inbox import prune_history
 from ciphermq.client.receiving import seen_numbers
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.inbox_base import (
@@ -332,11 +333,7 @@ def review(
     queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
 ) -> Operation[T]:
     """See `InboxBase.review`. The queue's row is locked, which no application's transaction is."""
-    ((stored,),) = yield Sql(
-        "INSERT INTO ciphermq_inbox_streams AS s VALUES ($1::text, '') ON CONFLICT (queue)"
-        " DO UPDATE SET queue = s.queue RETURNING streams",
-        queue,
-    )
+    stored = yield from _lock_streams_row(queue)
     rows = yield Sql(
         "DELETE FROM ciphermq_inbox_sighting WHERE queue = $1::text RETURNING sighting",
         queue,
@@ -344,22 +341,37 @@ def review(
     streams = seen_numbers.restored(stored, [row[0] for row in rows], sightings)
     result = change(streams)
     if (encoded := seen_numbers.encode(streams)) != stored:
-        yield Sql(
-            "UPDATE ciphermq_inbox_streams SET streams = $2::bytea WHERE queue = $1::text",
-            queue,
-            encoded,
-        )
+        yield from _update_streams_row(queue, encoded)
     return result
+
+
+def _lock_streams_row(name: str) -> Operation[bytes]:
+    """Lock a row of `ciphermq_inbox_streams`, which may be new, and return its content."""
+    ((stored,),) = yield Sql(
+        "INSERT INTO ciphermq_inbox_streams AS s VALUES ($1::text, '') ON CONFLICT (queue)"
+        " DO UPDATE SET queue = s.queue RETURNING streams",
+        name,
+    )
+    return bytes(stored)
+
+
+def _update_streams_row(name: str, content: bytes) -> Operation[None]:
+    update = "UPDATE ciphermq_inbox_streams SET streams = $2::bytea WHERE queue = $1::text"
+    yield Sql(update, name, content)
 
 
 def forget_before(now_ms: int, remember_ms: int) -> Operation[None]:
     """Store the time before which batches may be deleted."""
+    stored_notes = yield from _lock_streams_row(prune_history.ROW)
     newest = yield Sql(
         "SELECT batch_id FROM ciphermq_inbox_done WHERE sender <> '' ORDER BY batch_id DESC LIMIT 1"
     )
-    # By the clock, but not beyond the newest batch: a clock that runs ahead for a moment must not
-    # make the Inbox forget everything.
-    old_ms = max(0, min(now_ms, made_ms(newest[0][0]) if newest else 0) - remember_ms)
+    newest_ms = made_ms(newest[0][0]) if newest else 0
+    old_ms, notes = prune_history.decide(
+        stored_notes, now_ms=now_ms, newest_ms=newest_ms, remember_ms=remember_ms
+    )
+    if notes != stored_notes:
+        yield from _update_streams_row(prune_history.ROW, notes)
     # Only as far as batches are deleted. If all clocks are ahead, a later time would have every
     # new batch refused after their correction.
     old = yield Sql(

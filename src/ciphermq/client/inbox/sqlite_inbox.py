@@ -246,7 +246,9 @@ class Inbox(InboxBase):
         return self._kept.rejected()
 
     def prune(self) -> int:
-        """Forget the batches that are older than `remember`. The Inbox also does this by itself.
+        """Forget the batches that were done `remember` ago. The Inbox also does this by itself.
+
+        That time counts from the first prune after a batch was done.
 
         Returns:
             The number of forgotten batches.

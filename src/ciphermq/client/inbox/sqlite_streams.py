@@ -56,9 +56,7 @@ def review(
         if not streams.since_ms:
             return result
     with store.transaction():
-        _create(store)
-        found = store.ask("SELECT streams FROM ciphermq_inbox_streams WHERE queue = ?", (queue,))
-        stored = found[0][0] if found else None
+        stored = read_row(store, queue)
         rows = store.ask(
             "SELECT sighting FROM ciphermq_inbox_sighting WHERE queue = ? ORDER BY seq", (queue,)
         )
@@ -66,10 +64,21 @@ def review(
         result = change(streams)
         store.run("DELETE FROM ciphermq_inbox_sighting WHERE queue = ?", (queue,))
         if streams.since_ms and (encoded := seen_numbers.encode(streams)) != stored:
-            store.run(
-                "INSERT OR REPLACE INTO ciphermq_inbox_streams VALUES (?, ?)", (queue, encoded)
-            )
+            write_row(store, queue, encoded)
     return result
+
+
+def read_row(store: SqliteStore, name: str) -> bytes | None:
+    """Return a row of `ciphermq_inbox_streams`, or None if it is missing. The caller's transaction
+    creates the tables if necessary."""
+    _create(store)
+    found = store.ask("SELECT streams FROM ciphermq_inbox_streams WHERE queue = ?", (name,))
+    return bytes(found[0][0]) if found else None
+
+
+def write_row(store: SqliteStore, name: str, content: bytes) -> None:
+    """Replace a row of `ciphermq_inbox_streams`, in the transaction that has read it."""
+    store.run("INSERT OR REPLACE INTO ciphermq_inbox_streams VALUES (?, ?)", (name, content))
 
 
 def _create(store: SqliteStore) -> None:

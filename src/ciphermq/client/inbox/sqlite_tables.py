@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from ciphermq.client.inbox import pending
+from ciphermq.client.inbox import pending, prune_history, sqlite_streams
 from ciphermq.client.inbox.sqlite_store import DurableStore
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.inbox_base import (
@@ -128,7 +128,8 @@ _ELSEWHERE: Final = """
         WHERE sender = :sender AND queue != :queue AND source = number AND batch_id = :id
 """
 _NEWEST: Final = """
-    SELECT (SELECT max(batch_id) FROM ciphermq_inbox_done WHERE source = number)
+    SELECT (SELECT max(batch_id) FROM ciphermq_inbox_done WHERE source = number),
+        (SELECT max(batch_id) FROM ciphermq_inbox_batch WHERE source = number)
     FROM ciphermq_inbox_source WHERE sender != ''
 """
 _NEWEST_BEFORE: Final = """
@@ -339,7 +340,7 @@ class InboxTables:
     # --- forgetting ---------------------------------------------------------------------------
 
     def prune(self) -> int:
-        """Forget what is older than `remember`, and return how many batches."""
+        """Forget what has been done for longer than `remember`, and return how many batches."""
         return sum(self.prune_in_steps())
 
     def prune_in_steps(self) -> Iterator[int]:
@@ -347,10 +348,7 @@ class InboxTables:
         if self._remember is None:
             return
         remember_ms, now_ms = int(self._remember * 1000), self._now_ms()
-        # By the clock, but not beyond the newest batch: a clock that runs ahead for a moment must
-        # not make the Inbox forget everything.
-        newest = (made_ms(row[0]) for row in self._store.ask(_NEWEST) if row[0] is not None)
-        old_ms = max(0, min(now_ms, max(newest, default=0)) - remember_ms)
+        old_ms = self._decide_on_prune(now_ms, remember_ms)
         # Only as far as batches are deleted. If all clocks are ahead, a later time would have
         # every new batch refused after their correction.
         old = self._store.ask(_NEWEST_BEFORE, {"id": old_ms.to_bytes(6, "big")})
@@ -371,6 +369,21 @@ class InboxTables:
                 with self._store.transaction():
                     count = self._store.run(statement, values).rowcount
                 yield count
+
+    def _decide_on_prune(self, now_ms: int, remember_ms: int) -> int:
+        """Note this prune, and return the time before which batches may be forgotten."""
+        with self._store.transaction():
+            stored_notes = sqlite_streams.read_row(self._store, prune_history.ROW) or b""
+            newest = [made_ms(each) for row in self._store.ask(_NEWEST) for each in row if each]
+            old_ms, notes = prune_history.decide(
+                stored_notes,
+                now_ms=now_ms,
+                newest_ms=max(newest, default=0),
+                remember_ms=remember_ms,
+            )
+            if notes != stored_notes:
+                sqlite_streams.write_row(self._store, prune_history.ROW, notes)
+        return old_ms
 
     def _forgotten_ms(self) -> int:
         rows = self._store.ask("SELECT before_ms FROM ciphermq_inbox_forgotten")
