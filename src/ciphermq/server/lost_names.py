@@ -84,7 +84,7 @@ class LostNames:
             )
 
     def note_loss(self, loss_id: str) -> None:
-        """A queue has lost its messages: change the part of the store id after a ``+``."""
+        """Queues have lost messages: change the part of the store id after a ``+``."""
         self._suffix = f"+{loss_id}" if loss_id else ""
         self.store_id = self.store_id.partition("+")[0] + self._suffix
 

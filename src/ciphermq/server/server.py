@@ -49,6 +49,7 @@ from ciphermq.server.session import Session
 from ciphermq.server.settings import ServerSettings
 from ciphermq.server.settings.connections import rabbitmq_warnings
 from ciphermq.server.settings.ineffective import ineffective_settings
+from ciphermq.server.storage.marker import last_loss
 from ciphermq.server.tls_reload import TlsReloader
 from ciphermq.server.tls_state import renewed_path
 from ciphermq.server.transient import TransientQueues
@@ -307,6 +308,9 @@ class Server:
             if self._sharing is not None:
                 await self._sharing.compare()  # an engine's start can take minutes
             directory = self._settings.storage.directory
+            # All servers of a cluster need the same store id, and their queues are not restored.
+            if self._settings.engine.kind == "embedded":
+                self.context.lost_names.note_loss(last_loss(directory))
             self.context.lost_names.start(directory, catalog.identity, engine.journal_id())
             await self.context.keys.restored.load(directory, catalog)
             await self.context.keys.restore_group_queues()

@@ -41,7 +41,7 @@ from ciphermq.server.journal.backup import copy as copy_journal
 from ciphermq.server.restored_groups import RESTORED_GROUPS, mark_restored
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.storage.inspection import BrokerStorage, inspect
-from ciphermq.server.storage.marker import INNER, Marker, journal_id, write_marker
+from ciphermq.server.storage.marker import INNER, Marker, journal_id, new_loss_id, write_marker
 from ciphermq.version import __version__
 
 if TYPE_CHECKING:
@@ -176,7 +176,8 @@ def restore(
         summary = _check(places.journal, places.catalog, manifest.files)
         undo.callback((places.data / RESTORED_GROUPS).unlink, missing_ok=True)
         mark_restored(places.data)
-        restored = Marker(journal_id(places.journal), manifest.catalog, accepted=True)
+        journal = journal_id(places.journal)
+        restored = Marker(journal, manifest.catalog, accepted=True, loss=new_loss_id())
         write_marker(places.data / INNER, restored)
         undo.pop_all()
     warnings = _rolled_back(target / CONFIG, manifest.made)

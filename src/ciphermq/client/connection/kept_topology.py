@@ -1,6 +1,6 @@
 """Keeps the queues and bindings that a running program depends on.
 
-A broker that is restored from a backup has its former store id, and tells no client what it lacks.
+A broker that is restored from a backup tells no client which declarations it lacks.
 Nor does a subscriber hear that its binding was removed: it just gets no more messages. So a client
 compares. On each new connection it looks for its exchanges and its kept queues, before senders and
 receivers get that connection. In between it looks for its kept bindings.

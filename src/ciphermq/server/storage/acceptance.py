@@ -16,6 +16,7 @@ from ciphermq.server.storage.marker import (
     Marker,
     journal_id,
     modification_times,
+    new_loss_id,
     outer_paths,
     write_marker,
 )
@@ -58,7 +59,8 @@ def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
         done.append(f"{key} is a new at-rest key")
     if parts - {LostPart.MARKER}:
         _begin_recovery(storage)
-    marker = Marker(journal_id(storage.journal), catalog, str(storage.directory), accepted=True)
+    journal = journal_id(storage.journal)
+    marker = Marker(journal, catalog, str(storage.directory), accepted=True, loss=new_loss_id())
     write_marker(storage.directory / INNER, marker)
     return done
 

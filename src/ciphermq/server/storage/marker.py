@@ -47,10 +47,26 @@ class Marker(msgspec.Struct, frozen=True):
     If they differ, a broker has run with its volume since, and this marker was hidden beneath the
     mount.
     """
+    loss: str = ""
+    """A random id of the last restore or repair. It is part of the store id, from whose change
+    senders learn that the broker may have lost messages. Only the inner marker has it."""
 
     def overrules(self, paths: list[Path]) -> bool:
         """Whether this inner marker takes precedence over the copies at `paths`."""
         return self.accepted and self.copies in (None, modification_times(paths))
+
+
+def new_loss_id() -> str:
+    """Return a value for `Marker.loss`. Two restores of one backup must get different ones."""
+    return os.urandom(8).hex()
+
+
+def last_loss(directory: Path) -> str:
+    """Return the `Marker.loss` of a data directory, or an empty string if it has none."""
+    with contextlib.suppress(JournalDamaged):  # `inspect` reports that
+        if (marker := read_marker(directory / INNER)) is not None:
+            return marker.loss
+    return ""
 
 
 def modification_times(paths: list[Path]) -> list[int]:
@@ -138,12 +154,11 @@ def record(settings: ServerSettings, config: Path, catalog: str) -> None:
         )
         journal = journal_id(storage.journal_directory) if used else ""
         marker = Marker(journal, catalog, str(storage.directory))
-        before = read_marker(inner)
-        write_marker(
-            inner, msgspec.structs.replace(marker, accepted=bool(before and before.accepted))
-        )
+        before = read_marker(inner) or Marker()
+        inner_marker = msgspec.structs.replace(marker, loss=before.loss)
+        write_marker(inner, msgspec.structs.replace(inner_marker, accepted=before.accepted))
         if _write_copies(outer_paths(settings, config), marker, inner):
-            write_marker(inner, marker)
+            write_marker(inner, inner_marker)
     except (OSError, JournalDamaged, JournalFailed) as error:
         _log.warning("the marker can't be written", path=str(inner), reason=str(error))
 
