@@ -35,10 +35,20 @@ class Input:
         self.name = os.path.realpath(name) if self._owned else STANDARD_INPUT
         self.regular = stat.S_ISREG(status.st_mode)
         """Whether this is a regular file, so that no read waits for a writer."""
+        self.is_named_file = self.regular and self._owned
+        """Whether this is a regular file, and `name` is its path."""
         # Files under /proc state a size of 0.
         self.size = (status.st_size or None) if self.regular else None
         file = io.FileIO(self._fd, closefd=False)
         self._reader = SourceReader(file, self.name if self._owned else "standard input")
+
+    def status(self) -> os.stat_result:
+        """Return the open file's present status."""
+        return os.fstat(self._fd)
+
+    def read_start(self, size: int) -> bytes:
+        """Return the first bytes of a regular file, without moving its position."""
+        return os.pread(self._fd, size, 0)
 
     def read1(self, size: int, /) -> bytes:
         """Return the bytes of one read; none at the end.

@@ -52,6 +52,16 @@ _MOVE: Final = (
 )
 
 
+def read_head(source: Input) -> bytes:
+    """Return the first bytes of a regular file for `has_head`, without moving its position."""
+    return source.read_start(_WINDOW)
+
+
+def has_head(head: bytes, offset: int, digest: bytes) -> bool:
+    """Return whether `head` fits a stored position's digest. This is a quick, partial check."""
+    return sha256(head[:offset]).digest() == digest
+
+
 class InputPosition:
     """The position of a run in its input, stored so that a later run can find it again."""
 

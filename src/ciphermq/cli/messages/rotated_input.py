@@ -20,20 +20,24 @@ _SUFFIX: Final = re.compile(r"[.-](?=\d[\d._-]*$)")
 """Where the number or date may begin that logrotate and Python's log handlers append."""
 
 
+def former_names(path: str) -> list[str]:
+    """Return the paths that `path` may have had before a rotation."""
+    return [path[: suffix.start()] for suffix in _SUFFIX.finditer(path)]
+
+
 async def follow_rotation(path: str, position_of: Callable[[str], InputPosition]) -> str | None:
     """If `path` was sent under a former name, move that position to it, and return that name."""
-    for suffix in _SUFFIX.finditer(path):
-        former = path[: suffix.start()]
-        sent = await _bytes_sent(path, position_of(former))
-        if not sent or await _bytes_sent(former, position_of(former)):
+    for former in former_names(path):
+        sent = await bytes_sent(path, position_of(former))
+        if not sent or await bytes_sent(former, position_of(former)):
             continue  # another file, or a copy of one that is still there
-        if sent > await _bytes_sent(path, position_of(path)):
+        if sent > await bytes_sent(path, position_of(path)):
             position_of(former).move_to(position_of(path))
             return former
     return None
 
 
-async def _bytes_sent(path: str, position: InputPosition) -> int:
+async def bytes_sent(path: str, position: InputPosition) -> int:
     """The offset of `position` if the file begins with the bytes before it, and otherwise 0."""
     if not position.begun or not os.path.isfile(path):  # noqa: ASYNC240, PTH113 - it never raises
         return 0

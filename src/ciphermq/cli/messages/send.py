@@ -183,8 +183,8 @@ async def _send(
         begun = time.monotonic()
         try:
             async with connected(access, identity, wait=plan.broker_wait) as client:
-                if outbox is not None and isinstance(run, SendRun):
-                    await run.send_through(outbox, client)
+                if plan.outbox and outbox is not None and isinstance(run, SendRun):
+                    await run.send_through(outbox, plan.outbox, client)
                     if encrypts and not outbox.failed():  # the empty file needs no key any more
                         with suppress(OSError):
                             hold_file(identity.keys, str(outbox.path)).unlink()

@@ -22,6 +22,7 @@ from ciphermq._common.extensions import Seam
 from ciphermq.cli.messages.input import STANDARD_INPUT
 from ciphermq.cli.messages.input_position import InputPosition
 from ciphermq.cli.messages.lines import InputLines, read_whole
+from ciphermq.cli.messages.moved_input import InputMoves
 from ciphermq.cli.messages.rotated_input import follow_rotation
 from ciphermq.errors import WaitTimeout
 from ciphermq.protocol.message import OutgoingMessage
@@ -155,8 +156,8 @@ class SendRun:
         while found := await self._source.reading(lambda: self._next(lines)):
             yield list(self._with_metadata(found)) if self._plan.has_metadata else list(found)
 
-    async def send_through(self, outbox: Outbox, client: Client) -> None:
-        """Add the new part of the input to `outbox`, and send everything in it.
+    async def send_through(self, outbox: Outbox, file: Path, client: Client) -> None:
+        """Add the new part of the input to `outbox`, which is in `file`, and send all in it.
 
         Raises `StoreError` if it is not the input that an earlier run began. Raises `WaitTimeout`,
         or the broker's refusal, if nothing is confirmed for too long. Unconfirmed messages stay in
@@ -165,7 +166,8 @@ class SendRun:
         async with client.relay(outbox, patient=False, progress=self._confirmed_so_far) as relay:
             # Only once the relay has locked the Outbox: until then another run could change the
             # position.
-            position = await self._resume(outbox)
+            moves = InputMoves(outbox, file, self._source_key)
+            position = await self._resume(outbox, moves)
             self.total = position.messages
             lines = InputLines(self._source, offset=position.offset, count=position.messages)
             unsent = 0
@@ -173,6 +175,7 @@ class SendRun:
                 with outbox.transaction() as database:
                     self._add(outbox, found)
                     position.advance(database, found)
+                    moves.record(database, self._source)
                 self.total = position.messages
                 unsent += sum(map(len, found))
                 if unsent > _MAX_BACKLOG:
@@ -180,17 +183,22 @@ class SendRun:
                     unsent = 0
             await self._drained(relay, client)
 
-    async def _resume(self, outbox: Outbox) -> InputPosition:
+    async def _resume(self, outbox: Outbox, moves: InputMoves) -> InputPosition:
         """Move the input to where earlier runs have stopped."""
 
         def position_of(path: str) -> InputPosition:
             return InputPosition(outbox, self._source_key(path))
 
         name = self._source.name
+        if former := await moves.follow(self._source):
+            _warn(f"{name} takes over the position of {former}, so only its rest is sent")
         if not self._plan.whole and (former := await follow_rotation(name, position_of)):
             _warn(f"{name} was sent as {former} before its rotation, so only its rest is sent")
         position = position_of(name)
         await position.find(self._source)
+        if position.begun:
+            with outbox.transaction() as database:
+                moves.record(database, self._source)
         return position
 
     async def _next_of(self, lines: InputLines, position: InputPosition) -> list[bytes]:

@@ -1,0 +1,158 @@
+"""Lets an input resume at its position after the file or its folder was renamed or moved.
+
+A position is stored under the input's absolute path, which is all that older releases look for.
+When an input has no position, it may have had another path. The same content doesn't prove that,
+since two exports may well begin with the same lines. So a second table has what a move keeps:
+
+- the path from the Outbox to the input, which stays when both move or are mounted elsewhere;
+- the input's inode and its time of modification, for an input that moves without its Outbox.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sqlite3
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from ciphermq.cli.messages.input import Input
+from ciphermq.cli.messages.input_position import InputPosition, has_head, read_head
+from ciphermq.cli.messages.rotated_input import bytes_sent, former_names
+
+if TYPE_CHECKING:
+    from ciphermq.client import Outbox
+
+_CREATE: Final = """
+    CREATE TABLE IF NOT EXISTS ciphermq_input_files (
+        source TEXT PRIMARY KEY,
+        from_outbox BLOB NOT NULL,
+        inode TEXT NOT NULL,
+        modified_ns TEXT NOT NULL
+    )
+"""
+"""The numbers are text, because either can exceed SQLite's integers."""
+
+
+class _StoredInput(NamedTuple):
+    """An input with a position. The last three values are None if an older release stored it."""
+
+    path: str
+    offset: int
+    head_digest: bytes
+    from_outbox: bytes | None
+    inode: str | None
+    modified_ns: str | None
+
+
+class InputMoves:
+    """Records where an input is, and finds the position that it had under another path."""
+
+    def __init__(self, outbox: Outbox, file: Path, key_of: Callable[[str], str]) -> None:
+        """`file` is the Outbox's file, and `key_of` returns the key of a path's position."""
+        self._outbox = outbox
+        self._folder = file.resolve().parent
+        self._key_of = key_of
+        with outbox.transaction() as database:
+            database.execute(_CREATE)
+
+    def record(self, database: sqlite3.Connection, source: Input) -> None:
+        """Store what identifies `source`, in the open transaction of `database`."""
+        if source.is_named_file:
+            status = source.status()
+            database.execute(
+                "INSERT OR REPLACE INTO ciphermq_input_files VALUES (?, ?, ?, ?)",
+                (
+                    self._key_of(source.name),
+                    self._from_outbox(source.name),
+                    str(status.st_ino),
+                    str(status.st_mtime_ns),
+                ),
+            )
+
+    async def follow(self, source: Input) -> str | None:
+        """If `source` was sent under another path, move that position and return that path."""
+        if not source.is_named_file:
+            return None
+        # A log may have been both moved and rotated. Its rotation is followed afterwards.
+        for path in former_names(source.name):
+            if not self._position(path).begun:
+                self._move(await self._moved_with_outbox(path, source), path)
+        if self._position(source.name).begun:
+            return None
+        former = await self._moved_with_outbox(source.name, source)
+        former = former or await self._moved_alone(source)
+        self._move(former, source.name)
+        return former
+
+    async def _moved_with_outbox(self, path: str, source: Input) -> str | None:
+        """Return the former path of the input that had the same place beside the Outbox."""
+        from_outbox = self._from_outbox(path)
+        paths = [each.path for each in self._stored_inputs() if each.from_outbox == from_outbox]
+        for former in paths:
+            if await self._matches(source.name, former):
+                return former
+        # This input differs. If the former file is still there, only the Outbox has moved.
+        # Otherwise the input was moved and edited: it takes the position, and is then refused.
+        for former in paths:
+            if not await self._matches(former, former):
+                return former
+        return None
+
+    async def _moved_alone(self, source: Input) -> str | None:
+        """Return the former path of the same file, if that path no longer has the sent bytes."""
+        status, name = source.status(), Path(source.name).name
+        head = read_head(source)
+        for each in self._stored_inputs():
+            if (
+                _is_same_file(each, name, status)
+                and has_head(head, each.offset, each.head_digest)
+                and await self._matches(source.name, each.path)
+                and not await self._matches(each.path, each.path)
+            ):
+                return each.path
+        return None
+
+    async def _matches(self, path: str, former: str) -> bool:
+        """Return whether the file at `path` begins with the bytes that were sent from `former`."""
+        return await bytes_sent(path, self._position(former)) > 0
+
+    def _stored_inputs(self) -> list[_StoredInput]:
+        """Return the files that were sent to the same destination, the furthest position first."""
+        with self._outbox.transaction() as database:
+            rows = database.execute(
+                "SELECT source, offset, head, from_outbox, inode, modified_ns"
+                " FROM ciphermq_inputs LEFT JOIN ciphermq_input_files USING (source)"
+                " ORDER BY offset DESC"
+            ).fetchall()
+        inputs = [(key, _StoredInput(json.loads(key)[0], *values)) for key, *values in rows]
+        return [each for key, each in inputs if key == self._key_of(each.path)]
+
+    def _move(self, former: str | None, path: str) -> None:
+        """Move the position and the record of `former` to `path`, if there is a former path."""
+        if former is None:
+            return
+        with self._outbox.transaction() as database:
+            keys = self._key_of(path), self._key_of(former)
+            for table in ("ciphermq_inputs", "ciphermq_input_checksums", "ciphermq_input_files"):
+                database.execute(f"UPDATE OR REPLACE {table} SET source = ? WHERE source = ?", keys)  # noqa: S608
+
+    def _position(self, path: str) -> InputPosition:
+        return InputPosition(self._outbox, self._key_of(path))
+
+    def _from_outbox(self, path: str) -> bytes:
+        return os.fsencode(os.path.relpath(path, self._folder))
+
+
+def _is_same_file(stored: _StoredInput, name: str, status: os.stat_result) -> bool:
+    """Return whether the file with this `name` and `status` is `stored`, apart from its content."""
+    former = Path(stored.path)
+    has_same_name = former.name == name
+    if stored.inode is None:
+        return has_same_name and not os.path.exists(former.parent)  # noqa: PTH110 - it never raises
+    has_same_inode = stored.inode == str(status.st_ino)
+    if stored.modified_ns == str(status.st_mtime_ns):
+        return has_same_inode or has_same_name  # a move to another disk changes the inode
+    # A new file often gets a deleted file's inode, so the inode alone proves nothing.
+    return has_same_inode and has_same_name and status.st_size > stored.offset
