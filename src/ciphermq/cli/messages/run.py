@@ -15,6 +15,7 @@ import typer
 
 from ciphermq.cli.common.connection_options import ConnectionOptions, with_access
 from ciphermq.cli.common.errors import OTHER
+from ciphermq.cli.messages.module_search import search_for_file, search_for_module
 from ciphermq.errors import CipherMQError, UsageError
 
 if TYPE_CHECKING:
@@ -103,20 +104,23 @@ def load_service(target: str) -> Service:
     module, _, name = target.strip().partition(":")
     directory, name = Path.cwd(), name or "service"
     if module.endswith(".py") or os.sep in module:
-        directory, module = Path(module).absolute().parent, Path(module).stem
+        file = Path(module).absolute()
+        directory, module = file.parent, search_for_file(file)
+    else:
+        search_for_module()
     if not all(module.split(".")):
         raise UsageError(
             f"name the service as MODULE:NAME, such as billing:service, not {target!r}"
         )
-    sys.path.insert(0, str(directory))
     try:
         loaded = _import_application(module)
     except ImportError as error:
         is_missing = isinstance(error, ModuleNotFoundError)
         if not is_missing or not f"{module}.".startswith(f"{error.name}."):
-            if directory != Path.cwd() and directory.is_relative_to(Path.cwd()):
-                dotted = ".".join([*directory.relative_to(Path.cwd()).parts, module])
-                if all(map(str.isidentifier, dotted.split("."))):
+            if "." not in module and Path.cwd() in directory.parents:
+                folders = directory.relative_to(Path.cwd()).parts
+                dotted = ".".join([*folders, module]).removeprefix("src.")
+                if dotted != module and all(map(str.isidentifier, dotted.split("."))):
                     error.add_note(f"If the file is part of a package, write {dotted}:{name}")
             raise
         parent, _, last = module.rpartition(".")

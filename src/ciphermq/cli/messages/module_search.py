@@ -1,0 +1,58 @@
+"""Finds the module that ``ciphermq run`` names, in a project that need not be installed."""
+
+from __future__ import annotations
+
+import ast
+import sys
+from pathlib import Path
+
+
+def search_for_module() -> None:
+    """Let imports find the modules of the current directory, and those under its ``src/``."""
+    sys.path.insert(0, str(Path.cwd()))
+    _search_src()
+
+
+def search_for_file(file: Path) -> str:
+    """Let imports find `file` and the modules that it needs, and return its module's name.
+
+    A file in a package gets its dotted name. Otherwise its relative imports would fail, and an
+    import from the rest of the package would make a second copy of its service.
+    """
+    root = file.parent
+    while (root / "__init__.py").is_file() and root not in (Path.cwd(), root.parent):
+        root = root.parent
+    names = [*file.parent.relative_to(root).parts, file.stem]
+    if len(names) > 1 and (not all(map(str.isidentifier, names)) or _is_script(file, names[0])):
+        root, names = file.parent, [file.stem]
+    sys.path.insert(0, str(root))
+    if root != file.parent:
+        sys.path.append(str(file.parent))  # a handler may import a neighbour by its bare name
+    _search_src()
+    return ".".join(names)
+
+
+def _search_src() -> None:
+    # It comes last, so that it never hides an installed package.
+    src = Path.cwd() / "src"
+    if src.is_dir():
+        sys.path.append(str(src))
+
+
+def _is_script(file: Path, package: str) -> bool:
+    """Return whether `file` imports a neighbour by its bare name, and so ignores its package."""
+    try:
+        tree = ast.parse(file.with_suffix(".py").read_bytes())
+    except (OSError, SyntaxError, ValueError):
+        return False  # the import reports this error
+    imported: set[str] = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            imported.update(alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+            imported.add(node.module)
+    names = {name.partition(".")[0] for name in imported} - {package, *sys.stdlib_module_names}
+    return any(
+        (file.parent / f"{name}.py").is_file() or (file.parent / name / "__init__.py").is_file()
+        for name in names
+    )
