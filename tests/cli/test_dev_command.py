@@ -21,8 +21,10 @@ from ciphermq.cli.dev.changes import watched_directories
 from ciphermq.cli.dev.local_deployment import LocalDeployment
 from ciphermq.cli.dev.log import MergedLog, lines_of
 from ciphermq.cli.main import run
+from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.errors import UsageError
-from ciphermq.server.storage.presence import is_server_absent
+from ciphermq.server.settings import load_server_settings
+from ciphermq.server.storage.presence import is_server_absent, server_present
 from ciphermq.testing.processes import free_port
 from support.pages import ROOT
 from support.terminals import Terminal, Terminals
@@ -101,7 +103,11 @@ def test_a_service_restarts_for_its_own_code_and_loses_no_message(terminals: Ter
     assert "not encrypted" in dev.output
     assert "CIPHERMQ_URL" in dev.output
     (link,) = re.findall(r"http://\S+", dev.output)
-    assert "<html" in httpx.get(link, trust_env=False, timeout=60).text
+    page, token = link.split("#enter=")
+    with httpx.Client(base_url=page, trust_env=False, timeout=60) as browser:
+        assert "<html" in browser.get("/").text
+        headers = {"Origin": page.rstrip("/")}
+        assert browser.post("/login", json={"token": token}, headers=headers).json()["key"]
     terminals.run("echo tea | ciphermq send billing - --identity till")
     dev.shows("billing | tea costs 1")
 
@@ -185,6 +191,41 @@ def test_ports_that_are_in_use_are_replaced(tmp_path: Path, monkeypatch) -> None
         assert not made.broker_environment()["CIPHERMQ_HTTP__ADDRESS"].endswith(f":{port}")
     with pytest.raises(UsageError, match=made.url):
         LocalDeployment(tmp_path / "home", port, MergedLog([]))
+
+
+def test_two_projects_that_start_together_get_different_ports(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(local_deployment, "DEFAULT_PORT", free_port())
+    monkeypatch.setenv("CIPHERMQ_HTTP__ADDRESS", f"127.0.0.1:{free_port()}")
+    for name in "ab":  # each gets the default port, since the other isn't running
+        LocalDeployment(tmp_path / name, None, MergedLog([]))
+    first, second = (LocalDeployment(tmp_path / name, None, MergedLog([])) for name in "ab")
+    assert first.url == f"cmq://localhost:{local_deployment.DEFAULT_PORT}" != second.url
+    pages = {each.broker_environment()["CIPHERMQ_HTTP__ADDRESS"] for each in (first, second)}
+    assert len(pages) == 2
+
+
+@pytest.mark.parametrize("with_option", [False, True], ids=["taken", "--port"])
+def test_a_deployment_moves_with_its_identities(tmp_path: Path, with_option: bool) -> None:
+    made = deployment.make(
+        tmp_path / "home", now_ms=now_ms(), passphrase=None, port=(former := free_port())
+    )
+    assert run(["identity", "add", "shop", "--no-passphrase", "--home", str(made.home)]) == 0
+    wanted = free_port() if with_option else None
+    with socket.create_server(("127.0.0.1", former)):
+        moved = LocalDeployment(made.home, wanted, MergedLog([]))
+    port = load_server_settings(made.config).server.address.port
+    assert port != former
+    assert wanted in (None, port)
+    urls = [IdentitySettings.read(each).url for each in made.identity_directories()]
+    assert urls == [moved.url, f"cmq://localhost:{port}"]
+
+
+def test_a_deployment_whose_own_broker_runs_keeps_its_port(tmp_path: Path) -> None:
+    made = deployment.make(
+        tmp_path / "home", now_ms=now_ms(), passphrase=None, port=(port := free_port())
+    )
+    with server_present(made.server / "data"), socket.create_server(("127.0.0.1", port)):
+        assert LocalDeployment(made.home, None, MergedLog([])).url.endswith(f":{port}")
 
 
 @pytest.mark.parametrize(

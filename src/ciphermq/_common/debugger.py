@@ -31,12 +31,16 @@ _STOPPING_FUNCTIONS: Final = {
 """For each debugger's module, the functions in which a stopped thread waits."""
 
 
-class _Watch(threading.Thread):
-    """The thread that looks for a debugger's stops."""
+class UnstoppedThread(threading.Thread):
+    """A thread that goes on while a debugger has stopped the others."""
 
     # pydevd stops all threads at a breakpoint, apart from those with these attributes.
     pydev_do_not_trace = True
     is_pydev_daemon_thread = True
+
+
+class _Watch(UnstoppedThread):
+    """The thread that looks for a debugger's stops."""
 
     def __init__(self) -> None:
         super().__init__(name="ciphermq debugger watch", daemon=True)

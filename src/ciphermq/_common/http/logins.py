@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 import secrets
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple
 
 from ciphermq._common import limits
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
@@ -37,6 +37,9 @@ class Logins:
     """Issues and checks tokens. They are stored by their digests, so that the duration of a look-up
     reveals nothing about them."""
 
+    link_lifetime: ClassVar[float] = limits.HTTP_LINK_LIFETIME
+    """Seconds for which a link is valid. The broker of `ciphermq dev` has a longer time."""
+
     def __init__(
         self,
         now_ms: Callable[[], int],
@@ -53,7 +56,7 @@ class Logins:
 
     def make_token(self, client: str) -> str:
         """Make the token of a login link for `client`; it is valid once and for a short time."""
-        return self._add(self._links, client, limits.HTTP_LINK_LIFETIME)
+        return self._add(self._links, client, self.link_lifetime)
 
     def log_in(self, token: str, address: str) -> str | None:
         """Exchange a link's token for a key; None when the token was used, has expired or never

@@ -1,31 +1,36 @@
 """The program of each process that ``ciphermq dev`` starts: the broker, or one service.
 
-Its arguments are the descriptor of a control socket and, for a service, the target. The socket
-carries one JSON value a line:
+Its arguments are the descriptor of a control socket, a marker for prompts and, for a service, the
+target. The socket carries one JSON value a line:
 
 1. The child imports the service, and sends its `name` and `senders`.
 2. The supervisor adds their identities, and sends the service's `identity` and the broker's `url`.
 3. Whenever the supervisor sends `changed` files, the child answers with one that it has imported.
+   Before a restart it asks whether the child `is_debugged`.
+4. When the service reads from `sys.stdin`, as a debugger does, the child ends its output's current
+   line with the marker. The supervisor shows that line as a prompt, and sends what was `typed`.
 
 The socket closes if the supervisor is killed, and the child then ends by itself.
 """
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import runpy
 import signal
 import sys
-import threading
 import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from queue import SimpleQueue
 from types import ModuleType
-from typing import Final
+from typing import Any, Final
 
+from ciphermq._common import debugger
+from ciphermq._common.http.logins import HTTP_LOGIN_LIFETIME, Logins
 from ciphermq.cli.common.connection_options import DEFAULT_TIMEOUT, ConnectionOptions
 from ciphermq.cli.common.errors import ending
 from ciphermq.cli.messages.run import load_service, run_service, running_application
@@ -37,6 +42,9 @@ DEV_STOP_TIMEOUT: Final = 10.0  # limit
 """How long `ciphermq dev` lets a process finish before it kills it. A developer is waiting, and an
 interrupted handler gets its message again."""
 
+_NEXT_STOP: Final = 2.0
+"""Seconds after a debugger's stop in which the developer may still be stepping."""
+
 
 class SupervisorLink:
     """The child's end of the control socket, which a thread reads."""
@@ -45,7 +53,9 @@ class SupervisorLink:
         os.set_inheritable(descriptor, False)
         self._descriptor = descriptor
         self._answers: SimpleQueue[dict[str, str]] = SimpleQueue()
-        threading.Thread(target=self._serve, name="ciphermq dev", daemon=True).start()
+        self.typed: SimpleQueue[str] = SimpleQueue()
+        """The developer's answers to this process's prompts."""
+        debugger.UnstoppedThread(target=self._serve, name="ciphermq dev", daemon=True).start()
 
     def request_access(self, name: str, senders: list[str]) -> tuple[str, str]:
         """Wait until the service and its senders have identities. Return its own, and the URL."""
@@ -62,11 +72,43 @@ class SupervisorLink:
             for message in map(json.loads, stream):
                 if "changed" in message:
                     self._send(_first_imported(message["changed"]))
+                elif "is_debugged" in message:
+                    self._send(debugger.resumed_at() > time.monotonic() - _NEXT_STOP)
+                elif "typed" in message:
+                    self.typed.put(message["typed"])
                 else:
                     self._answers.put(message)
         os.killpg(os.getpid(), signal.SIGTERM)
         time.sleep(DEV_STOP_TIMEOUT)
         os.killpg(os.getpid(), signal.SIGKILL)
+
+
+class _TypedInput(io.RawIOBase):
+    """Standard input that asks the supervisor for each line, since all services share a terminal.
+
+    Descriptor 0 remains empty, so a program that a handler starts can't take a debugger's input.
+    """
+
+    def __init__(self, link: SupervisorLink, marker: str) -> None:
+        self._link = link
+        self._marker = marker
+        self._unread = b""
+
+    def readable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        return 0
+
+    def readinto(self, buffer: Any, /) -> int:
+        if not self._unread:
+            sys.stdout.flush()
+            sys.stderr.flush()
+            os.write(1, f"{self._marker}\n".encode())
+            self._unread = self._link.typed.get().encode()
+        data, self._unread = self._unread[: len(buffer)], self._unread[len(buffer) :]
+        buffer[: len(data)] = data
+        return len(data)
 
 
 def _first_imported(paths: Iterable[str]) -> str:
@@ -110,14 +152,19 @@ def _run_service(link: SupervisorLink, target: str) -> None:
         run_service(service, ConnectionOptions(None, None, None, None, DEFAULT_TIMEOUT), None, None)
 
 
-def main(descriptor: str, target: str | None = None) -> int:
+def main(descriptor: str, marker: str, target: str | None = None) -> int:
     """Run the service `target`, or else the broker. Return the exit status."""
     link = SupervisorLink(int(descriptor))
     with ending(as_json=False) as end:
         if target is None:
             from ciphermq.cli.broker.server import server
 
+            # The page's link stays in the log, where a developer may first click it hours later.
+            Logins.link_lifetime = HTTP_LOGIN_LIFETIME
             server(home=Path(os.environ[HOME_VARIABLE]), as_json=True)
         else:
+            # A buffered reader has a lock, which a thread at a prompt would hold at the exit.
+            typed: Any = _TypedInput(link, marker)
+            sys.stdin = io.TextIOWrapper(typed, encoding="utf-8")
             _run_service(link, target)
     return end.status

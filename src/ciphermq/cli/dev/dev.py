@@ -25,8 +25,8 @@ def dev(
         typer.Option(
             min=1,
             max=65535,
-            help="The broker's port in a new deployment. Default: 7443, or a free one if that is "
-            "in use.",
+            help="The broker's port. Default: the port of the last start, at first 7443, or a "
+            "free one if that is in use.",
             show_default=False,
         ),
     ] = None,

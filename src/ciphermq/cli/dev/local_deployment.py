@@ -5,21 +5,25 @@ from __future__ import annotations
 import asyncio
 import io
 import os
-import socket
+import weakref
 from collections.abc import Iterable
-from contextlib import redirect_stdout
+from contextlib import ExitStack, redirect_stdout
 from pathlib import Path
 from typing import Final
 
+from ciphermq._common import disk
+from ciphermq.cli.dev import ports
 from ciphermq.cli.dev.log import MergedLog
 from ciphermq.cli.identities import identity
 from ciphermq.cli.identities.init import init
 from ciphermq.client.connecting import connect
 from ciphermq.client.environment import HOME_VARIABLE, IDENTITY_VARIABLE, URL_VARIABLE
 from ciphermq.deployment import Deployment, is_this_machine
-from ciphermq.errors import UsageError
+from ciphermq.errors import CipherMQError, UsageError
+from ciphermq.protocol.cmq2 import frames
 from ciphermq.server.settings import Address, load_server_settings
 from ciphermq.server.settings.server import ENVIRONMENT_PREFIX
+from ciphermq.server.storage.presence import is_server_absent
 from ciphermq.transport.address import DEFAULT_PORT, parse_url
 
 _IGNORED_VARIABLES: Final = (URL_VARIABLE, IDENTITY_VARIABLE)
@@ -36,9 +40,12 @@ class LocalDeployment:
         self._paths = Deployment(home)
         self._log = log
         self._adding = asyncio.Lock()
+        self._held = ExitStack()
+        """The lock on the deployment, and the reservations of its ports."""
+        weakref.finalize(self, self._held.close)
         _check_environment()
         if not home.is_dir() or not any(home.iterdir()):
-            port = port or _free_address(Address("127.0.0.1", DEFAULT_PORT)).port
+            port = port or ports.reserve(Address("127.0.0.1", DEFAULT_PORT), self._held).port
             with redirect_stdout(io.StringIO()):
                 init(home, port=port, no_passphrase=True)
             log.note(f"made a deployment in {home}/")
@@ -46,14 +53,34 @@ class LocalDeployment:
         self._settings = load_server_settings(self._paths.config)
         self.url, _ = self._paths.broker()
         self._check_loopback()
-        if port not in (None, self._settings.server.address.port):
-            raise UsageError(
-                f"--port is for a new deployment, and the identities in {home} have the URL "
-                f"{self.url}: leave it out"
-            )
+        self._lock()
+        self._choose_port(port)
         log.note(f"the keys in {home}/ are not encrypted: use them only for development")
         for name in filter(os.environ.get, _IGNORED_VARIABLES):
             log.note(f"{name} is ignored here: unset it for your other programs too")
+
+    def _lock(self) -> None:
+        try:
+            self._held.callback(os.close, disk.claim(self._paths.home / "dev.lock"))
+        except BlockingIOError:
+            raise UsageError(
+                f"another `ciphermq dev` uses {self._paths.home}, with its broker at {self.url}: "
+                "stop that command, or start a further service with `ciphermq run`"
+            ) from None
+
+    def _choose_port(self, wanted: int | None) -> None:
+        """Move the deployment to the `wanted` port, or to a free one if its own port is taken."""
+        address, data = self._settings.server.address, self._settings.storage.directory
+        if data.is_dir() and not is_server_absent(data):
+            return  # `ciphermq server` is running it, which the broker's start will report
+        port = wanted or ports.reserve(address, self._held).port
+        if port == address.port:
+            return
+        ports.move(self._paths, address, port)
+        self._settings = load_server_settings(self._paths.config)
+        self.url, _ = self._paths.broker()
+        reason = "" if wanted else f"port {address.port} is in use, so "
+        self._log.note(f"{reason}the broker moves to port {port}: restart its other clients")
 
     def _check_authority(self) -> None:
         if not self._paths.ca.is_dir():
@@ -91,8 +118,18 @@ class LocalDeployment:
         """The environment of a quiet broker, whose page doesn't collide with another project's."""
         environment = {"CIPHERMQ_LOGGING__LEVEL": "warning"} | self.environment()
         if (page := self._settings.http.address) is not None and page.port:
-            environment["CIPHERMQ_HTTP__ADDRESS"] = str(_free_address(page))
+            environment["CIPHERMQ_HTTP__ADDRESS"] = str(ports.reserve(page, self._held))
         return environment
+
+    async def logged_in(self, page: str) -> str:
+        """Return a link to the broker's `page` that logs in the administrator, if that can be."""
+        try:
+            async with connect(self.url, identity=self._paths.admin, passphrase="") as client:
+                login = await client.ask(frames.Page)
+        except CipherMQError as error:
+            self._log.note(f"the page's link is not logged in: {error}")
+            return page
+        return f"{page}/#enter={login['token']}"
 
     def identity(self, name: str) -> Path:
         """The directory of an identity."""
@@ -122,14 +159,3 @@ def _check_environment() -> None:
             f"{', '.join(sorted(names))}, and write settings for development into the "
             "deployment's server/config.toml"
         )
-
-
-def _free_address(wanted: Address) -> Address:
-    """`wanted`, with another port if its own is in use."""
-    family = socket.AF_INET6 if ":" in wanted.host else socket.AF_INET
-    try:
-        listener = socket.create_server(wanted, family=family)
-    except OSError:
-        listener = socket.create_server((wanted.host, 0), family=family)
-    with listener:
-        return Address(wanted.host, listener.getsockname()[1])

@@ -27,22 +27,42 @@ class MergedLog:
     def __init__(self, services: Sequence[str]) -> None:
         self._colours = dict(zip([_OWN, BROKER, *services], cycle(_COLOURS)))
         self._width = max(map(len, self._colours))
+        self._ends_with_prompt = False
 
     def write(self, source: str, line: str) -> None:
         """Write a line of the broker or of a service."""
+        self._show(source, line, end="\n")
+
+    def prompt(self, source: str, text: str) -> None:
+        """Write a service's prompt, and leave the cursor behind it."""
+        self._show(source, text, end="")
+
+    def end_prompt(self, *, has_echoed: bool) -> None:
+        """End an answered prompt's line, unless the terminal has echoed the answer's line feed."""
+        if self._ends_with_prompt and not has_echoed:
+            _print("\n")
+        self._ends_with_prompt = False
+
+    def _show(self, source: str, line: str, *, end: str) -> None:
+        self.end_prompt(has_echoed=False)
         prefix = f"{printable(source):<{self._width}} |"
         if not os.environ.get("NO_COLOR"):
             prefix = typer.style(prefix, fg=self._colours[source])
         # A handler may print a peer's text, which must not overwrite the prefix.
         text = printable(_COLOUR_CODE.sub("", line).expandtabs())
-        encoding = sys.stdout.encoding or "utf-8"
-        # The processes must still stop in order when the terminal or the pipe is closed.
-        with suppress(OSError):
-            typer.echo(f"{prefix} {text}".encode(encoding, "backslashreplace").decode(encoding))
+        _print(f"{prefix} {text}{end}")
+        self._ends_with_prompt = not end
 
     def note(self, line: str) -> None:
         """Write a line of the command itself."""
         self.write(_OWN, line)
+
+
+def _print(text: str) -> None:
+    encoding = sys.stdout.encoding or "utf-8"
+    # The processes must still stop in order when the terminal or the pipe is closed.
+    with suppress(OSError):
+        typer.echo(text.encode(encoding, "backslashreplace").decode(encoding), nl=False)
 
 
 async def lines_of(output: asyncio.StreamReader) -> AsyncIterator[str]:

@@ -6,9 +6,10 @@ import asyncio
 import os
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from ciphermq.cli.dev.changes import delete_bytecode
+from ciphermq.cli.dev.keyboard import Keyboard
 from ciphermq.cli.dev.local_deployment import LocalDeployment
 from ciphermq.cli.dev.log import MergedLog
 from ciphermq.cli.dev.process import DevProcess, started
@@ -18,6 +19,8 @@ from ciphermq.protocol import ids
 _ANSWER_TIMEOUT: Final = 10.0
 """A process that doesn't say within this time whether it uses a changed file is restarted."""
 
+_DEBUGGER_POLL: Final = 0.25
+
 
 class ServiceReloader:
     """Restarts a running service if a file that it has imported changes.
@@ -26,7 +29,10 @@ class ServiceReloader:
     are not known.
     """
 
-    def __init__(self, target: str, deployment: LocalDeployment, log: MergedLog) -> None:
+    def __init__(
+        self, target: str, deployment: LocalDeployment, log: MergedLog, keyboard: Keyboard
+    ) -> None:
+        self._keyboard = keyboard
         self._target = target
         self._deployment = deployment
         self._log = log
@@ -41,11 +47,15 @@ class ServiceReloader:
     async def run(self) -> None:
         """Run until cancelled, and then stop the service."""
         show = partial(self._log.write, self._target)
+        ask = partial(self._keyboard.ask, self._target)
         while True:
             self._take_changes()
-            async with started([self._target], self._deployment.environment(), show) as process:
+            async with started(
+                [self._target], self._deployment.environment(), show, ask
+            ) as process:
                 path = await self._supervise(process)
                 if path is not None:
+                    await self._wait_for_debugger(process)
                     self._note_restart(path)
             if path is None:
                 self._log.note(
@@ -54,6 +64,13 @@ class ServiceReloader:
                 )
                 await self._has_changes.wait()
                 self._note_restart(min(self._changed))
+
+    async def _wait_for_debugger(self, process: DevProcess) -> None:
+        """A restart would end the developer's session, and many editors save by themselves."""
+        if await _is_debugged(process):
+            self._log.note(f"{self._target} restarts when you leave the debugger")
+            while await _is_debugged(process):  # noqa: ASYNC110 - it is another process
+                await asyncio.sleep(_DEBUGGER_POLL)
 
     def _note_restart(self, path: str) -> None:
         self._log.note(f"{os.path.relpath(path)} has changed: restarting {self._target}")
@@ -104,9 +121,20 @@ class ServiceReloader:
 
 
 async def _first_imported(process: DevProcess, paths: list[str]) -> str:
-    process.send({"changed": paths})
-    answer: str | None = None
+    answer: str | None = await _request(process, {"changed": paths})
+    return paths[0] if answer is None else answer
+
+
+async def _is_debugged(process: DevProcess) -> bool:
+    if process.ended.done():
+        return False
+    return process.is_at_prompt or await _request(process, {"is_debugged": None}) is True
+
+
+async def _request(process: DevProcess, message: object) -> Any:
+    """Return the process's answer to `message`, or None if it gives none in time."""
+    process.send(message)
     with suppress(TimeoutError):
         async with asyncio.timeout(_ANSWER_TIMEOUT):
-            answer = await process.receive()
-    return paths[0] if answer is None else answer
+            return await process.receive()
+    return None

@@ -12,6 +12,7 @@ from pathlib import Path
 from ciphermq._common.signals import SAME_REQUEST
 from ciphermq.cli.common.errors import OTHER
 from ciphermq.cli.dev.changes import changed_sources
+from ciphermq.cli.dev.keyboard import Keyboard
 from ciphermq.cli.dev.local_deployment import LocalDeployment
 from ciphermq.cli.dev.log import BROKER, MergedLog
 from ciphermq.cli.dev.process import started
@@ -24,8 +25,11 @@ class DevSupervisor:
     def __init__(self, deployment: LocalDeployment, targets: Sequence[str], log: MergedLog) -> None:
         self._deployment = deployment
         self._log = log
-        self._services = [ServiceReloader(target, deployment, log) for target in targets]
+        keyboard = Keyboard(log)
+        self._services = [ServiceReloader(each, deployment, log, keyboard) for each in targets]
+        self._page: str | None = None
         self._broker_ready = asyncio.Event()
+        self._page_shown = asyncio.Event()
         self._tasks: list[asyncio.Task[object]] = []
         self._stopping = asyncio.Event()
         self._first_signal = 0.0
@@ -35,7 +39,7 @@ class DevSupervisor:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # nohup
                 asyncio.get_running_loop().add_signal_handler(number, self._on_signal)
-        work = [self._stopping.wait(), *map(self._run_service, self._services)]
+        work = [self._stopping.wait(), self._show_page(), *map(self._run_service, self._services)]
         if self._services:
             work.append(self._watch(directories))
         self._tasks = [asyncio.create_task(each) for each in work]
@@ -64,8 +68,15 @@ class DevSupervisor:
         for task in self._tasks:
             task.cancel()
 
-    async def _run_service(self, service: ServiceReloader) -> None:
+    async def _show_page(self) -> None:
         await self._broker_ready.wait()
+        if self._page is not None:
+            self._log.write(BROKER, f"web page: {await self._deployment.logged_in(self._page)}")
+        self._page_shown.set()
+        await self._stopping.wait()  # the end of any task ends the command
+
+    async def _run_service(self, service: ServiceReloader) -> None:
+        await self._page_shown.wait()
         await service.run()
 
     async def _watch(self, directories: Sequence[Path]) -> None:
@@ -79,6 +90,5 @@ class DevSupervisor:
             return
         ready = json.loads(line)
         self._log.write(BROKER, f"ready on {ready['address']}")
-        if ready["http"]:
-            self._log.write(BROKER, f"web page: {ready['http']}")
+        self._page = ready["http"]
         self._broker_ready.set()

@@ -1,0 +1,52 @@
+"""Chooses free ports for a broker, and moves a deployment to another port."""
+
+from __future__ import annotations
+
+import re
+import socket
+from contextlib import ExitStack, suppress
+
+from msgspec.structs import replace
+
+from ciphermq._common import disk, textfile
+from ciphermq.client.identity.files import IdentitySettings
+from ciphermq.deployment import Deployment, is_this_machine
+from ciphermq.errors import CipherMQError, UsageError
+from ciphermq.server.settings import Address
+from ciphermq.transport.address import SCHEME, parse_address
+
+
+def reserve(wanted: Address, reservations: ExitStack) -> Address:
+    """Return `wanted`, with another port if its own is in use or reserved.
+
+    A broker binds its port a second or two after the choice, and another project's ``ciphermq dev``
+    may choose in the meantime. So the UDP port with the same number is bound as a reservation,
+    until `reservations` is closed. The broker itself uses only TCP.
+    """
+    family = socket.AF_INET6 if ":" in wanted.host else socket.AF_INET
+    reservation = reservations.enter_context(socket.socket(family, socket.SOCK_DGRAM))
+    with suppress(OSError), socket.create_server(wanted, family=family):
+        reservation.bind(wanted)
+        return wanted
+    with socket.create_server((wanted.host, 0), family=family) as listener:
+        return Address(wanted.host, listener.getsockname()[1])
+
+
+def move(deployment: Deployment, former: Address, port: int) -> None:
+    """Write `port` into the broker's configuration and into the URLs of the identities."""
+    config = textfile.decode(textfile.read_config(deployment.config))
+    setting = re.compile(rf"""^([^#\n]*\baddress\s*=\s*["'][^"'\n]*:){former.port}(?=["'])""", re.M)
+    config, count = setting.subn(rf"\g<1>{port}", config)
+    if count != 1:
+        raise UsageError(
+            f"the broker can't move from {former} to port {port}, because {deployment.config} "
+            f'doesn\'t have that address: write `address = "{former}"` into its [server] section, '
+            "and unset CIPHERMQ_SERVER__ADDRESS"
+        )
+    for directory in deployment.identity_directories():
+        with suppress(CipherMQError):  # a damaged identity reports its error when it is used
+            settings = IdentitySettings.read(directory)
+            scheme, (host, _) = parse_address(settings.url)
+            if scheme == SCHEME and is_this_machine(host):
+                replace(settings, url=f"{SCHEME}://{Address(host, port)}").write(directory)
+    disk.write_file(deployment.config, config.encode(), mode=disk.PUBLIC, replace=True)
