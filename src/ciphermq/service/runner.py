@@ -36,6 +36,7 @@ from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.outages import BROKER_LOGIN, is_temporary, retrying
 from ciphermq.service.pruning import keep_pruning
 from ciphermq.service.setup_warnings import keep_advising
+from ciphermq.service.token_watch import TokenWatch
 from ciphermq.service.unawaited import requiring_await
 
 _STARTING_POLL: Final = 0.05
@@ -82,6 +83,7 @@ class ServiceRunner:
         self._remember = remember
         self._monitor: RelayMonitor | None = None
         self._client: Client | None = None
+        self._token: TokenWatch | None = None
         self._stack = AsyncExitStack()
         self._ending = asyncio.Event()
         self._error: BaseException | None = None
@@ -102,7 +104,8 @@ class ServiceRunner:
             return "the database is not open"
         reasons = filter(None, (each.why_not_ready() for each in self._workers))
         unbound = None if self._client is None else topology.why_unbound(self._client)
-        return self._monitor.why_not_ready() or next(reasons, None) or unbound
+        no_token = None if self._token is None else self._token.why_unusable()
+        return self._monitor.why_not_ready() or no_token or next(reasons, None) or unbound
 
     async def metrics_page(self) -> bytes:
         """See `Service.metrics`."""
@@ -169,6 +172,9 @@ class ServiceRunner:
         connected = await retrying("the broker", connect, also=BROKER_LOGIN)
         client = await stack.enter_async_context(connected)
         await retrying("the broker", client.register_key)
+        if client.identity.settings.token is not None:
+            self._token = TokenWatch(client)
+            stack.push_async_callback(_cancel, self._spawn(self._token.run()))
 
         async def relay() -> None:
             monitor.relay = made = client.relay(OutboxBase(outbox), standby=True)

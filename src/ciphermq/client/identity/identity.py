@@ -354,10 +354,15 @@ class Identity:
             return
         from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
 
+        key_ids = []
         if isinstance(self.current_key, TokenOpener):
-            self._token.check_private(self.current_key.object_id)
+            key_ids.append(self.current_key.object_id)
         if (held := self.settings.token) is not None and held.signing_id is not None:
-            self._token.check_private(held.signing_id)
+            key_ids.append(held.signing_id)
+        if key_ids:
+            self._token.check_present()  # a session remembers the keys that it has found
+        for key_id in key_ids:
+            self._token.check_private(key_id)
 
     def warnings(self, now_ms: int) -> list[str]:
         """Describe what has expired or expires soon.

@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from ciphermq._common import limits
+from ciphermq._common import clock, limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.telemetry import get_logger
@@ -44,6 +44,7 @@ from ciphermq.errors import (
     RevocationListStale,
     RouteNotAllowed,
     SenderNotAllowed,
+    TokenAway,
     TransportError,
     Unavailable,
     UnknownKey,
@@ -71,6 +72,7 @@ GROUP_KEY_PAUSE: Final = 10.0  # limit
 A sender that invents keys costs the members little.
 """
 
+_TOKEN_FAILURE_LASTS: Final = 5 * limits.TOKEN_POLL
 
 _log = get_logger("client")
 _decode_dead = msgspec.msgpack.Decoder(DeadInfo).decode
@@ -88,6 +90,14 @@ class Unsealer:
         """Messages that were dead-lettered because their batch was not valid."""
         self.token_answers = 0
         """How often a token has opened a session key."""
+        self._token_failure = (0.0, "")
+        """When and why a token has failed, unless it has opened a session key since."""
+
+    def recent_token_failure(self) -> str:
+        """Return the error of a token for which a batch is waiting, or an empty string."""
+        failed_at, reason = self._token_failure
+        # A waiting batch is tried again after each `TOKEN_POLL`, unless it has been requeued.
+        return reason if clock.source.monotonic() - failed_at < _TOKEN_FAILURE_LASTS else ""
 
     async def open(
         self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance = EVERYTHING
@@ -250,7 +260,12 @@ class Unsealer:
         # loop. One lookup only: if the key expired between two, this thread would call the token.
         if (known := verified.known(session_keys)) is not None:
             return verified.open(known)
-        key = await in_thread(verified.unwrap, keyring, session_keys)
+        try:
+            key = await in_thread(verified.unwrap, keyring, session_keys)
+        except TokenAway as away:
+            self._token_failure = clock.source.monotonic(), str(away)
+            raise
+        self._token_failure = (0.0, "")
         self.token_answers += 1
         asyncio.get_running_loop().call_later(TOKEN_SESSION_KEY_LIFETIME, session_keys.prune)
         return verified.open(key)

@@ -203,6 +203,15 @@ class Token:
             self.on_serial = None
             tell(self._serial)
 
+    def check_present(self) -> None:
+        """Raise `TokenAway` unless the token answers now. This uses no private key."""
+
+        def check(session: TokenSession) -> None:
+            if not session.answers():
+                raise Stale("it doesn't answer")
+
+        self._do(check)
+
     def private_keys(self) -> list[KeyInfo]:
         return self._do(TokenSession.private_keys)
 

@@ -1,0 +1,60 @@
+"""Watches that a service can use the hardware token which has its keys.
+
+Without the token, a service still consumes from its queues, but opens no message. Other replicas
+may take all messages meanwhile, so only a regular check shows that the token has gone or is back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import Final
+
+from ciphermq._common import clock
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_daemon_thread
+from ciphermq.client.client import Client
+from ciphermq.errors import TokenAway, TokenError
+
+_CHECK_INTERVAL: Final = 2.0
+"""A check uses no private key, so it needs no touch of the token."""
+
+_WARNING_INTERVAL: Final = 60.0
+
+_log = get_logger("client.token")
+
+
+class TokenWatch:
+    """Knows whether the token of a service's client can be used."""
+
+    def __init__(self, client: Client) -> None:
+        self._identity = client.identity
+        self._unsealer = client._unsealer  # noqa: SLF001
+        self._failure = ""
+        self._is_checked = False
+
+    def why_unusable(self) -> str | None:
+        """Return why the token can't be used, or None if it can. Any thread may ask."""
+        if not self._is_checked:
+            return "the service has not checked its hardware token yet"
+        # A token can pass the check, and still fail whenever it is to open a message.
+        if reason := self._failure or self._unsealer.recent_token_failure():
+            return f"the service can't use its hardware token: {reason}"
+        return None
+
+    async def run(self) -> None:
+        """Check the token until cancelled, and warn regularly while it can't be used."""
+        warned_at = -math.inf
+        while True:
+            try:
+                await in_daemon_thread(self._identity.check_token)
+            except (TokenAway, TokenError) as error:
+                self._failure = str(error)
+            else:
+                self._failure = ""
+            self._is_checked = True
+            now = clock.source.monotonic()
+            if (reason := self.why_unusable()) and now - warned_at >= _WARNING_INTERVAL:
+                warned_at = now
+                _log.warning("the service is not ready", reason=reason)
+            await asyncio.sleep(_CHECK_INTERVAL)
