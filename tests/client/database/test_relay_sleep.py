@@ -19,6 +19,7 @@ from ciphermq.client.database.operations import query
 from ciphermq.client.outbox import polling
 from ciphermq.client.outbox.base import store_of
 from ciphermq.client.outbox.postgres import postgres_tables, postgres_waking
+from ciphermq.client.outbox.relay.relay_operations import OutboxTables
 from ciphermq.client.outbox.relay.relay_receipts import ReceiptTracker
 from support.databases import DRIVERS, Database, application, url_of
 from support.outboxes import AnyOutbox, Worker
@@ -329,6 +330,32 @@ async def test_the_relay_sleeps_after_a_lone_message_but_not_in_dense_traffic(
         assert not sleepers(database)
         monkeypatch.undo()
         await until_async(lambda: sleepers(database))
+
+
+async def test_the_rounds_of_a_sleeping_relay_query_for_no_rows(
+    alice, bob, database, box, monkeypatch
+):
+    monkeypatch.setattr(polling, "OUTBOX_SLEEP", FOREVER)
+    monkeypatch.setattr(postgres_tables, "OUTBOX_LEASE", FOREVER)
+    monkeypatch.setattr(postgres_waking, "OUTBOX_FROZEN_SESSION", FOREVER)
+    monkeypatch.setattr(polling, "OUTBOX_CONFIRM_WAIT", FOREVER)  # the relay never becomes idle
+    monkeypatch.setattr(ReceiptTracker, "is_review_due", False)
+    queries = []
+    waiting = OutboxTables.waiting
+    monkeypatch.setattr(OutboxTables, "waiting", lambda *args: queries.append(1) or waiting(*args))
+
+    async def pass_rounds(count):
+        last = relay._round + count
+        await until_async(lambda: relay._round >= last)
+
+    async with alice.relay(box.outbox) as relay:
+        for sent in (1, 2):
+            box.add(b"lone")
+            await until_async(lambda sent=sent: relay.confirmed == sent and sleepers(database))
+            await pass_rounds(3)
+            queries.clear()
+            await pass_rounds(5)
+            assert queries == []
 
 
 _OLDER_SENDER = """

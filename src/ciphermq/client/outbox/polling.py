@@ -2,6 +2,9 @@
 
 A service's commits wake the relay of its own process. On PostgreSQL, every commit wakes a relay
 that sleeps: see `postgres_waking`. Polls find the rest.
+
+A sleeping relay still does rounds, for example to save confirms and receipts. Such a round doesn't
+query for new rows, unless the relay has a reason to expect some or `OUTBOX_SLEEP` has passed.
 """
 
 from __future__ import annotations
@@ -34,6 +37,29 @@ class PollSchedule:
     def __init__(self) -> None:
         self._sealed_at = self._linger_until = self._receipt_due = -math.inf
         self._was_busy = False
+        self._found_empty_at = -math.inf
+        """When the last query for rows began, or -inf if rows may be waiting since then."""
+        self.sleep = 0.0
+        """The longest time between two queries while commits wake the relay, and otherwise 0."""
+
+    def expect_rows(self) -> None:
+        """Make the next round query for rows. Any thread may call this."""
+        self._found_empty_at = -math.inf
+
+    def begin_query(self, now: float) -> bool:
+        """Return whether this round must query for rows.
+
+        The query counts as empty from now on, so that a commit during it can't be forgotten. If it
+        finds rows, call `expect_rows`.
+        """
+        if self._until_query(now) > 0:
+            return False
+        self._found_empty_at = now
+        return True
+
+    def _until_query(self, now: float) -> float:
+        left = self._found_empty_at + self.sleep - now
+        return left if left > _TIMER_RESOLUTION else 0
 
     def sealed(self, rows: int, now: float, *, caught_up: bool, receipts: bool = False) -> None:
         """These many rows were sealed. `caught_up`: no more were waiting. `receipts`: all of them
@@ -64,6 +90,10 @@ class PollSchedule:
     def is_idle(self, now: float) -> bool:
         """Whether the polls have slowed down to `OUTBOX_POLL`, and no confirm is kept."""
         return now - self._sealed_at >= max(10 * OUTBOX_POLL, OUTBOX_CONFIRM_WAIT)
+
+    def longest_sleep(self, now: float) -> float:
+        """Return the seconds until a sleeping relay must query for older senders' rows."""
+        return self._until_query(now) or self.sleep
 
     def pause_asleep(self, now: float) -> float:
         """Seconds until the next round, which only has to save results, since commits notify."""

@@ -212,7 +212,7 @@ class ActiveRelay:
             if self.tracker.may_have_missed_loss:
                 # The publisher would send a new batch as it connects, ahead of the lost ones.
                 await self._in_thread(self._rows.database.renew)
-            else:
+            elif self.polls.begin_query(self._loop.time()):
                 worked = await self._seal_waiting() or worked
                 worked |= self._rows.keys.has_work
         if self._expects_commit() and not (awaited or self.closing or self._failed):
@@ -245,6 +245,7 @@ class ActiveRelay:
             await self.save_results()
         for route, count, error in await self.tracker.review(self._is_held):
             self._fail(route, error, pause=False, messages=count)
+        self.polls.expect_rows()  # the review may have marked rows for resending
 
     async def keep_up(self) -> bool:
         """Make sure that no message depends on a key that may be deleted, or on a time from a wrong
@@ -314,6 +315,7 @@ class ActiveRelay:
             error = BatchExpired(_EXPIRED_HELD)
             if count := await self._in_thread(self._rows.expire, held, error):
                 self._written_at = self._loop.time()
+                self.polls.expect_rows()
                 self._fail(None, error, pause=False, messages=count)
 
     async def wipe_log_after(self, seconds: float) -> None:
@@ -349,6 +351,7 @@ class ActiveRelay:
             )
         del self._confirmed[: len(confirmed)], self._failed[: len(failed)]
         self._written_at = self._loop.time()
+        self.polls.expect_rows()  # a receipt or a failure may have released a key's next row
         return rows
 
     async def _send_sealed(self) -> bool:
@@ -380,8 +383,8 @@ class ActiveRelay:
                 del self._unsent[route]
         return sent
 
-    async def _seal_waiting(self) -> bool:
-        """Seal the next messages, commit and send them. Returns whether there were any."""
+    async def _query_waiting(self) -> list[WaitingMessages]:
+        """Read the rows to seal next, of the routes that have capacity for another batch."""
         busy = (*(row.route for row in self.in_flight), *self.paused.until)
         capacity = {route: self._capacity(route) for route in busy}
         # A batch that must be sent again goes before later ones.
@@ -389,6 +392,14 @@ class ActiveRelay:
         waiting = await self._in_thread(
             self._rows.waiting, capacity, self._parts.window, _BATCHES_PER_COMMIT
         )
+        has_skipped_route = self._rows.is_behind or min(capacity.values(), default=1) <= 0
+        if waiting or has_skipped_route or self._rows.keys.has_work:
+            self.polls.expect_rows()
+        return waiting
+
+    async def _seal_waiting(self) -> bool:
+        """Seal the next messages, commit and send them. Returns whether there were any."""
+        waiting = await self._query_waiting()
         sealed: list[BatchToStore] = []
         lost: list[FailedRows] = []
         streams: dict[int, tuple[RouteStream, bool]] = {}

@@ -396,10 +396,13 @@ class Relay:
     async def _pause(self) -> None:
         if (active := self._active) is None:
             await _wait_for(self._changed, OUTBOX_STANDBY)
-        elif self._looks_again:
-            self._looks_again = False
+            return
+        looks_again, self._looks_again = self._looks_again, False
+        active.polls.sleep = 0 if looks_again else await self._prepare_sleep(active)
+        if looks_again:
             await _wait_for(self._changed, polling.OUTBOX_BUSY_POLL)
-        elif longest := await self._prepare_sleep(active):
+        elif active.polls.sleep:
+            longest = active.polls.longest_sleep(self._loop.time())
             if not active.is_idle or self._waiters:
                 longest = min(longest, active.polls.pause_asleep(self._loop.time()))
             await _wait_for(self._changed, min(longest, active.tracker.interval))
@@ -410,6 +413,7 @@ class Relay:
             await _wait_for(self._changed, active.polls.pause(self._loop.time()))
 
     async def _prepare_sleep(self, active: ActiveRelay) -> float:
+        """Return the longest time to sleep, or 0 if the relay must poll instead."""
         is_dense = self._has_lingered or active.polls.is_dense(self._loop.time())
         if self._closing or self._changed.is_set() or is_dense:
             return 0
@@ -421,9 +425,12 @@ class Relay:
 
     def _wake(self) -> None:
         """Rows were committed. Any thread may call this."""
-        active = self._active
-        # In both other cases a look follows anyway, so a busy application wakes no event loop.
-        if active and not (self._changed.is_set() or active.polls.lingers(self._loop.time())):
+        if (active := self._active) is None:
+            return
+        active.polls.expect_rows()
+        # If the relay was woken already or lingers, a query follows anyway. So a busy application
+        # wakes no event loop.
+        if not (self._changed.is_set() or active.polls.lingers(self._loop.time())):
             with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._changed.set)
 
@@ -448,6 +455,8 @@ class Relay:
 
     async def _recover(self, error: StoreError) -> None:
         """Go on after a failure of the database, or raise it."""
+        if self._active is not None:
+            self._active.polls.expect_rows()  # the query for rows may be what has failed
         if not self._database.active:
             await self._end()
         if self._database.deposed:
