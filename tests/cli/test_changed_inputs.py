@@ -16,6 +16,8 @@ from ciphermq.errors import StoreError
 from cli.live import broker, deployment, receive, send
 from support.broker import Broker
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["broker", "deployment"]
 
 CONTENT = b"".join(b"%099d\n" % number for number in range(4000))

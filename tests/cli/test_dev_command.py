@@ -29,6 +29,8 @@ from ciphermq.testing.processes import free_port
 from support.pages import ROOT
 from support.terminals import Terminal, Terminals
 
+pytestmark = pytest.mark.extended
+
 READY = "the service is ready"
 
 BILLING = """

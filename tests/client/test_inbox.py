@@ -637,6 +637,7 @@ def test_a_memory_that_is_too_short(path: Path) -> None:
         Inbox(path, remember=3600)
 
 
+@pytest.mark.extended
 def test_a_batch_that_is_done_takes_few_bytes(path: Path) -> None:
     """Most of them are remembered for ever."""
     batches = 5000
@@ -876,6 +877,7 @@ def _open_stored(path: Path, answer: multiprocessing.SimpleQueue[str]) -> None:
         answer.put(str(error))
 
 
+@pytest.mark.extended
 def test_stored_payloads_belong_to_one_process(path: Path) -> None:
     context = multiprocessing.get_context("spawn")
     answer: multiprocessing.SimpleQueue[str] = context.SimpleQueue()

@@ -284,6 +284,7 @@ async def test_threads_of_a_blocking_receiver_share_it(
     assert effects(database) == ["a", "b"]
 
 
+@pytest.mark.extended
 async def test_a_lost_database_connection_costs_no_delivery_attempt(
     alice: Client, bob: Client, inbox: PostgresInbox, database: Database
 ) -> None:

@@ -17,6 +17,8 @@ from ciphermq import Service
 from support.services import Order, place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 SERVICE = """
 import functools, logging, os, threading
 import sentry_sdk

@@ -21,6 +21,8 @@ from ciphermq import Service
 from ciphermq.errors import UsageError
 from support.pages import ROOT, programs
 
+pytestmark = pytest.mark.extended
+
 Base = declarative_base()
 
 

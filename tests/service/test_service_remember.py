@@ -24,6 +24,8 @@ from support.service_processes import started
 from support.services import dead_letters
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 OLD = 3
 KEEPING = Receipts(keep_payloads=True)
 REPLICA = """

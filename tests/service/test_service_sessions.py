@@ -14,6 +14,8 @@ from ciphermq.errors import UsageError
 from support.pages import programs
 from support.services import Order, place
 
+pytestmark = pytest.mark.extended
+
 INSERT = text("INSERT INTO invoices VALUES (:id)")
 
 
