@@ -50,7 +50,7 @@ the record's lifetime. A connected client renews its record before the warnings 
 
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
-_GROUP: Final = 4
+_DIGITS_PER_GROUP: Final = 4
 
 
 class VerifiedRecord(KeyRecord, frozen=True):
@@ -236,7 +236,9 @@ def warning(record: KeyRecord, now_ms: int) -> str | None:
 def fingerprint(digest: bytes) -> str:
     """Format a digest for people to compare: groups of four hexadecimal digits."""
     text = digest.hex().upper()
-    return " ".join(text[at : at + _GROUP] for at in range(0, len(text), _GROUP))
+    return " ".join(
+        text[at : at + _DIGITS_PER_GROUP] for at in range(0, len(text), _DIGITS_PER_GROUP)
+    )
 
 
 def parse_fingerprint(text: str) -> bytes:
@@ -261,7 +263,7 @@ def _signer(signed: SignedRecord[KeyRecord], verifier: ChainVerifier, now_ms: in
             "registered again"
         ) from error
     except SenderCertificateNotValid as error:
-        raise _not_now(signed, now_ms, error) from error
+        raise _certificate_date_error(signed, now_ms, error) from error
     except UntrustedSender as error:
         raise KeyRecordForged(
             f"the key record of {client!r} is not signed by a trusted client ({error}): nothing "
@@ -269,18 +271,22 @@ def _signer(signed: SignedRecord[KeyRecord], verifier: ChainVerifier, now_ms: in
         ) from error
 
 
-def _not_now(signed: SignedRecord[KeyRecord], now_ms: int, error: Exception) -> KeyRecordError:
+def _certificate_date_error(
+    signed: SignedRecord[KeyRecord], now_ms: int, error: Exception
+) -> KeyRecordError:
     """Return the error for a record whose signer's certificate has expired or is not valid yet."""
     client = signed.record.client
     if now_ms < dates.to_ms(names.load(signed.chain[0]).not_valid_before_utc):
-        return KeyRecordNotYetValid(f"{error}: check this machine's clock. {_if_right(client)}")
+        return KeyRecordNotYetValid(
+            f"{error}: check this machine's clock. {_advice_if_clocks_are_right(client)}"
+        )
     return KeyRecordExpired(
         f"{error}: {client!r} must renew its certificate (`ciphermq identity renew`) and "
         "register again"
     )
 
 
-def _if_right(client: str) -> str:
+def _advice_if_clocks_are_right(client: str) -> str:
     return (
         f"If the clocks are right now, {client!r} replaces its record when it next receives, or "
         "runs `ciphermq keys renew`"
@@ -313,5 +319,5 @@ def _check_dates(said: KeyRecord, now_ms: int) -> None:
         raise KeyRecordNotYetValid(
             f"the key of {said.client!r} is valid from {dates.to_text(said.not_before_ms)}, but "
             f"this machine's clock says {dates.to_text(now_ms)}: one of the two clocks is wrong. "
-            + _if_right(said.client)
+            + _advice_if_clocks_are_right(said.client)
         )

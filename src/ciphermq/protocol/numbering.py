@@ -57,7 +57,7 @@ HEADER_PREFIX: Final = "ciphermq-numbers-"
 _STREAM_SIZE: Final = 16
 _SPAN: Final = struct.Struct(">QQ")
 _RUN: Final = struct.Struct(">16sHQB")
-_OWN: Final = bytes(16)
+_OWN_BATCH: Final = bytes(16)
 _RECEIPTS: Final = re.compile(r"[0-9a-f]{24}")
 
 
@@ -140,7 +140,7 @@ def decode(value: bytes, count: int, *, again: bool = False) -> Numbering:
             if size and not data[end - 1]:
                 raise ValueError("a bitmap ends in a zero byte")
             skip = int.from_bytes(data[end - size : end], "little")
-            runs.append(Run(b"" if batch_id == _OWN else batch_id, messages, first, skip))
+            runs.append(Run(b"" if batch_id == _OWN_BATCH else batch_id, messages, first, skip))
     except (ValueError, IndexError, struct.error) as error:
         raise BodyRefused(f"the batch's numbering is not well formed: {error}") from None
     numbering = Numbering(data[:_STREAM_SIZE], tuple(runs), confirmed, receipts, again)

@@ -26,7 +26,7 @@ about 40 characters.
 ID_LABEL: Final = b"CipherMQ/2 1.x message id\0"
 SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 """Matches a lone surrogate, which JSON can encode but UTF-8 can't."""
-_NO_ID: Final = re.compile(r"[\s\x00-\x1f\x7f-\x9f]")
+_FORBIDDEN_IN_ID: Final = re.compile(r"[\s\x00-\x1f\x7f-\x9f]")
 """Matches what an id must not contain: white space of any script, and control characters."""
 _PLAIN_ID: Final = re.compile(rf"[!-~]{{1,{MAX_V1_ID}}}")
 """A fast check for ids. It matches nearly all valid ids, and never an invalid one."""
@@ -66,7 +66,7 @@ def check_message_id(text: str) -> str:
         return text
     if not text:
         raise MalformedBatch("a message_id is empty")
-    if _NO_ID.search(text) or SURROGATE.search(text):
+    if _FORBIDDEN_IN_ID.search(text) or SURROGATE.search(text):
         raise MalformedBatch(
             f"the message_id {shortened(text)!r} has white space or control characters in it"
         )

@@ -29,7 +29,7 @@ _OWN_REQUEST: Final = 0
 
 _KEEPALIVE_PING: Final = b"".join(encode(Ping(request=_OWN_REQUEST)))
 
-_BLOCKED: Final = 0.25
+_BLOCKED_AFTER: Final = 0.25
 """An event loop counts as blocked if it is late by this fraction of the heartbeat interval."""
 
 _HANDLED_HERE: Final = frozenset({Ping, Ok, Hello, Close, Error})
@@ -186,7 +186,7 @@ class FrameConnection(MessageConnection):
         The PING keeps the server from treating this client as dead.
         """
         late = clock.source.monotonic() - self._ticked - self.options.tick
-        if self.open and late > self.options.heartbeat * _BLOCKED:
+        if self.open and late > self.options.heartbeat * _BLOCKED_AFTER:
             self._send_from_thread(_KEEPALIVE_PING)
 
     def _end_reason(self, error: BaseException | None) -> CipherMQError | None:

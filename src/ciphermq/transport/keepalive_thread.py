@@ -17,22 +17,22 @@ from weakref import WeakSet
 from ciphermq._common.background import surviving
 from ciphermq.transport.frame_connection import FrameConnection
 
-_OFTEN: Final = 4
+_CHECKS_PER_HEARTBEAT: Final = 4
 """How many times in each heartbeat interval the thread checks the connections."""
 
 _connections: WeakSet[FrameConnection] = WeakSet()
-_starting = threading.Lock()
+_lock = threading.Lock()
 _thread: threading.Thread | None = None
-_more = threading.Event()
+_connection_added = threading.Event()
 """Wakes the thread when a connection is added, whose heartbeat interval may be the shortest."""
 
 
 def keep_alive(connection: FrameConnection) -> None:
     """Send PINGs for `connection` from now on, whenever its event loop is blocked."""
     global _thread
-    with _starting:
+    with _lock:
         _connections.add(connection)
-        _more.set()
+        _connection_added.set()
         if _thread is None:
             _thread = threading.Thread(target=_keepalive, name="ciphermq keepalive", daemon=True)
             _thread.start()
@@ -41,8 +41,8 @@ def keep_alive(connection: FrameConnection) -> None:
 def _keepalive() -> None:
     global _thread
     while True:
-        with _starting:
-            _more.clear()
+        with _lock:
+            _connection_added.clear()
             connections = list(_connections)
             if not connections:
                 _thread = None
@@ -54,12 +54,12 @@ def _keepalive() -> None:
         # Drop these references, so that closed connections can be garbage-collected during the
         # wait.
         del connection, connections
-        _more.wait(shortest / _OFTEN)
+        _connection_added.wait(shortest / _CHECKS_PER_HEARTBEAT)
 
 
 def _after_fork() -> None:
-    global _thread, _starting, _more
-    _thread, _starting, _more = None, threading.Lock(), threading.Event()
+    global _thread, _lock, _connection_added
+    _thread, _lock, _connection_added = None, threading.Lock(), threading.Event()
     _connections.clear()
 
 

@@ -23,7 +23,7 @@ from ciphermq.transport.heartbeats import Keepalive
 from ciphermq.transport.options import LinkOptions
 from ciphermq.transport.tls_connection import TlsConnection
 
-_SMALL: Final = 16 * 1024
+_SAFE_WRITE_SIZE: Final = 16 * 1024
 """The number of bytes that a writable socket accepts in one write, without blocking."""
 
 OnLost = Callable[[CipherMQError | None], None]
@@ -170,7 +170,7 @@ class MessageConnection(ABC):
         """
         tls = self._tls
         with tls.lock:
-            waiting = self._unwritten if self._queued <= _SMALL else []
+            waiting = self._unwritten if self._queued <= _SAFE_WRITE_SIZE else []
             if tls.exchange(b"".join([*waiting, data])) and waiting:
                 self._unwritten, self._queued = [], 0
 

@@ -19,11 +19,11 @@ from ciphermq.errors import TlsFailed
 from ciphermq.protocol.cmq2.rules import Role
 
 _WRONG_CA: Final = "was not issued by the CA that this side trusts"
-_SLOW: Final = (
+_NOT_VALID_YET: Final = (
     "is not valid yet by this machine's clock. The clock is probably wrong, since certificates "
     "and CRLs are valid from when they are made: set it"
 )
-_FAST: Final = "has expired, by this machine's clock"
+_EXPIRED: Final = "has expired, by this machine's clock"
 _FETCH_CRL: Final = "fetch a new one from the CA"
 
 _CHECKS: Final[Mapping[int, str]] = {
@@ -34,13 +34,13 @@ _CHECKS: Final[Mapping[int, str]] = {
     19: f"certificate {_WRONG_CA}",
     20: f"certificate {_WRONG_CA}",
     21: f"certificate {_WRONG_CA}",
-    9: f"certificate {_SLOW}",
-    10: f"certificate {_FAST}: it must be renewed, or the clock set if that is ahead",
+    9: f"certificate {_NOT_VALID_YET}",
+    10: f"certificate {_EXPIRED}: it must be renewed, or the clock set if that is ahead",
     23: "certificate has been revoked",
     26: "certificate is not made for this side of a connection",
     3: f"certificate can't be checked: there is no CRL of its CA; {_FETCH_CRL}",
     8: "certificate can't be checked: the CRL is not signed by its CA",
-    11: f"certificate can't be checked: the CRL {_SLOW}",
+    11: f"certificate can't be checked: the CRL {_NOT_VALID_YET}",
     44: "certificate can't be checked: the CRL is only for certificates that name its "
     "address, and this one doesn't",
     12: f"certificate can't be checked: the CRL has expired; {_FETCH_CRL}",

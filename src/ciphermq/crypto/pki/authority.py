@@ -264,7 +264,7 @@ class Authority(CaDirectory):
         """
         key = keyfile.new_key(ec.SECP384R1())
         certificate = profiles.ca_certificate(key, now_ms)
-        return cls._keep_in(path, certificate, key, passphrase, now_ms, cost, new=True)
+        return cls._create_directory(path, certificate, key, passphrase, now_ms, cost, new=True)
 
     @classmethod
     def adopt(
@@ -289,10 +289,10 @@ class Authority(CaDirectory):
                 "certificate and the private key of the same CA"
             )
         ChainVerifier([certificate.public_bytes(_DER)])
-        return cls._keep_in(path, certificate, key, passphrase, now_ms, cost, new=False)
+        return cls._create_directory(path, certificate, key, passphrase, now_ms, cost, new=False)
 
     @classmethod
-    def _keep_in(
+    def _create_directory(
         cls,
         path: Path,
         certificate: x509.Certificate,

@@ -129,7 +129,7 @@ class IssuedCertificates:
         name = f"{self._last + 1:06}-{certificate.serial_number:x}.crt"
         text = certificate.public_bytes(Encoding.PEM)
         disk.write_file(self._directory / name, text, mode=disk.PUBLIC)
-        self._know(_line_of(name, issued_as(certificate)))
+        self._register(_line_of(name, issued_as(certificate)))
         # Each line begins with its newline, so that a line torn by a crash can't spoil the next.
         lines = b"".join(b"\n" + msgspec.json.encode(entry) for entry in self._without_line)
         with suppress(OSError):
@@ -154,10 +154,10 @@ class IssuedCertificates:
         self._entries, self._of_client, self._without_line = {}, {}, []
         for name in files:
             entry = indexed.get(name)
-            self._know(entry or _line_of(name, self._read(name)), has_line=entry is not None)
+            self._register(entry or _line_of(name, self._read(name)), has_line=entry is not None)
         self._seen = state
 
-    def _know(self, entry: _IndexLine, *, has_line: bool = False) -> None:
+    def _register(self, entry: _IndexLine, *, has_line: bool = False) -> None:
         self._entries[entry.file] = entry
         self._of_client.setdefault(entry.client, []).append(entry.file)
         if not has_line:

@@ -73,7 +73,7 @@ because a CA of an earlier release refuses such a request, and its ``ca renew`` 
 URI_SCHEME: Final = "ciphermq:"
 
 _CN: Final = NameOID.COMMON_NAME
-_TELLING: Final = 39
+_MAX_READABLE_PART: Final = 39
 
 UNREADABLE: Final = (
     ValueError,
@@ -139,7 +139,7 @@ def client_id_of(certificate: x509.Certificate | bytes, *, usage_required: bool 
     if isinstance(certificate, bytes):
         certificate = load(certificate)
     try:
-        name = _other_name(certificate) or _one_common_name(certificate.subject)
+        name = _id_from_alternative_names(certificate) or _one_common_name(certificate.subject)
         _check_is_client(certificate, name, usage_required)
         _check_alternative_name(certificate, name)
     except UNREADABLE as error:
@@ -154,11 +154,11 @@ def derived(name: str) -> str:
     The hash keeps two different names from becoming the same client.
     """
     part = name.partition("@")[0] if "@" in name else name.rpartition("/")[2]
-    telling = re.sub(r"[^A-Za-z0-9._-]+", "-", part)[:_TELLING].strip(".-") or "client"
+    telling = re.sub(r"[^A-Za-z0-9._-]+", "-", part)[:_MAX_READABLE_PART].strip(".-") or "client"
     return f"{telling}-{hashlib.sha256(name.encode()).hexdigest()[:24]}"
 
 
-def _other_name(certificate: x509.Certificate) -> str | None:
+def _id_from_alternative_names(certificate: x509.Certificate) -> str | None:
     """Return the client id from the alternative names, or None if the CN decides the id."""
     common = [str(each.value) for each in certificate.subject.get_attributes_for_oid(_CN)]
     if len(common) > 1 or (common and ids.is_client_id(common[0])):

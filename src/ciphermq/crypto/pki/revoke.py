@@ -88,8 +88,8 @@ def standing(authority: CaDirectory) -> list[CertificateStatus]:
     found = []
     for item in authority.issued():
         serial = item.certificate.serial_number
-        found.append(_standing(serial, item, revoked.pop(serial, None)))
-    return found + [_standing(serial, None, entry) for serial, entry in revoked.items()]
+        found.append(_status(serial, item, revoked.pop(serial, None)))
+    return found + [_status(serial, None, entry) for serial, entry in revoked.items()]
 
 
 def find(
@@ -104,7 +104,7 @@ def find(
     issued = authority.issued()
     found: dict[int, RevocationTarget] = {}
     for word in words:
-        for target in _meant(authority, issued, word, unknown):
+        for target in _targets_named(authority, issued, word, unknown):
             found.setdefault(target.serial, target)
     return list(found.values())
 
@@ -151,7 +151,7 @@ def _with_same_keys(
     return list(found.values())
 
 
-def _meant(
+def _targets_named(
     authority: CaDirectory, issued: list[Issued], word: str, unknown: bool
 ) -> list[RevocationTarget]:
     # Try client names first, because a name may look like a serial number or a file.
@@ -200,7 +200,7 @@ def _read(authority: CaDirectory, path: Path) -> x509.Certificate:
     return certificate
 
 
-def _standing(
+def _status(
     serial: int, issued: Issued | None, entry: x509.RevokedCertificate | None
 ) -> CertificateStatus:
     if entry is None:

@@ -136,7 +136,7 @@ class ChainVerifier:
         for issuer, old in before._crls.items():
             new = self._crls.get(issuer)
             if new is not None and new.number < old.number:
-                raise _older(new.number, old.number)
+                raise _rollback_error(new.number, old.number)
             if new is None and issuer in self.authorities:
                 raise RevocationListStale(
                     f"there is no CRL of {issuer.subject.rfc4514_string()!r} any more"
@@ -188,7 +188,7 @@ class ChainVerifier:
     def check_number(self, crl: RevocationList) -> None:
         """Raise `RevocationListStale` if the CRL in use has a higher number than `crl`."""
         if (old := self._crls.get(crl.issuer)) is not None and crl.number < old.number:
-            raise _older(crl.number, old.number)
+            raise _rollback_error(crl.number, old.number)
 
     def crl_of(self, authority: x509.Certificate) -> RevocationList:
         """Return the CRL in use for `authority`, which must have one."""
@@ -202,7 +202,8 @@ class ChainVerifier:
         `arrived` are new CRLs, and `used` are CRLs that have been in use on this machine before.
         `crl_merge` has the rules. CRLs of other CAs are ignored.
         """
-        new, (old, aside) = [part for each in self._own(arrived) for part in each], self._own(used)
+        new = [part for each in self._of_trusted_cas(arrived) for part in each]
+        old, aside = self._of_trusted_cas(used)
         return self._update(lambda own: crl_merge.merge([*own, *old], [*aside, *new], now_ms))
 
     def resume(self, used: Iterable[RevocationList], now_ms: int) -> None:
@@ -210,10 +211,10 @@ class ChainVerifier:
 
         This verifier's own CRLs are merged into them as if they had just arrived.
         """
-        old, aside = self._own(used)
+        old, aside = self._of_trusted_cas(used)
         self._update(lambda own: crl_merge.merge(old, [*aside, *own], now_ms))
 
-    def _own(
+    def _of_trusted_cas(
         self, crls: Iterable[RevocationList]
     ) -> tuple[list[RevocationList], list[RevocationList]]:
         """Return the CRLs that this verifier's CAs have signed, and a list of set-aside CRLs.
@@ -310,7 +311,7 @@ class ChainVerifier:
         try:
             certificate = x509.load_der_x509_certificate(leaf)
             info = _signer_info(certificate, leaf, dedicated=self.dedicated)
-            authority = self._anchor_of(certificate, _within(certificate, at_ms))
+            authority = self._anchor_of(certificate, _nearest_valid_time(certificate, at_ms))
             points = names.crl_addresses(certificate)
         except CertificateError as error:
             raise UntrustedSender(str(error)) from error
@@ -347,7 +348,7 @@ class ChainVerifier:
         self._signers[leaf] = verified
 
 
-def _older(number: int, highest: int) -> RevocationListStale:
+def _rollback_error(number: int, highest: int) -> RevocationListStale:
     return RevocationListStale(
         f"CRL {number} is older than {highest}, which was seen before: somebody may "
         "be replaying an old one; get the newest from the CA"
@@ -364,7 +365,7 @@ def _only_certificate(chain: Sequence[bytes]) -> bytes:
     return bytes(chain[0])
 
 
-def _within(certificate: x509.Certificate, at_ms: int) -> datetime:
+def _nearest_valid_time(certificate: x509.Certificate, at_ms: int) -> datetime:
     """Return the time nearest to `at_ms` at which the certificate is valid.
 
     The certificate's path is verified at that time. `check_signer` then checks `at_ms` itself

@@ -23,7 +23,7 @@ from ciphermq.protocol import envelope as envelope_codec
 from ciphermq.protocol.body import Messages
 from ciphermq.protocol.envelope import Buffer, Envelope, Header
 
-_REMEMBERED: Final = 1024
+_CACHED_KEYS: Final = 1024
 """How many session keys are cached for redeliveries. This is more than the number of batches that a
 receiver has in flight.
 """
@@ -53,7 +53,7 @@ class SessionKeys:
 
     def __init__(
         self,
-        size: int = _REMEMBERED,
+        size: int = _CACHED_KEYS,
         lifetime: float | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:

@@ -107,7 +107,7 @@ def _encode_ack(frame: AckFrame) -> list[Buffer]:
     return [_HEAD_ACK.pack(length, FrameType.ACK, frame.number, frame.tag, len(bitmap)) + bitmap]
 
 
-_COPIED: Final = READ_BUFFER
+_COPY_BELOW: Final = READ_BUFFER
 """A msgpack body below this size is copied into one buffer together with its frame's head."""
 
 _pack: Final = msgspec.msgpack.Encoder().encode
@@ -118,7 +118,7 @@ def _encode_packed(frame: Packed) -> list[Buffer]:
     kind: FrameType = frame.TYPE  # type: ignore[attr-defined]
     head = HEAD.pack(1 + len(body), kind)
     # A body can be large, such as the megabyte that answers READ_PIECE. Don't copy such a body.
-    return [head + body] if len(body) < _COPIED else [head, body]
+    return [head + body] if len(body) < _COPY_BELOW else [head, body]
 
 
 _ENCODERS: Final[Mapping[FrameType, Callable[[Any], list[Buffer]]]] = {

@@ -45,7 +45,7 @@ from ciphermq.protocol.cmq2.slots import (
 VERSION: Final = 2
 
 _CARRY_BATCHES: Final = frozenset({int(FrameType.PUBLISH), int(FrameType.DELIVER)})
-_MOVING: Final = frozenset({FrameType.HELLO, FrameType.CLOSE})
+_STATE_CHANGING: Final = frozenset({FrameType.HELLO, FrameType.CLOSE})
 
 
 def new_scratch() -> memoryview:
@@ -113,7 +113,7 @@ class Cmq2Machine:
             raise LocalProtocolError(wrong)
         if isinstance(frame, DeliverFrame) and frame.bitmap and self._repeats is not None:
             return self._repeats.encode(frame)
-        if kind in _MOVING:
+        if kind in _STATE_CHANGING:
             self._note_repeats(frame, self.role)
             self.ours = AFTER_OWN[self.ours, kind]
             # Our HELLO changes what the peer may send at once. Our CLOSE does not, because the peer
@@ -154,7 +154,7 @@ class Cmq2Machine:
             if self._body is not None:
                 self._fill(self._body, size)
             else:
-                self._cut(size)
+                self._split_frames(size)
         except RemoteProtocolError as fault:
             self.fault = fault
             self._body, self._head = None, b""
@@ -170,7 +170,7 @@ class Cmq2Machine:
             self._body = None
             self._take(self._kind, memoryview(body).toreadonly())
 
-    def _cut(self, size: int) -> None:
+    def _split_frames(self, size: int) -> None:
         """Decode every complete frame in the scratch buffer, and keep the rest."""
         scratch, at, end = self._scratch, 0, size
         if head := self._head:
@@ -179,7 +179,7 @@ class Cmq2Machine:
         while end - at >= HEAD.size:
             length, kind = HEAD.unpack_from(scratch, at)
             # Check the length before allocating any memory for the frame.
-            if not 1 <= length <= self._takeable.get(kind, 0):
+            if not 1 <= length <= self._receivable.get(kind, 0):
                 self._refuse(kind, length)
             start, stop = at + HEAD.size, at + LENGTH_SIZE + length
             if stop > end:
@@ -199,7 +199,7 @@ class Cmq2Machine:
 
     def _refuse(self, kind: int, length: int) -> NoReturn:
         """Raise the error that says why a frame of this type and length is not allowed now."""
-        most = self._takeable.get(kind)
+        most = self._receivable.get(kind)
         if kind not in RULES:
             raise UnknownFrame(f"a frame of unknown type {kind}, {length} bytes long")
         name, peer = FrameType(kind).name, self.role.peer.value
@@ -217,7 +217,7 @@ class Cmq2Machine:
             raise MalformedFrame(wrong)
         if isinstance(frame, DeliverFrame) and self._repeats is not None:
             frame = self._repeats.complete(frame, body[DELIVER_FLAGS])
-        if frame.TYPE in _MOVING:
+        if frame.TYPE in _STATE_CHANGING:
             if isinstance(frame, Hello) and frame.version != VERSION:
                 raise RemoteProtocolError(
                     f"the {self.role.peer.value} speaks version {frame.version} of the protocol; "
@@ -236,4 +236,4 @@ class Cmq2Machine:
     def _note_states(self) -> None:
         """Cache the frame types and lengths that each direction allows in its current state."""
         self._sendable = LENGTHS[self.role, self.ours]
-        self._takeable = LENGTHS[self.role.peer, self.theirs]
+        self._receivable = LENGTHS[self.role.peer, self.theirs]

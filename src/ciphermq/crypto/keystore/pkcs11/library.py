@@ -69,7 +69,7 @@ _PIN: Final = (
 )
 
 
-_CONTENT: Final = (
+_BAD_CIPHERTEXT: Final = (
     exceptions.DataInvalid,
     exceptions.DataLenRange,
     exceptions.EncryptedDataInvalid,
@@ -84,10 +84,10 @@ for a missing token.
 """
 
 
-_LOGIN_MISSED: Final = (exceptions.UserNotLoggedIn, exceptions.OperationNotInitialized)
+_LOGIN_MISSING: Final = (exceptions.UserNotLoggedIn, exceptions.OperationNotInitialized)
 """The errors that a token reports when it needs the PIN, or accepts no PIN at this point."""
 
-_IN_USE: Final = "(already initial"
+_ALREADY_INITIALISED: Final = "(already initial"
 """Part of python-pkcs11's message for CKR_CRYPTOKI_ALREADY_INITIALIZED, which has no exception
 class.
 """
@@ -122,14 +122,14 @@ def load(path: str) -> Any:
     # them and then shows no slots, so in that case try the original file.
     if own is not None and _shows_slots(own):
         return own
-    _forget_parents(path)
+    _finalise_inherited(path)
     try:
         with explained(f"the module {path}"):
             module = _pkcs11.lib(path)
     except (Stale, TokenError) as error:
         if own is not None:
             return own
-        if _IN_USE not in str(error):
+        if _ALREADY_INITIALISED not in str(error):
             raise
         raise TokenError(
             f"this program uses the module {path} itself, and CipherMQ could load no second "
@@ -196,7 +196,7 @@ needs no lock, because only one thread sets each key.
 """
 
 
-def _forget_parents(path: str) -> None:
+def _finalise_inherited(path: str) -> None:
     """Finalise the module if this process inherited it from its parent at a fork.
 
     PKCS#11 requires a child to initialise the module again, and SoftHSM refuses that until the
@@ -244,12 +244,12 @@ def may_be_the_content(error: Exception) -> bool:
 
     `error` is one that `explained` has raised.
     """
-    return isinstance(error.__cause__, _CONTENT)
+    return isinstance(error.__cause__, _BAD_CIPHERTEXT)
 
 
 def misses_login(error: Exception) -> bool:
     """Return whether `error`, raised by `explained`, means that no user is logged in."""
-    return isinstance(error.__cause__, _LOGIN_MISSED)
+    return isinstance(error.__cause__, _LOGIN_MISSING)
 
 
 def is_logged_in(error: Exception) -> bool:

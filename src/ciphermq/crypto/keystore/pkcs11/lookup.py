@@ -116,7 +116,7 @@ def _shown(
         return _Shows.OTHER_IDS if opened.public_ids() else _Shows.NOTHING
 
 
-def _own(named: Sequence[Found], serial: str) -> list[Found]:
+def _eligible_for_pin(named: Sequence[Found], serial: str) -> list[Found]:
     """Return the tokens in `named` that may be sent the PIN.
 
     A token qualifies if it shows an expected key. If none does, a token that shows no conflicting
@@ -149,19 +149,21 @@ def find_token(
         return [each for each in found if is_named(each.address)]
 
     try:
-        found = _search(owner, is_named, expected, lambda some: _own(named_among(some), serial))
+        found = _search(
+            owner, is_named, expected, lambda some: _eligible_for_pin(named_among(some), serial)
+        )
     except Stale as stale:
         raise library.away(str(address)) from stale
     named = named_among(found)
-    own = _own(named, serial)
+    own = _eligible_for_pin(named, serial)
     if len(own) > 1:
         raise TokenError(f"{_several(own)}: choose one by its serial number")
     if not own:
-        raise _not_among(named, str(address), expected, serial)
+        raise _no_match_error(named, str(address), expected, serial)
     return own[0]
 
 
-def _not_among(
+def _no_match_error(
     named: Sequence[Found], what: str, expected: Collection[ExpectedKey], serial: str
 ) -> TokenAway | TokenKeyUnclear:
     """Return the error for a search in which none of the tokens in `named` is the right one.
@@ -235,10 +237,10 @@ def find_for(
 
     found, faults = _search_modules(module, is_named, [key])
     possible = [each for each in found if each.shows is _Shows.THE_KEY or is_recorded(each)]
-    if own := _own(possible, recorded.serial):
+    if own := _eligible_for_pin(possible, recorded.serial):
         return own[0].address
     if namesakes := list(filter(is_recorded, found)):
-        raise _not_among(namesakes, str(recorded), [key], recorded.serial)
+        raise _no_match_error(namesakes, str(recorded), [key], recorded.serial)
     raise _missing(f"{recorded} is missing", found, faults)
 
 

@@ -24,10 +24,10 @@ from ciphermq.crypto.keystore.pkcs11.oaep import unpadded
 from ciphermq.crypto.keystore.pkcs11.objects import get
 from ciphermq.errors import TokenError, WrapRefused
 
-_SECRET: Final = {Attribute.SENSITIVE: False, Attribute.EXTRACTABLE: True}
+_READABLE_RESULT: Final = {Attribute.SENSITIVE: False, Attribute.EXTRACTABLE: True}
 """The attributes of the temporary object that holds ECDH's result. They allow reading its value."""
 _P256_BYTES: Final = 32
-_LACKING: Final = (MechanismInvalid, MechanismParamInvalid, FunctionNotSupported)
+_UNSUPPORTED: Final = (MechanismInvalid, MechanismParamInvalid, FunctionNotSupported)
 """Errors for an operation that the token does not support."""
 
 
@@ -50,8 +50,8 @@ class PrivateKey:
         self._check_right("sign", "CKA_SIGN", "--usage-sign")
         try:
             raw: bytes = self._key.sign(digest, mechanism=Mechanism.ECDSA, pin=pin)
-        except _LACKING as error:
-            self._lacks("sign with ECDSA (CKM_ECDSA)", error)
+        except _UNSUPPORTED as error:
+            self._raise_unsupported("sign with ECDSA (CKM_ECDSA)", error)
         half = len(raw) // 2
         r, s = int.from_bytes(raw[:half], "big"), int.from_bytes(raw[half:], "big")
         return encode_dss_signature(r, s)
@@ -68,10 +68,10 @@ class PrivateKey:
                 mechanism=Mechanism.ECDH1_DERIVE,
                 mechanism_param=(KDF.NULL, None, point),
                 store=False,
-                template=_SECRET,
+                template=_READABLE_RESULT,
             )
-        except _LACKING as error:
-            self._lacks("exchange keys (CKM_ECDH1_DERIVE)", error)
+        except _UNSUPPORTED as error:
+            self._raise_unsupported("exchange keys (CKM_ECDH1_DERIVE)", error)
         try:
             shared: bytes = secret[Attribute.VALUE]
         finally:
@@ -93,8 +93,8 @@ class PrivateKey:
                 mechanism_param=(Mechanism.SHA_1, MGF.SHA1, None),
                 pin=pin,
             )
-        except _LACKING:
-            return self._decrypt_plain(ciphertext, pin)
+        except _UNSUPPORTED:
+            return self._decrypt_raw(ciphertext, pin)
         return plaintext
 
     def decrypt_pkcs1(self, ciphertext: bytes, pin: str | None) -> bytes:
@@ -102,14 +102,14 @@ class PrivateKey:
         self._check_right("decrypt", "CKA_DECRYPT", "--usage-decrypt")
         try:
             plaintext: bytes = self._key.decrypt(ciphertext, mechanism=Mechanism.RSA_PKCS, pin=pin)
-        except _LACKING as error:
-            self._lacks("decrypt with PKCS#1 v1.5 (CKM_RSA_PKCS)", error)
+        except _UNSUPPORTED as error:
+            self._raise_unsupported("decrypt with PKCS#1 v1.5 (CKM_RSA_PKCS)", error)
         return plaintext
 
-    def _decrypt_plain(self, ciphertext: bytes, pin: str | None) -> bytes:
+    def _decrypt_raw(self, ciphertext: bytes, pin: str | None) -> bytes:
         try:
             block: bytes = self._key.decrypt(ciphertext, mechanism=Mechanism.RSA_X_509, pin=pin)
-        except _LACKING as error:
+        except _UNSUPPORTED as error:
             raise TokenError(
                 f"{self._name} can't decrypt with OAEP, nor without any padding: OpenSC has OAEP "
                 "for smart cards from 0.23 on, so upgrade it; or wrap with --pkcs1, for PKCS#1 v1.5"
@@ -133,7 +133,7 @@ class PrivateKey:
                 "key that has what it needs"
             )
 
-    def _lacks(self, what: str, error: Exception) -> NoReturn:
+    def _raise_unsupported(self, what: str, error: Exception) -> NoReturn:
         raise TokenError(
             f"{self._name} can't {what}: the token refuses that ({format_module(error)})"
         ) from error

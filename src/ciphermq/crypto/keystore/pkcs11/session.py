@@ -260,7 +260,7 @@ class TokenSession:
         This is for keys that have no public key object. Raises `TokenKeyUnclear` if neither has it.
         """
         with self.calling("read"):
-            found = self._told_elsewhere(key_id)
+            found = self._find_public_elsewhere(key_id)
         if found is None:
             raise TokenKeyUnclear(
                 f"{self._name(key_id)} has no public half there, neither an object of its own nor "
@@ -268,7 +268,7 @@ class TokenSession:
             )
         return found
 
-    def _told_elsewhere(self, key_id: bytes) -> PublicKey | None:
+    def _find_public_elsewhere(self, key_id: bytes) -> PublicKey | None:
         for key in self._find(ObjectClass.PRIVATE_KEY, key_id):
             if (found := objects.of_private_object(key)) is not None:
                 return found
@@ -290,7 +290,7 @@ class TokenSession:
             made_here=bool(get(key, Attribute.LOCAL, False)),
             wants_pin=bool(get(key, Attribute.ALWAYS_AUTHENTICATE, False)),
             public=bool(self._find(ObjectClass.PUBLIC_KEY, key_id))
-            or self._told_elsewhere(key_id) is not None,
+            or self._find_public_elsewhere(key_id) is not None,
         )
 
     def ids(self) -> set[bytes]:
@@ -339,7 +339,7 @@ class TokenSession:
         private = {
             Attribute.SIGN: "sign" in may,
             Attribute.DERIVE: "derive" in may,
-            **_NEVER_LEAVES,
+            **_NOT_EXTRACTABLE,
         }
         public = {Attribute.VERIFY: "sign" in may, Attribute.DERIVE: "derive" in may}
 
@@ -372,7 +372,7 @@ class TokenSession:
                 store=True,
                 capabilities=0,
                 public_template={Attribute.ENCRYPT: True},
-                private_template={Attribute.DECRYPT: True, **_NEVER_LEAVES},
+                private_template={Attribute.DECRYPT: True, **_NOT_EXTRACTABLE},
             )
 
         self._write(make)
@@ -396,7 +396,7 @@ class TokenSession:
                     Attribute.CLASS: ObjectClass.PRIVATE_KEY,
                     Attribute.PRIVATE: True,
                     Attribute.VALUE: scalar,
-                    **_NEVER_LEAVES,
+                    **_NOT_EXTRACTABLE,
                 }
             )
             session.create_object(
@@ -439,7 +439,7 @@ class TokenSession:
             self._session.close()
 
 
-_NEVER_LEAVES: Final = {Attribute.SENSITIVE: True, Attribute.EXTRACTABLE: False}
+_NOT_EXTRACTABLE: Final = {Attribute.SENSITIVE: True, Attribute.EXTRACTABLE: False}
 
 
 def open_session(
