@@ -9,7 +9,7 @@ import pytest
 
 from ciphermq import Service
 from ciphermq._common import limits
-from ciphermq.client.receiving.calls import call_groups, handling
+from ciphermq.client.receiving.calls import handling, shared_transactions
 from ciphermq.testing import TemporaryBroker
 
 
@@ -44,4 +44,4 @@ def shop(file: Path, broker: TemporaryBroker) -> Service:
 @pytest.fixture
 def full_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     """With `batch`, even the first few messages share a transaction."""
-    monkeypatch.setattr(call_groups, "_UNMEASURED_CALL", 1e-6)
+    monkeypatch.setattr(shared_transactions, "_UNMEASURED_CALL", 1e-6)

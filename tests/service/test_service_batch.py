@@ -16,7 +16,7 @@ import sqlalchemy
 from psycopg2.extras import RealDictCursor
 
 from ciphermq import Message, Requeue, Service
-from ciphermq.client.receiving.calls import call_groups
+from ciphermq.client.receiving.calls import shared_transactions
 from ciphermq.errors import UsageError
 from ciphermq.service.calls import worker
 from ciphermq.service.orm import uncommitted_sends
@@ -91,7 +91,7 @@ class Rig:
 
 @pytest.fixture(autouse=True)
 def _no_time_limits(monkeypatch):
-    monkeypatch.setattr(call_groups, "GROUP_COMMIT_TIME", 1000)
+    monkeypatch.setattr(shared_transactions, "SHARED_TRANSACTION_TIME", 1000)
     monkeypatch.setattr(worker, "_HUNG_CHECKS", 1000)
 
 
@@ -159,7 +159,7 @@ async def test_each_key_keeps_its_order_through_failures_and_early_ends(rig):
 
 @on(*MAIN, "django", "session psycopg", "engine asyncpg async")
 async def test_a_group_that_has_run_for_long_commits_what_it_has(rig, monkeypatch):
-    monkeypatch.setattr(call_groups, "GROUP_COMMIT_TIME", 0.005)
+    monkeypatch.setattr(shared_transactions, "SHARED_TRANSACTION_TIME", 0.005)
     visible = []
 
     async def act(n, db, message):
@@ -280,7 +280,7 @@ async def test_calls_that_never_share_log_why_once(rig, cause, caplog, monkeypat
             db.execute(sqlalchemy.text("SELECT set_config('app.a', :value, true)"), {"value": "x"})
 
     if cause == "too long":
-        monkeypatch.setattr(call_groups, "GROUP_COMMIT_TIME", 1e-9)
+        monkeypatch.setattr(shared_transactions, "SHARED_TRANSACTION_TIME", 1e-9)
     assert await rig.run(20, act) == []
     warnings = [str(vars(it)) for it in caplog.records if "has no effect" in it.getMessage()]
     assert [cause in each for each in warnings] == [True] * bool(cause)
@@ -324,8 +324,10 @@ async def test_a_timeout_that_the_sharing_causes_happens_once(rig, caplog):
 
 @on("url async")
 async def test_a_group_whose_first_call_times_out_leads_to_no_larger_one(rig, monkeypatch):
-    monkeypatch.setattr(call_groups, "_UNMEASURED_CALL", call_groups.GROUP_COMMIT_TIME / 2)
-    monkeypatch.setattr(call_groups, "_SIZE_LIFETIME", 1000)
+    monkeypatch.setattr(
+        shared_transactions, "_UNMEASURED_CALL", shared_transactions.SHARED_TRANSACTION_TIME / 2
+    )
+    monkeypatch.setattr(shared_transactions, "_SIZE_LIFETIME", 1000)
 
     async def act(n, db, message):
         if rig.calls == [0]:

@@ -204,10 +204,10 @@ def test_a_commit_whose_answer_is_lost_is_not_rejected(database, broker, shop, m
     service, real = billing_service(), PostgresDatabase.handler_transaction
 
     @contextmanager
-    def losing_the_answer(self, inbox, message):
-        with real(self, inbox, message) as db:
+    def losing_the_answer(self, inbox, call):
+        with real(self, inbox, call) as db:
             yield db
-        message.settling.committed = 0
+        call.message.settling.committed = 0
         raise psycopg.OperationalError("the connection is lost")
 
     monkeypatch.setattr(PostgresDatabase, "handler_transaction", losing_the_answer)
@@ -233,10 +233,10 @@ def test_only_a_pause_for_the_database_makes_a_service_unready(
         PostgresDatabase.handler_transaction,
     )
 
-    def without_a_connection(self, inbox, message):
+    def without_a_connection(self, inbox, call):
         if cause == "database" and not repaired.is_set():
             raise Requeue("no connection to the database")
-        return real(self, inbox, message)
+        return real(self, inbox, call)
 
     @service.handler(senders="shop")
     def handle(order: Order, db):

@@ -87,7 +87,7 @@ async def test_a_stop_ends_waiting_calls_and_frees_their_slots(name, database, b
         await tenant.running
         assert len(tenant.invoices()) == 1
         assert not slots._running
-        assert not slots._beginnings
+        assert not tenant.service._runner._workers[0]._schedulers[-1].calls
 
 
 @pytest.mark.parametrize("name", ["url", "url async", "django"])

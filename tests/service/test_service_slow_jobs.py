@@ -13,7 +13,7 @@ from types import ModuleType
 import pytest
 
 from ciphermq import Service
-from ciphermq.client.receiving.calls import backlog_sharing, call_groups
+from ciphermq.client.receiving.calls import rebalancing, shared_transactions
 from ciphermq.client.receiving.consuming.queue_evidence import QueueEvidence
 from support.services import Order, bill, place
 from support.waiting import until
@@ -47,7 +47,7 @@ class Worker:
 @pytest.fixture
 def queue(database, broker, monkeypatch):
     """Gives the numbers of ready and of unacked jobs. A job has one attempt."""
-    monkeypatch.setattr(backlog_sharing, "_INTERVAL", 0.05)
+    monkeypatch.setattr(rebalancing, "_INTERVAL", 0.05)
     database.execute("CREATE TABLE invoices (id integer)")
     client = broker.connect_sync("billing")
     client.update_queue("billing", max_tries=1)
@@ -101,7 +101,7 @@ def test_groups_grow_for_fast_jobs_and_begin_small_in_the_next_backlog(
         return database.rows(largest) == [(16,)]
 
     until(has_filled_a_group)
-    expiry = time.monotonic() + call_groups._SIZE_LIFETIME
+    expiry = time.monotonic() + shared_transactions._SIZE_LIFETIME
     until(lambda: time.monotonic() > expiry)
     place(shop, *range(10))
     until(lambda: queue() == (0, 10))

@@ -1,22 +1,29 @@
-"""How many calls of all handlers may run at a time, given the connections that they can get.
+"""Decides how many calls of all handlers may run at a time. Each call needs a connection.
 
-There is no limit until a login is refused. The limit then falls to one less than the calls that are
-running, so that a connection stays free for other work. Later it grows, faster each second, until
-the next refusal: only a login shows whether the database has capacity again.
+Two limits apply. The first keeps a backlog from taking the connections that the application needs:
+a handler without an explicit `concurrency` has one slot of its own, and all such handlers share a
+few spare slots.
+
+The second limit is what the database allows, which is unknown until a login is refused. That limit
+then falls to one less than the calls that are running, so that a connection stays free for other
+work. Later it grows, faster each second, until the next refusal: only a login shows whether the
+database has capacity again.
 """
 
 from __future__ import annotations
 
 import math
 import threading
-from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from typing import Final
 
 from ciphermq._common import clock, threads
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.receiving.messages import Message
+
+SERVICE_SPARE_CALLS: Final = 3  # limit
+"""The calls that a service's handlers without a `concurrency` share on PostgreSQL. Each of those
+handlers also has one call of its own."""
 
 SERVICE_FEWER_CALLS: Final = 5.0  # limit
 """How long a service runs fewer calls after PostgreSQL has refused a connection, before it tries
@@ -34,58 +41,93 @@ class NoConnection(Exception):
     def __init__(self, error: Exception) -> None:
         super().__init__()
         self.error = error
+        self.can_wait = False
+        """Whether other calls have connections, so that this call can wait for one of them."""
+
+
+def most_calls(concurrencies: Iterable[int | None]) -> int:
+    """Return how many calls can run at a time on PostgreSQL, given each handler's `concurrency`."""
+    given = list(concurrencies)
+    spare = SERVICE_SPARE_CALLS if None in given else 0
+    return sum(each or 1 for each in given) + spare
+
+
+class HandlerSlots:
+    """The slots that one handler occupies. The lock of `CallSlots` guards the count."""
+
+    def __init__(self, *, uses_spare: bool) -> None:
+        self.uses_spare = uses_spare
+        """Whether each call beside the handler's first needs a spare slot."""
+        self.running = 0
+
+    @property
+    def needs_spare(self) -> bool:
+        """Whether one more call would occupy a spare slot."""
+        return self.uses_spare and self.running > 0
 
 
 class CallSlots:
-    """Admits calls in the order of their arrival. Threads and tasks may share it."""
+    """Admits calls in the order of their arrival, except that a call which waits for a spare slot
+    holds up no other call. Threads and tasks may share this object."""
 
     def __init__(self) -> None:
         self.pool_size: Callable[[], float] = lambda: math.inf
-        """The most connections that the application's pool lends."""
+        """Returns the most connections that the application's pool lends."""
         self._lock = threading.Lock()
         self._running = 0
-        self._waiting: deque[Future[None]] = deque()
+        self._spare_in_use = 0
+        self._waiting: dict[Future[None], HandlerSlots] = {}
         self._lowered_to = math.inf
         self._grows_at = -math.inf
-        self._beginnings: dict[tuple[object, int], float] = {}
 
     @property
     def limit(self) -> float:
         """The most calls for which the database is thought to have connections."""
-        if (age := clock.source.monotonic() - self._grows_at) > _DOUBLINGS:
+        age = clock.source.monotonic() - self._grows_at
+        if age > _DOUBLINGS:
             return math.inf
         return self._lowered_to + (0 if age < 0 else 1 << int(age))
 
+    def usable(self, handler: HandlerSlots) -> int:
+        """Return how many calls a handler that uses spare slots could run now, at least one."""
+        with self._lock:
+            unused = SERVICE_SPARE_CALLS - self._spare_in_use + (0 if handler.running else 1)
+            connections = min(self.limit, self.pool_size()) - self._running
+            return max(handler.running + int(min(unused, connections)), 1)
+
     def lower(self) -> bool:
-        """A login was refused. Returns False, since no slot is free until a call ends."""
+        """Lower the limit after a refused login. Return False, since that frees no connection."""
         with self._lock:
             self._lower()
         return False
 
-    def enter(self) -> Future[None] | None:
-        """Take a slot, or return a future that is done once the caller has one."""
+    def enter(self, handler: HandlerSlots) -> Future[None] | None:
+        """Take a slot and return None, or return a future that is done once the call has a slot."""
         with self._lock:
-            if not self._waiting and self._has_slot():
-                self._running += 1
+            if self._waiting:
+                self._admit()
+            if self._has_connection() and self._is_allowed(handler):
+                self._occupy(handler)
                 return None
             admission: Future[None] = threads.Future()
-            self._waiting.append(admission)
+            self._waiting[admission] = handler
             return admission
 
-    def leave(self, admission: Future[None] | None) -> None:
+    def leave(self, handler: HandlerSlots, admission: Future[None] | None) -> None:
         """Undo the `enter` that has returned `admission`."""
         with self._lock:
             if admission is None or admission.done():
-                self._running -= 1
+                self._vacate(handler)
             else:
-                self._waiting.remove(admission)
-            self._admit()
+                del self._waiting[admission]
+            if self._waiting:
+                self._admit()
 
-    def leave_refused(self) -> bool:
-        """Free the slot of a call whose login was refused. Returns whether other calls run, whose
-        connections it can wait for."""
+    def leave_refused(self, handler: HandlerSlots) -> bool:
+        """Free the slot of a call whose login was refused. Return whether other calls are running,
+        whose connections that call can wait for."""
         with self._lock:
-            self._running -= 1
+            self._vacate(handler)
             has_others = self._running > 0
             self._lower()
             self._admit()
@@ -96,30 +138,34 @@ class CallSlots:
         with self._lock:
             self._admit()
 
-    def _has_slot(self) -> bool:
+    def _has_connection(self) -> bool:
         return self._running < min(self.limit, self.pool_size())
 
+    def _is_allowed(self, handler: HandlerSlots) -> bool:
+        return self._spare_in_use < SERVICE_SPARE_CALLS or not handler.needs_spare
+
+    def _occupy(self, handler: HandlerSlots) -> None:
+        self._spare_in_use += handler.needs_spare
+        handler.running += 1
+        self._running += 1
+
+    def _vacate(self, handler: HandlerSlots) -> None:
+        self._running -= 1
+        handler.running -= 1
+        self._spare_in_use -= handler.needs_spare
+
     def _admit(self) -> None:
-        while self._waiting and self._has_slot():
-            self._running += 1
-            self._waiting.popleft().set_result(None)
+        while self._has_connection():
+            allowed = (each for each, handler in self._waiting.items() if self._is_allowed(handler))
+            admission = next(allowed, None)
+            if admission is None:
+                return
+            self._occupy(self._waiting.pop(admission))
+            admission.set_result(None)
 
     def _lower(self) -> None:
-        if (limit := self.limit) == math.inf and self._running:
+        limit = self.limit
+        if limit == math.inf and self._running:
             _log.warning("the service gets no further connection, so it runs fewer calls at a time")
         self._lowered_to = min(limit, max(self._running - 1, 1))
         self._grows_at = clock.source.monotonic() + SERVICE_FEWER_CALLS
-
-    # --- waiting is no part of a call's time ----------------------------------------------------
-
-    def begin(self, message: Message, *, after: float = 0.0) -> None:
-        """Count the time of the message's call from now, or from `after` more seconds."""
-        self._beginnings[message.settling, message.index] = clock.source.monotonic() + after
-
-    def beginning(self, message: Message) -> float:
-        """See `Settler.beginning`."""
-        return self._beginnings.get((message.settling, message.index), -math.inf)
-
-    def forget(self, message: Message) -> None:
-        """The message's call has ended."""
-        self._beginnings.pop((message.settling, message.index), None)

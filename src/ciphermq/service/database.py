@@ -19,6 +19,7 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.store import OutboxStore
+from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.calls.handling import HandlerFailure, failure_of
 from ciphermq.client.receiving.inbox_base import TransactionWork
 from ciphermq.client.receiving.messages import Message
@@ -70,23 +71,6 @@ class ServiceDatabase(ABC):
         self._sends = 0
         """Changes with each message that is added."""
         self._warned: set[str] = set()
-        self._cancellers: dict[tuple[object, int], Callable[[], None]] = {}
-
-    @contextmanager
-    def cancellable(self, cancel: Callable[[], None], *messages: Message) -> Iterator[None]:
-        """The block of these messages' calls, in which `cancel_statement` calls `cancel`."""
-        for each in messages:
-            self._cancellers[each.settling, each.index] = cancel
-        try:
-            yield
-        finally:
-            for each in messages:
-                self._cancellers.pop((each.settling, each.index), None)
-
-    def cancel_statement(self, message: Message) -> None:
-        """Make the statement fail for which the message's handler waits. This doesn't block."""
-        if (cancel := self._cancellers.pop((message.settling, message.index), None)) is not None:
-            cancel()
 
     @contextmanager
     def waking_relay(self) -> Iterator[None]:
@@ -111,7 +95,7 @@ class ServiceDatabase(ABC):
         """Raise `UsageError` if such a function can't get a connection."""
 
     def slots(self, concurrency: int | None) -> int:
-        """How many calls of a handler with this `concurrency` run at a time."""
+        """Return how many calls of a handler with this `concurrency` can run at a time."""
         return 1
 
     def check_login(self, refusal: Exception | None) -> None:  # noqa: B027 - SQLite has no login
@@ -127,7 +111,7 @@ class ServiceDatabase(ABC):
 
     @abstractmethod
     def pooling(self, size: int) -> AbstractAsyncContextManager[object]:
-        """Keep connections for `size` concurrent handlers, and close all at the block's end."""
+        """Keep connections for `size` concurrent calls, and close all at the block's end."""
 
     @abstractmethod
     def read(self, operation: Operation[T]) -> T:
@@ -146,26 +130,27 @@ class ServiceDatabase(ABC):
         """Delete older entries in short steps, and yield how many each step has deleted."""
 
     @abstractmethod
-    def handler_transaction(self, inbox: Any, message: Message) -> AbstractContextManager[Any]:
-        """A connection inside the Inbox's transaction."""
+    def handler_transaction(self, inbox: Any, call: HandlerCall) -> AbstractContextManager[Any]:
+        """Return a block that yields `db`, in a transaction that has the Inbox's entry for the
+        call's message. The transaction has been committed if the block ends without an error."""
 
     @abstractmethod
     def handler_transaction_async(
-        self, inbox: Any, message: Message
+        self, inbox: Any, call: HandlerCall
     ) -> AbstractAsyncContextManager[Any]:
-        """An asynchronous connection inside the Inbox's transaction."""
+        """Do what `handler_transaction` does, on an asynchronous connection."""
 
     @abstractmethod
     def shared_transaction(
-        self, inbox: Any, messages: list[Message]
+        self, inbox: Any, call: HandlerCall
     ) -> AbstractContextManager[SharedTransaction]:
-        """The Inbox's transaction for several messages."""
+        """Return the block of one transaction for all of the call's `messages`."""
 
     @abstractmethod
     def shared_transaction_async(
-        self, inbox: Any, messages: list[Message]
+        self, inbox: Any, call: HandlerCall
     ) -> AbstractAsyncContextManager[SharedTransaction]:
-        """The Inbox's transaction for several messages, on an asynchronous connection."""
+        """Do what `shared_transaction` does, on an asynchronous connection."""
 
     @abstractmethod
     def transaction(self, *, alone: bool = False) -> AbstractContextManager[Any]:
@@ -205,6 +190,16 @@ def claim_outbox(name: str, remedy: str) -> Operation[None]:
             f"the Outbox in this database belongs to {owners[0]!r}, and two services can't share "
             f"one: give {name!r} {remedy}"
         )
+
+
+@contextmanager
+def cancellable(call: HandlerCall, cancel: Callable[[], None]) -> Iterator[None]:
+    """Let the call's timeout use `cancel` during the block."""
+    call.cancel_statement = cancel
+    try:
+        yield
+    finally:
+        call.cancel_statement = None
 
 
 @contextmanager

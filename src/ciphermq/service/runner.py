@@ -21,8 +21,9 @@ from ciphermq.client.receiving.calls.handling import check_result
 from ciphermq.client.receiving.messages import Message
 from ciphermq.service import topology
 from ciphermq.service.attempt_counts import CrashIsolation
+from ciphermq.service.call_slots import most_calls
 from ciphermq.service.calls.handler_calls import HandlerCaller
-from ciphermq.service.calls.shared_calls import SharedCaller
+from ciphermq.service.calls.shared_calls import SharedTransactionCaller
 from ciphermq.service.calls.worker import QueueWorker
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handlers import (
@@ -70,7 +71,7 @@ class ServiceRunner:
         self._workers = [
             QueueWorker(
                 each,
-                (SharedCaller if each.batch > 1 else HandlerCaller)(
+                (SharedTransactionCaller if each.batch > 1 else HandlerCaller)(
                     each, database, self.metrics, isolation, self._failed
                 ),
                 database,
@@ -119,7 +120,7 @@ class ServiceRunner:
             if http is not None:
                 probes = serving_probes(http, self.why_not_ready, self.metrics_page)
                 await stack.enter_async_context(probes)
-            slots = sum(each.concurrency for each in self._workers)
+            slots = most_calls(each.handler.concurrency for each in self._workers)
             await stack.enter_async_context(self.database.pooling(slots))
             supervisor = self._spawn(self._supervise())
             try:

@@ -147,8 +147,9 @@ class Service:
             group: A group of which the service is a member, instead of `queue`.
             exchange: An exchange to bind the queue to, and to accept messages from.
             routing_key: The binding's key, or its pattern for a topic exchange.
-            concurrency: How many messages are handled at a time. The default is 4 with PostgreSQL.
-                A SQLite file allows only 1, and an ORM on SQLite uses only 1.
+            concurrency: How many messages are handled at a time. By default on PostgreSQL, the
+                handler has one call of its own, and shares three more with the service's other
+                such handlers. A SQLite file allows only 1, and an ORM on SQLite uses only 1.
             batch: How many waiting messages may share one transaction. Their calls share locks. If
                 one fails, all are repeated singly, with their effects outside the database.
             key: A function of the payload. Messages with the same key are handled in order, and

@@ -172,5 +172,5 @@ def _work_left(
             yield f"the queue {queue} still has {count} messages"
     for name, runner in runners.items():
         # A message is acked at its commit, before the hooks that follow the commit.
-        if any(worker._caller.running for worker in runner._workers):
+        if any(worker.calls_in_transaction() for worker in runner._workers):
             yield f"a handler of {name}, or a hook after its commit, is still running"

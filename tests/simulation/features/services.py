@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 import sqlite3
+import traceback
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, suppress
@@ -16,8 +17,8 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 import ciphermq
-from ciphermq.client.receiving.calls import call_groups
 from ciphermq.errors import CipherMQError, NotFound
+from ciphermq.service.calls.shared_calls import SharedTransactionCaller
 from simulation.applications import Application
 from simulation.features import Feature
 from simulation.features._queues import until_answered
@@ -234,7 +235,7 @@ class Billing(ServiceProgram):
             db.execute("INSERT INTO effects VALUES (?)", [order.number])
             service.send(db, order, to=SHOP, receipts=self.feature.invoices_have_receipts)
             luck = self.choices.random() if self.world.busy else 1
-            if call_groups.current.get() is not None:
+            if _is_in_shared_transaction():
                 self.world.timeline.counts["calls in shared transactions"] += 1
             if 0.9 < luck < 1:
                 db.execute("SAVEPOINT left_open")  # ends a shared transaction early
@@ -244,6 +245,11 @@ class Billing(ServiceProgram):
             if is_poison or (luck < 0.3 and self._failures[order.number] < _MAX_TRIES - 1):
                 self._failures[order.number] += 1
                 raise HandlerBug
+
+
+def _is_in_shared_transaction() -> bool:
+    member_call = SharedTransactionCaller._call_member.__code__
+    return any(frame.f_code is member_call for frame, _ in traceback.walk_stack(None))
 
 
 class HandlerBug(Exception):

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 import ciphermq
+from ciphermq.client.receiving.calls.scheduler import CallOptions
 from ciphermq.client.receiving.calls.settler import Settler
 from simulation.applications import Application
 from simulation.features import Feature
@@ -40,14 +41,11 @@ class Jobs:
     fast_redeliveries: int = 0
 
 
-class _Sharing(Settler):
-    shares_backlog = True
-
-
 async def _work(
     receiver: ciphermq.Receiver, handle: Callable[[ciphermq.Message], object], slots: int
 ) -> None:
-    await receiver._run(handle, _Sharing(), slots, None, 600)
+    options = CallOptions(concurrency=slots, timeout=600, usable_slots=lambda: slots)
+    await receiver.run_calls(receiver.new_scheduler(Settler(), options), handle, passes_call=False)
 
 
 class SlowJobs(Feature):

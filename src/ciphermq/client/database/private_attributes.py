@@ -6,6 +6,8 @@ asyncpg and Django come without types.
 
 from __future__ import annotations
 
+import _thread
+import math
 import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
@@ -68,6 +70,18 @@ def django_alias(connection: object) -> str | None:
     attributes = getattr(connection, "__dict__", {})
     alias: str | None = attributes.get("_alias") or attributes.get("alias")
     return alias
+
+
+def move_to_this_thread(django_connection: Any) -> None:
+    """Make this thread the only one that Django allows to use the connection."""
+    django_connection._thread_ident = _thread.get_ident()
+
+
+def engine_pool_size(engine: sqlalchemy.Engine) -> float:
+    """Return the most connections that an engine's pool lends, or infinity if it has no limit."""
+    pool: Any = engine.pool
+    overflow: int = getattr(pool, "_max_overflow", -1)
+    return math.inf if overflow < 0 or not pool.size() else pool.size() + overflow
 
 
 def engine_creator(engine: sqlalchemy.Engine) -> Any:

@@ -142,7 +142,7 @@ class BatchAcks:
         "open",
         "origin",
         "timed_out",
-        "ungrouped",
+        "unshared",
     )
 
     def __init__(
@@ -163,7 +163,7 @@ class BatchAcks:
         """Messages that the application has nacked, released or rejected."""
         self.timed_out: Bitmap = 0
         """Messages whose handlers have timed out, so that no transaction may complete them."""
-        self.ungrouped: Bitmap = 0
+        self.unshared: Bitmap = 0
         """Messages whose shared transaction has failed, so that each needs its own."""
         self.delivery = delivery
         self._flusher = flusher

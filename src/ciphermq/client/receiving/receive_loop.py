@@ -84,6 +84,11 @@ class ReceiveLoop:
         self._owes_credit = False
         """The feed is to resume when the kept requests have started."""
 
+    @property
+    def takes_nothing(self) -> bool:
+        """Whether the receiver is suspended or stopping, so that no further message may start."""
+        return self.suspended or self.source.stopping
+
     def next_step(self, deadline: float | None, longest_wait: float | None = None) -> Step | None:
         """Decide how to fill the buffer. The driver performs the step, if any, and looks again.
 

@@ -10,7 +10,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from functools import partial
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from ciphermq._common import clock
 from ciphermq._common.quantities import Seconds
@@ -20,8 +20,8 @@ from ciphermq.client.receiving.acks import Answer
 from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.calls import watchdog
 from ciphermq.client.receiving.calls.handler_tasks import YIELD_TIME, run_in_tasks
-from ciphermq.client.receiving.calls.handling import KeyFunction, check_run
-from ciphermq.client.receiving.calls.keyed import scheduler_for
+from ciphermq.client.receiving.calls.handling import check_run
+from ciphermq.client.receiving.calls.scheduler import CallOptions, HandlerScheduler
 from ciphermq.client.receiving.calls.settler import Settler
 from ciphermq.client.receiving.gaps import GapOptions, GapWatch
 from ciphermq.client.receiving.inbox_base import InboxBase
@@ -244,22 +244,29 @@ class Receiver:
         Cancellation:
             Cancels the running handlers and releases their messages.
         """
-        await self._run(handler, Settler(), concurrency, key, handler_timeout)
-
-    async def _run(
-        self,
-        handler: Handler,
-        settler: Settler,
-        concurrency: int,
-        key: KeyFunction | None,
-        handler_timeout: Seconds | None,
-    ) -> None:
         timeout = check_run(handler, concurrency, handler_timeout, awaited=True)
-        scheduler = scheduler_for(self._steps, settler, concurrency, timeout, key)
+        scheduler = self.new_scheduler(Settler(), CallOptions(concurrency, timeout, key))
+        await self.run_calls(scheduler, handler, passes_call=False)
+
+    def new_scheduler(self, settler: Settler, options: CallOptions) -> HandlerScheduler:
+        """Internal: create the scheduler for `run_calls`.
+
+        Returns a scheduler whose calls get copies of the present context. Raises `UsageError` if
+        the options don't suit this receiver.
+        """
+        return HandlerScheduler(self._steps, settler, options)
+
+    async def run_calls(
+        self, scheduler: HandlerScheduler, handler: Callable[[Any], object], *, passes_call: bool
+    ) -> None:
+        """Internal: do what `run` does, with the calls of `scheduler`.
+
+        `handler` gets each `HandlerCall` if `passes_call` is true, and otherwise each message.
+        """
         async with self:
             next_call = partial(self._next, scheduler.next_call)
             with watchdog.watching(scheduler.log_overdue):
-                await run_in_tasks(handler, scheduler, next_call, concurrency)
+                await run_in_tasks(handler, scheduler, next_call, passes_call=passes_call)
 
     # --- end ------------------------------------------------------------------------------------
 
@@ -345,6 +352,11 @@ class Receiver:
     def refused(self) -> int:
         """The number of messages that this client has dead-lettered because it can't open them."""
         return self._source.refused
+
+    @property
+    def has_checked_for_gaps(self) -> bool:
+        """Internal: whether the receiver has read its streams from the Inbox at least once."""
+        return self._gaps.reviewed
 
     @property
     def missing(self) -> int:

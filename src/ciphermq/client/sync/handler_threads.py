@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from typing import Any
 
 from ciphermq._common import django_connections
-from ciphermq.client.receiving.calls.scheduler import HandlerCall, HandlerScheduler
-from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.calls.call import HandlerCall
+from ciphermq.client.receiving.calls.scheduler import HandlerScheduler
 
 _POLL = 0.1
 """Seconds between checks whether a thread that is waited for has timed out."""
@@ -20,11 +21,15 @@ class HandlerThreads:
 
     def __init__(
         self,
-        handler: Callable[[Message], object],
+        handler: Callable[[Any], object],
         scheduler: HandlerScheduler,
         next_call: Callable[[], HandlerCall | None],
+        *,
+        passes_call: bool,
     ) -> None:
+        """`handler` gets the `HandlerCall` if `passes_call` is true, and otherwise the message."""
         self._handler = handler
+        self._passes_call = passes_call
         self._scheduler = scheduler
         self._next_call = next_call
         self._calls: dict[int, HandlerCall] = {}
@@ -35,7 +40,7 @@ class HandlerThreads:
         while (call := self._next_call()) is not None:
             self._calls[slot] = call
             try:
-                result = call.context.run(self._call, call.message)
+                result = call.context.run(self._call, call if self._passes_call else call.message)
             except Exception as error:  # noqa: BLE001 - whatever it is, the next one is delivered
                 ask = self._scheduler.diagnosis(call, error)
                 self._scheduler.raised(call, error, ask() if ask else None)
@@ -43,17 +48,17 @@ class HandlerThreads:
                 self._scheduler.returned(call, result)
             del self._calls[slot]
 
-    def _call(self, message: Message) -> object:
+    def _call(self, argument: object) -> object:
         if not django_connections.is_used():
-            return self._handler(message)
+            return self._handler(argument)
         with django_connections.as_in_request():
-            return self._handler(message)
+            return self._handler(argument)
 
     def work_in_threads(
         self, count: int, stop: Callable[[], None], is_over: Callable[[], bool]
     ) -> None:
-        """`work` in `count` threads. Once the receiver `is_over`, this doesn't wait for handlers
-        that have timed out."""
+        """Run `work` in `count` threads. Once the receiver `is_over`, this method doesn't wait for
+        handlers that have timed out."""
         faults: list[BaseException] = []
 
         def work(slot: int) -> None:

@@ -5,15 +5,15 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Hashable, Iterator
 from functools import partial
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from ciphermq._common import clock
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.client.receiving.acks import Answer, DeliveryHolder
 from ciphermq.client.receiving.buffer import ReceiveBuffer
-from ciphermq.client.receiving.calls.handling import KeyFunction, check_run
-from ciphermq.client.receiving.calls.keyed import scheduler_for
-from ciphermq.client.receiving.calls.scheduler import HandlerCall
+from ciphermq.client.receiving.calls.call import HandlerCall
+from ciphermq.client.receiving.calls.handling import check_run
+from ciphermq.client.receiving.calls.scheduler import CallOptions, HandlerScheduler
 from ciphermq.client.receiving.calls.settler import Settler
 from ciphermq.client.receiving.gaps import GapOptions, GapWatch
 from ciphermq.client.receiving.inbox_base import InboxBase
@@ -308,34 +308,43 @@ class Receiver:
             Ctrl-C interrupts a single handler and releases its message. Handlers in threads of
             their own finish first.
         """
-        self._run(handler, Settler(), concurrency, key, handler_timeout)
-
-    def _run(
-        self,
-        handler: Callable[[Message], object],
-        settler: Settler,
-        concurrency: int,
-        key: KeyFunction | None,
-        handler_timeout: Seconds | None,
-    ) -> None:
         timeout = check_run(handler, concurrency, handler_timeout, awaited=False)
-        if concurrency > 1 and self._buffer.one_thread:
+        scheduler = self.new_scheduler(Settler(), CallOptions(concurrency, timeout, key))
+        self.run_calls(scheduler, handler, passes_call=False)
+
+    def new_scheduler(self, settler: Settler, options: CallOptions) -> HandlerScheduler:
+        """Internal: create the scheduler for `run_calls`.
+
+        Returns a scheduler whose calls get copies of the present context. Raises `UsageError` if
+        the options don't suit this receiver.
+        """
+        if options.concurrency > 1 and self._buffer.one_thread:
             raise UsageError(
                 "an Inbox belongs to one thread, and handlers with a concurrency of "
-                f"{concurrency} run in several: use several processes, which may share its file"
+                f"{options.concurrency} run in several: use several processes, which may share its "
+                "file"
             )
-        scheduler = scheduler_for(self._steps, settler, concurrency, timeout, key)
+        return HandlerScheduler(self._steps, settler, options)
+
+    def run_calls(
+        self, scheduler: HandlerScheduler, handler: Callable[[Any], object], *, passes_call: bool
+    ) -> None:
+        """Internal: do what `run` does, with the calls of `scheduler`.
+
+        `handler` gets each `HandlerCall` if `passes_call` is true, and otherwise each message.
+        """
+        concurrency = scheduler.calls.concurrency
 
         def next_call() -> HandlerCall | None:
-            if timeout is not None and self._buffer.inbox is not None:
+            if scheduler.timeout is not None and self._buffer.inbox is not None:
                 is_due = clock.source.monotonic() - self._flushed_at > _COMMITTED_LINGER
                 if is_due or self._buffer.has_uncommitted():
                     self._flush_acks()  # no thread would commit them once all handlers hang
-            if key is not None and (call := self._look_at_once(scheduler.next_call)) is not None:
-                return call  # its last call has freed a key
+            if scheduler.is_keyed and (call := self._look_at_once(scheduler.next_call)) is not None:
+                return call  # this worker's last call has freed a key
             return self._next(scheduler.next_call)
 
-        workers = HandlerThreads(handler, scheduler, next_call)
+        workers = HandlerThreads(handler, scheduler, next_call, passes_call=passes_call)
         with self:
             self._loop.call(scheduler.start)
             try:
@@ -372,6 +381,11 @@ class Receiver:
     def refused(self) -> int:
         """The number of messages that this client has dead-lettered because it can't open them."""
         return self._source.refused
+
+    @property
+    def has_checked_for_gaps(self) -> bool:
+        """Internal: whether the receiver has read its streams from the Inbox at least once."""
+        return self._gaps.reviewed
 
     @property
     def missing(self) -> int:

@@ -1,7 +1,8 @@
-"""Calls a handler inside the Inbox's transaction, and settles a message that is not committed.
+"""Makes one call of a service's handler, from its admission to the settlement of its message.
 
-Steps that use the database block, so an async call makes them in a thread. A call returns
-its `Settlement`, which the receiver's scheduler applies.
+`HandlerCaller.call` shows the whole call, and `call_async` is its twin. The steps that record an
+attempt in the database block, so an async call makes them in a thread. A call returns a
+`Settlement`, which the receiver's scheduler applies.
 """
 
 from __future__ import annotations
@@ -14,15 +15,16 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, NoReturn, Self, cast
 
 from ciphermq._common import clock, debugger, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client import tracing
+from ciphermq.client.database import failures
 from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.calls import handling
-from ciphermq.client.receiving.calls.call_groups import CallGroup
+from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.calls.handling import HandlerFailure
 from ciphermq.client.receiving.calls.settler import Settler
 from ciphermq.client.receiving.inbox_base import InboxBase, refusal
@@ -42,6 +44,7 @@ from ciphermq.errors import (
 )
 from ciphermq.service.attempt_counts import FURTHER_COPY, CrashIsolation, MessageHistory
 from ciphermq.service.call_slots import NoConnection
+from ciphermq.service.calls.admission import CallAdmission, CallSlot, Recalled
 from ciphermq.service.calls.handler_message import HandlerMessage
 from ciphermq.service.calls.queue_limit import QueueLimit
 from ciphermq.service.database import ServiceDatabase, is_unavailable
@@ -70,9 +73,7 @@ class RollBack(Exception):
 
 
 class HandlerCaller(Settler):
-    """Makes and settles the calls of one handler. Threads may share it."""
-
-    shares_backlog = True
+    """Makes and settles the calls of one handler. Threads may share this object."""
 
     def __init__(
         self,
@@ -83,115 +84,171 @@ class HandlerCaller(Settler):
         on_error: Callable[[Exception, Message], object],
     ) -> None:
         super().__init__()
-        self.group_size = handler.batch
-        self.running: dict[Message | CallGroup, float] = {}
-        """When each running call began, on the monotonic clock."""
+        self.admission = CallAdmission(database.call_slots, uses_spare=handler.concurrency is None)
         self.on_coroutine: Callable[[], None] = lambda: None
-        """Is told, in the call's thread, that the handler needs `call_async`."""
+        """Is called, in the call's thread, when a plain handler turns out to be async."""
         self._handler = handler
         self._database = database
         self._metrics = metrics
         self._isolation = isolation
         self._on_error = on_error
-        self._calls: set[Message] = set()
-        """Those in `running`, and those that use the database before or after that."""
-        self._threads: dict[tuple[object, int], int] = {}
-        """The thread of each plain call, by its delivery."""
-        self.database_failed = False
+        self._database_failed = False
         """Whether a call has met the database's outage, and no transaction has begun since."""
         self._paused_until = -math.inf
 
-    @property
-    def waits_for_database(self) -> bool:
-        """Whether the calls are paused for an outage of the database, or are trying it again."""
-        is_paused = clock.source.monotonic() < self._paused_until + _RESUMING
-        return self.database_failed and (is_paused or bool(self._calls))
+    # --- a whole call ---------------------------------------------------------------------------
 
-    def call(self, source: CallSource, delivered: Message) -> Settlement:
-        """Handle a message with a plain function."""
-        message, known = HandlerMessage(delivered, is_async=False), _may_have_history(delivered)
-        with self._calling(message, is_async=False):
-            if known and (instead := self._begin(source, message)) is not None:
+    def call(self, source: CallSource, call: HandlerCall) -> Settlement:
+        """Handle a message with a plain function, and return the message's settlement."""
+        message = HandlerMessage(call.message, is_async=False)
+        has_history = _may_have_history(message)
+        # 1. Wait for a slot.
+        with CallSlot(self.admission, call):
+            # 2. A message that has been delivered before may have no attempt left.
+            if has_history and (instead := self._record_start(source, message)) is not None:
                 return instead
             try:
+                # 3. Begin a transaction with the Inbox's entry, run the handler, and commit.
                 with (
-                    self._measured(message),
-                    self._database.handler_transaction(source.inbox, message) as db,
+                    _MeasuredTransaction(call, self._metrics) as measured,
+                    span_of(message),
+                    self._database.handler_transaction(source.inbox, call) as db,
                 ):
                     self._handle(self._decode(message), db, message)
-            except ReturnsCoroutine:
-                self.on_coroutine()
-                self._end_uncounted(message)
-                raise Requeue("the handler returns a coroutine, so it is async") from None
-            except Exception as error:  # noqa: BLE001 - `_end` raises the service's own faults
-                outcome = self._end(source, message, error)
+            except Exception as error:  # noqa: BLE001 - the service's own faults are raised again
+                # 4. Count a failure, and decide between another attempt and a rejection.
+                settlement = self._record_failure(source, message, error)
             else:
-                outcome = settlements.ACK
-                if known:
-                    self._forget(message)
-        message.send_replies(outcome)
-        return outcome
+                settlement = settlements.ACK
+                self._count_committed(measured.seconds)
+                if has_history:
+                    self._forget_history(message)
+        # 5. The outcome is durable, so the handler's replies may leave.
+        message.send_replies(settlement)
+        return settlement
 
-    async def call_async(self, source: CallSource, delivered: Message) -> Settlement:
-        """Handle a message with a coroutine function."""
-        message, known = HandlerMessage(delivered, is_async=True), _may_have_history(delivered)
-        with self._calling(message, is_async=True):
-            if known and (instead := await in_thread(self._begin, source, message)) is not None:
-                return instead
+    async def call_async(self, source: CallSource, call: HandlerCall) -> Settlement:
+        """Do what `call` does, with a coroutine function."""
+        message = HandlerMessage(call.message, is_async=True)
+        has_history = _may_have_history(message)
+        async with CallSlot(self.admission, call):
+            if has_history:
+                instead = await in_thread(self._record_start, source, message)
+                if instead is not None:
+                    return instead
             try:
-                with self._measured(message):
-                    async with self._database.handler_transaction_async(
-                        source.inbox, message
-                    ) as db:
+                with _MeasuredTransaction(call, self._metrics) as measured, span_of(message):
+                    async with self._database.handler_transaction_async(source.inbox, call) as db:
                         await self._handle_async(self._decode(message), db, message)
-            except Exception as error:  # noqa: BLE001 - `_end` raises the service's own faults
-                outcome = await in_thread(self._end, source, message, error)
+            except Exception as error:  # noqa: BLE001 - the service's own faults are raised again
+                settlement = await in_thread(self._record_failure, source, message, error)
             else:
-                outcome = settlements.ACK
-                if known:
-                    await in_thread(self._forget, message)
-        await message.send_replies_async(outcome)
-        return outcome
+                settlement = settlements.ACK
+                self._count_committed(measured.seconds)
+                if has_history:
+                    await in_thread(self._forget_history, message)
+        await message.send_replies_async(settlement)
+        return settlement
+
+    def _count_committed(self, seconds: float) -> None:
+        """Count a message whose transaction has been committed after `seconds`."""
+        self._metrics.count("handled_messages", self._handler.queue)
+
+    # --- a call that can't be made --------------------------------------------------------------
+
+    def dispatch(self, source: CallSource, call: HandlerCall) -> Settlement:
+        """Make a `call` for the receiver's worker.
+
+        A call that gets no connection is repeated while other calls have connections. Otherwise the
+        database is unavailable, and a new login decides between a pause and the service's end.
+        """
+        call.thread = threading.get_ident()
+        try:
+            while True:
+                try:
+                    return self.call(source, call)
+                except Recalled:
+                    return settlements.release()
+                except (NoConnection, Requeue) as error:
+                    outage = error
+                if not _can_wait(call, outage):
+                    self._pause_or_end(call, outage)
+        finally:
+            call.thread = None
+
+    async def dispatch_async(self, source: CallSource, call: HandlerCall) -> Settlement:
+        """Do what `dispatch` does, with `call_async`."""
+        while True:
+            try:
+                return await self.call_async(source, call)
+            except Recalled:
+                return settlements.release()
+            except (NoConnection, Requeue) as error:
+                outage = error
+            if not _can_wait(call, outage):
+                await in_thread(self._pause_or_end, call, outage)
+
+    def _pause_or_end(self, call: HandlerCall, outage: NoConnection | Requeue) -> NoReturn:
+        """Raise `Requeue`, or the error of a new login if that shows that waiting won't help.
+
+        Call this method outside an `except` block, because an error that has an outage as its
+        context counts as an outage too.
+        """
+        refusal = outage.error if isinstance(outage, NoConnection) else None
+        if (refusal is not None or self._database_failed) and not self.admission.is_stopping:
+            self._database_failed = True
+            call.restart_timeout(after=math.inf)
+            self._database.check_login(refusal)
+        if refusal is not None:
+            raise Requeue(f"no connection to the database: {failures.reason(refusal)}") from refusal
+        raise outage
+
+    def waits_for_database(self, *, has_calls: bool) -> bool:
+        """Return whether the handler is paused for an outage of the database, or is trying the
+        database again."""
+        is_paused = clock.source.monotonic() < self._paused_until + _RESUMING
+        return self._database_failed and (is_paused or has_calls)
+
+    # --- what the scheduler asks ----------------------------------------------------------------
 
     def key_of(self, key: Callable[[Any], Hashable], message: Message) -> Hashable:
-        """The message's key. Without one, its call fails in the same way, and is counted."""
+        """Return the message's key, or a unique object if decoding or `key` fails. The message's
+        call then fails in the same way, and counts as an attempt."""
         try:
-            hash(found := key(self._handler.decode(message)))
+            found = key(self._handler.decode(message))
+            hash(found)
         except Exception:  # noqa: BLE001 - the receiver would log it, and it may quote the payload
             return object()
         return found
 
     def returned(self, message: Message, result: object) -> Settlement:
-        """`result` is that of `call` or `call_async`."""
+        """Return `result`, which is the settlement that `dispatch` has returned."""
         return cast("Settlement", result)
 
-    def timed_out(self, message: Message) -> Settlement:
-        """Requeue the message of an overdue call. This runs in the event loop, which can't wait for
-        the database, so only the next delivery can reject the message."""
+    def timed_out(self, call: HandlerCall) -> Settlement:
+        """Release the message of a call that has timed out. This method runs in the event loop,
+        which can't wait for the database, so only the next delivery can reject the message."""
+        message = call.message
         if not message.settling.committed & message.bits:  # otherwise only its reply is late
             self._on_error(TimeoutError(f"handler `{self._handler.name}` has timed out"), message)
             self._metrics.count("failed_attempts", self._handler.queue)
-            if (thread := self._threads.get((message.settling, message.index))) is not None:
+            if (thread := call.thread) is not None:
                 _log.warning(
                     "a call that has timed out is still running",
                     **self._names(message),
                     at=_stack_of(thread),
                 )
-            self._database.cancel_statement(message)
+            if (cancel := call.cancel_statement) is not None:
+                cancel()
         return settlements.release()
 
-    def beginning(self, message: Message) -> float:
-        """See `Settler.beginning`. A timeout begins again when a debugger continues."""
-        return max(self._database.call_slots.beginning(message), debugger.resumed_at())
+    def timeout_start(self, call: HandlerCall) -> float:
+        """See `Settler.timeout_start`. A timeout starts again when a debugger continues."""
+        return max(call.timeout_start, debugger.resumed_at())
 
     def longest_pause(self) -> float:
-        """The database is tried as often as the broker, so that a pause ends with its cause."""
-        return limits.RECONNECT_BACKOFF_MAX if self.database_failed else math.inf
-
-    def asking_database(self, message: Message) -> AbstractContextManager[None]:
-        """The block between a call that has met the database's outage and the pause."""
-        self.database_failed = True
-        return self._calling(message, is_async=True)
+        """Try the database as often as the broker, so that a pause ends soon after its cause."""
+        return limits.RECONNECT_BACKOFF_MAX if self._database_failed else math.inf
 
     def paused(self, until: float) -> None:
         """See `Settler.paused`."""
@@ -200,8 +257,11 @@ class HandlerCaller(Settler):
     def _may_be_last(self, message: Message) -> bool:
         return False  # the service counts attempts itself, and logs the rejection
 
+    # --- inside the transaction -----------------------------------------------------------------
+
     def _decode(self, message: HandlerMessage) -> Any:
-        """Follows the Inbox's entry, so that no duplicate and no reused id is rejected here."""
+        """Return the decoded payload, or reject the message. Decoding follows the Inbox's entry, so
+        that a duplicate or a reused id is never rejected as an invalid payload."""
         if len(message.payload) > self._handler.max_size:
             message.reject(BatchTooLarge.code)
             raise RollBack
@@ -235,42 +295,22 @@ class HandlerCaller(Settler):
                 raise RuntimeError("the handler awaited something that was cancelled") from error
 
     def _invoke(self, payload: object, db: object, message: HandlerMessage) -> Any:
-        message.was_handled, self.database_failed = True, False
+        message.was_handled = True
+        self._database_failed = False
         handler = self._handler
         if handler.key is not None:
-            hash(key := handler.key(payload))  # raises what `key_of` has hidden
+            key = handler.key(payload)  # raises the error that `key_of` has hidden
+            hash(key)
             handling.check_result(key, "key function")
         if handler.takes_message:
             return handler.function(payload, db, message)
         return handler.function(payload, db)
 
-    @contextmanager
-    def _calling(self, *messages: Message, is_async: bool) -> Iterator[None]:
-        self._calls.add(messages[0])
-        names = [] if is_async else [(each.settling, each.index) for each in messages]
-        self._threads |= dict.fromkeys(names, threading.get_ident())
-        try:
-            yield
-        finally:
-            for name in names:
-                self._threads.pop(name, None)
-            self._calls.remove(messages[0])
+    # --- recording attempts, which blocks -------------------------------------------------------
 
-    @contextmanager
-    def _measured(self, message: HandlerMessage) -> Iterator[None]:
-        began = self.running[message] = clock.source.monotonic()
-        try:
-            with span_of(message):
-                yield
-        finally:
-            self._metrics.add_duration(clock.source.monotonic() - began)
-            del self.running[message]
-        self._metrics.count("handled_messages", self._handler.queue)
-
-    # --- steps that block -----------------------------------------------------------------------
-
-    def _begin(self, source: CallSource, message: Message) -> Settlement | None:
-        """Record the call, or return what to do instead of it."""
+    def _record_start(self, source: CallSource, message: Message) -> Settlement | None:
+        """Record that an attempt begins and return None, or return a settlement if the handler must
+        not be called."""
         database = self._database
         with self._pausing_in_outages():
             # A broker that has lost its data gets a whole backlog again, which needs no writes.
@@ -289,8 +329,15 @@ class HandlerCaller(Settler):
                 )
             return self._unless_done(source, message, instead, error)
 
-    def _end(self, source: CallSource, message: HandlerMessage, error: Exception) -> Settlement:
-        """Record a call that has raised `error`, and return what to do."""
+    def _record_failure(
+        self, source: CallSource, message: HandlerMessage, error: Exception
+    ) -> Settlement:
+        """Record a call that has raised `error`, and return the message's settlement. Raises an
+        error that is not the message's fault."""
+        if isinstance(error, ReturnsCoroutine):
+            self.on_coroutine()
+            self._end_uncounted(message)
+            raise Requeue("the handler returns a coroutine, so it is async") from None
         if isinstance(error, NoConnection):
             self._end_uncounted(message)
             raise error
@@ -304,13 +351,13 @@ class HandlerCaller(Settler):
             else _diagnose(source.inbox, error, message)
         )
         if failure is HandlerFailure.ALREADY_DONE:
-            self._forget(message)
+            self._forget_history(message)
             raise error
         if failure is HandlerFailure.CONFLICT and (retry := self._conflicts.retry(message)):
             self._end_uncounted(message)
             return retry
         if failure is HandlerFailure.OUTAGE:
-            self.database_failed |= _is_of_database(error, message)
+            self._database_failed |= _is_of_database(error, message)
             self._end_uncounted(message)
             raise Requeue(str(error).partition("\n")[0]) from error
         if failure is HandlerFailure.RECEIVER:
@@ -321,10 +368,12 @@ class HandlerCaller(Settler):
     def _end_counted(
         self, source: CallSource, message: HandlerMessage, error: Exception | None
     ) -> Settlement:
-        """`error`: None if the handler has only asked for a settlement."""
+        """Record an attempt that counts. `error` is None if the handler has only asked for a
+        settlement."""
         if error is not None:
             self._on_error(error, message)
-        requested, max_tries = message.requested_settlement or settlements.nack(), None
+        requested = message.requested_settlement or settlements.nack()
+        max_tries = None
         if requested.action is Disposition.NACK:
             self._metrics.count("failed_attempts", self._handler.queue)
             max_tries = source.max_tries.now()
@@ -347,7 +396,7 @@ class HandlerCaller(Settler):
             with suppress(InboxError):  # the next call that ends corrects the count
                 self._database.update_history(self._history(message).end(settlements.release()))
 
-    def _forget(self, message: Message) -> None:
+    def _forget_history(self, message: Message) -> None:
         with suppress(InboxError):  # the row is pruned later
             self._database.update_history(self._history(message).forget())
 
@@ -361,12 +410,12 @@ class HandlerCaller(Settler):
         outcome: Settlement,
         error: Exception | None = None,
     ) -> Settlement:
-        """Check, count and log a rejection. A commit may have happened although its answer was
-        lost, or came after the timeout."""
+        """Return `outcome`, and count and log it if it is a rejection. But return an ack if the
+        message is done: the answer to a commit may have been lost, or have come too late."""
         if outcome.action is not Disposition.REJECT:
             return outcome
         if source.inbox.has_done(message):
-            self._forget(message)
+            self._forget_history(message)
             return settlements.ACK
         names = self._names(message)
         if outcome is FURTHER_COPY:
@@ -384,7 +433,7 @@ class HandlerCaller(Settler):
             yield
         except InboxError as error:
             if is_unavailable(error):
-                self.database_failed = True
+                self._database_failed = True
                 raise Requeue(str(error)) from error
             raise
 
@@ -393,8 +442,31 @@ class HandlerCaller(Settler):
         return {"handler": self._handler.name, "sender": message.sender, **names}
 
 
+class _MeasuredTransaction:
+    """The block of a call's transaction, which the metrics and the check for hung calls see."""
+
+    def __init__(self, call: HandlerCall, metrics: ServiceMetrics) -> None:
+        self.seconds = 0.0
+        self._call = call
+        self._metrics = metrics
+
+    def __enter__(self) -> Self:
+        self._call.in_transaction = True
+        self._began = clock.source.monotonic()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.seconds = clock.source.monotonic() - self._began
+        self._metrics.add_duration(self.seconds)
+        self._call.in_transaction = False
+
+
+def _can_wait(call: HandlerCall, outage: NoConnection | Requeue) -> bool:
+    return isinstance(outage, NoConnection) and outage.can_wait and not call.timed_out
+
+
 def _stack_of(thread: int) -> str:
-    """The calls that a thread is in, from its handler on."""
+    """Return the functions that a thread is in, beginning with the handler."""
     calls: list[str] = []
     frame = sys._current_frames().get(thread)  # noqa: SLF001 - it is documented
     while frame is not None and frame.f_globals is not globals():
@@ -417,12 +489,13 @@ def _before_commit(message: HandlerMessage, result: object) -> None:
 
 
 def _exit_refused() -> UsageError:
-    """A library that exits on bad input would let one message end the service, with status 0."""
+    """Return the error that replaces a handler's `SystemExit`. Otherwise a library that exits on
+    bad input would let one message end the service, with status 0."""
     return UsageError("the handler called `sys.exit`: to end a service, call `stop`")
 
 
 def span_of(message: HandlerMessage) -> AbstractContextManager[None]:
-    """The span of a call, if the application has spans."""
+    """Return the block of a call's span, which does nothing unless the application traces."""
     if tracing.API not in sys.modules:
         return _NO_SPAN
     error_type = partial(_error_type, message)
@@ -439,14 +512,14 @@ def _error_type(message: HandlerMessage, error: BaseException) -> str | None:
 
 
 def _is_of_database(outage: Exception, message: HandlerMessage) -> bool:
-    """Whether it is the database that is out, and not the Outbox's capacity or another system."""
+    """Return whether an outage is the database's, and not a full Outbox or another system's."""
     if isinstance(outage, ExceptionGroup):
         return any(_is_of_database(each, message) for each in outage.exceptions)
     return not (message.was_handled and isinstance(outage, Requeue | OutboxFull | CertificateError))
 
 
 def _diagnose(inbox: object, error: Exception, message: Message) -> HandlerFailure:
-    """What a call's error means. This may ask the database."""
+    """Return what a call's error means. This function may ask the database."""
     if isinstance(error, OutboxFull | CertificateError):  # `send` can't work now
         return HandlerFailure.OUTAGE
     if (failure := handling.failure_of(error)) <= HandlerFailure.OUTAGE:

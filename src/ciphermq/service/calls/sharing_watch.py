@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.receiving.calls import call_groups
+from ciphermq.client.receiving.calls import shared_transactions
 
 _IN_A_ROW: Final = 5
-"""Fewer prove nothing: a setting's first change ends a transaction, and first calls are slow."""
+"""How often a reason must occur in a row before it is logged. A setting's first change ends a
+transaction, and a handler's first calls are slow."""
 
 _SLOW: Final = "each call takes too long to share its locks: raise `concurrency` instead"
 
@@ -16,14 +17,15 @@ _log = get_logger("client")
 
 
 class SharingWatch:
-    """Warns once of each reason. Threads share it: a lost count only delays the warning."""
+    """Warns once of each reason. Threads share it without a lock, since a lost count only delays
+    the warning."""
 
     def __init__(self, handler: str) -> None:
         self._handler = handler
         self._counts: dict[str, int] = {}
         self._warned: set[str] = set()
 
-    def group_ended(self, calls: int, ends_because: str) -> None:
+    def shared_call_ended(self, calls: int, ends_because: str) -> None:
         """Note a transaction that was begun for several messages."""
         if calls > 1:
             self._counts.clear()
@@ -31,8 +33,8 @@ class SharingWatch:
             self._count(ends_because)
 
     def single_call_ended(self, seconds: float) -> None:
-        """Note a call without a group. Slow calls are given none."""
-        if seconds > call_groups.GROUP_COMMIT_TIME:
+        """Note a call with a transaction of its own. The scheduler lets no slow calls share one."""
+        if seconds > shared_transactions.SHARED_TRANSACTION_TIME:
             self._count(_SLOW)
         else:
             self._counts.pop(_SLOW, None)

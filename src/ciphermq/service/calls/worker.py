@@ -11,12 +11,12 @@ from ciphermq._common import clock, django_connections
 from ciphermq._common.threads import in_daemon_thread
 from ciphermq.client import sync
 from ciphermq.client.client import Client
-from ciphermq.client.receiving.calls.call_groups import CallGroup
+from ciphermq.client.receiving.calls.call import HandlerCall
+from ciphermq.client.receiving.calls.scheduler import CallOptions, HandlerScheduler
 from ciphermq.client.receiving.gaps import MessageGap
 from ciphermq.client.receiving.receiver import Receiver
 from ciphermq.errors import AccessRefused, Refused, Unfinished
 from ciphermq.service import topology
-from ciphermq.service.calls.admission import CallAdmission
 from ciphermq.service.calls.borrowed_loop import BorrowedLoop
 from ciphermq.service.calls.group_key import GroupKeyWatch
 from ciphermq.service.calls.handler_calls import CallSource, HandlerCaller
@@ -35,7 +35,8 @@ SERVICE_KEYED_PREFETCH: Final = 1024  # limit
 _ALL_HUNG: Final = 2
 """Timeouts after which calls that fill every slot end the service."""
 _ONE_HUNG: Final = 5
-"""Timeouts after which a single call ends it. The call's transaction locks its message."""
+"""Timeouts after which a single call ends the service. That call's transaction locks its
+message."""
 _HUNG_CHECKS: Final = 5
 """Checks in a row that must agree: after a SIGSTOP, every call looks hung for a moment."""
 _LAST_ACKS: Final = 10.0
@@ -44,7 +45,7 @@ _POLL: Final = 0.1
 
 
 class QueueWorker:
-    """One handler's receiver, which is made anew after each temporary error."""
+    """Runs one handler's receiver, and replaces the receiver after each temporary error."""
 
     def __init__(
         self,
@@ -56,10 +57,12 @@ class QueueWorker:
         self.handler = handler
         self.concurrency = database.slots(handler.concurrency)
         self._caller = caller
-        self._admission = CallAdmission(caller, database)
+        self._admission = caller.admission
         self._database = database
         self._metrics = metrics
         self._receiver: Receiver | sync.Receiver | None = None
+        self._schedulers: list[HandlerScheduler] = []
+        """The present receiver's scheduler is the last. The earlier ones still have hung calls."""
         self._group_key: GroupKeyWatch | None = None
         self._receiving = False
         self._hung_checks = 0
@@ -67,8 +70,8 @@ class QueueWorker:
         caller.on_coroutine = self._switch_to_async
 
     def why_not_ready(self) -> str | None:
-        """None if it consumes, or stands by for an exclusive queue, and can use its database and
-        its group's key."""
+        """Return why the worker isn't ready, or None if it is. A ready worker consumes or stands by
+        for an exclusive queue, and can use its database and its group's key."""
         key = self._group_key
         return self._why_not_consuming() or (None if key is None else key.why_missing())
 
@@ -76,11 +79,13 @@ class QueueWorker:
         receiver, queue = self._receiver, self.handler.queue
         if receiver is None or receiver.closed:
             return f"the service doesn't consume from {queue}"
-        if self._caller.waits_for_database:
+        has_calls = any(each.calls for each in self._schedulers[-1:])
+        if self._caller.waits_for_database(has_calls=has_calls):
             return f"the handler of {queue} is paused for its database"
-        # A backup of a service that was ready must show what a restore loses.
-        watches = receiver._gaps.reviewed  # noqa: SLF001
-        if not (watches and (receiver.source.consuming or receiver.source.feed.standby)):
+        is_subscribed = receiver.source.consuming or receiver.source.feed.standby
+        # A backup of a service that was ready must show what a restore loses. So the receiver must
+        # have recorded its streams in the Inbox.
+        if not (is_subscribed and receiver.has_checked_for_gaps):
             return f"the service doesn't consume from {queue}"
         return None
 
@@ -97,16 +102,23 @@ class QueueWorker:
                 f"{self.handler.timeout:g} s"
             )
 
+    def calls_in_transaction(self) -> list[HandlerCall]:
+        """Return the calls that are in their transaction, or in the hooks after its commit."""
+        calls = (call for each in self._schedulers for call in each.calls.snapshot())
+        return [call for call in calls if call.in_transaction]
+
     def _ages(self) -> list[float]:
-        """How long each running call has taken, in timeouts, unless it waits for a connection."""
+        """Return how many timeouts each call in a transaction has taken. Calls that wait for a
+        connection are left out."""
         now = clock.source.monotonic()
-        beginnings = [
-            max(
-                began, self._caller.beginning(call.message if isinstance(call, CallGroup) else call)
-            )
-            for call, began in self._caller.running.copy().items()
-        ]
-        return [(now - began) / self.handler.timeout for began in beginnings if began <= now]
+        starts = map(self._caller.timeout_start, self.calls_in_transaction())
+        return [(now - start) / self.handler.timeout for start in starts if start <= now]
+
+    def _usable_slots(self) -> int:
+        admission = self._admission
+        if not admission.handler.uses_spare:
+            return self.concurrency
+        return min(self.concurrency, admission.slots.usable(admission.handler))
 
     async def run(self, client: Client) -> None:
         """Receive until `stop`."""
@@ -120,7 +132,7 @@ class QueueWorker:
             raise
 
     async def stop(self, task: asyncio.Task[None]) -> None:
-        """Let the running calls end within their timeout. `task` is that of `run`."""
+        """Let the running calls end within their timeout. `task` is the task of `run`."""
         self._admission.is_stopping = True
         if self._receiver is not None:
             self._receiver.stop()
@@ -144,16 +156,18 @@ class QueueWorker:
             await self._consume(client)
 
     async def _consume(self, client: Client) -> None:
-        self._receiving, loop = True, BorrowedLoop()
+        self._receiving = True
+        loop = BorrowedLoop()
         try:
             if not self._is_async:
                 await in_daemon_thread(partial(self._receive_blocking, client, loop))
                 if self._admission.is_stopping or not self._needs_async():
                     return
             with self._database.inbox() as inbox:
-                await self._run_receiver(client, loop, inbox, self._admission.call_async)
+                await self._run_receiver(client, loop, inbox, self._caller.dispatch_async)
         finally:
-            self._receiving, loop.returned = False, True
+            self._receiving = False
+            loop.returned = True
 
     def _switch_to_async(self) -> None:
         self._is_async = True
@@ -161,7 +175,8 @@ class QueueWorker:
             self._receiver.stop()
 
     def _needs_async(self) -> bool:
-        """Raises `UsageError`, with the remedy, if it does and the database can't serve that."""
+        """Return whether the handler is async. Raises `UsageError` if the database can't serve such
+        a handler."""
         if self._is_async:
             with naming(self.handler.function):
                 self._database.check_function(is_async=True)
@@ -170,14 +185,14 @@ class QueueWorker:
     def _receive_blocking(self, client: Client, loop: BorrowedLoop) -> None:
         try:
             with self._database.inbox() as inbox:
-                self._run_receiver(sync.Client(loop, client), loop, inbox, self._admission.call)
+                self._run_receiver(sync.Client(loop, client), loop, inbox, self._caller.dispatch)
         finally:
             django_connections.close_all()  # this thread ends
 
     def _run_receiver(
-        self, client: Client | sync.Client, loop: BorrowedLoop, inbox: Any, call: Any
+        self, client: Client | sync.Client, loop: BorrowedLoop, inbox: Any, dispatch: Any
     ) -> Any:
-        """Returns what the receiver's `run` does: for an async client, a coroutine."""
+        """Create the receiver and run it. For an async client, return the coroutine to await."""
         handler = self.handler
         prefetch = max(SERVICE_PREFETCH, 2 * handler.batch) * self.concurrency
         # The receiver refuses without a receipt, so it lets through all that an Outbox can send.
@@ -197,10 +212,18 @@ class QueueWorker:
         if self._admission.is_stopping:
             receiver.stop()
         key = None if handler.key is None else partial(self._caller.key_of, handler.key)
-        source = CallSource(inbox, QueueLimit(receiver.source.counts, loop))
-        return receiver._run(  # noqa: SLF001
-            partial(call, source), self._caller, self.concurrency, key, handler.timeout
+        options = CallOptions(
+            self.concurrency, handler.timeout, key, handler.batch, self._usable_slots
         )
+        scheduler = receiver.new_scheduler(self._caller, options)
+        self._schedulers = [*filter(_has_hung_call, self._schedulers), scheduler]
+        source = CallSource(inbox, QueueLimit(receiver.source.counts, loop))
+        return receiver.run_calls(scheduler, partial(dispatch, source), passes_call=True)
 
     def _count_gap(self, gap: MessageGap) -> None:
         self._metrics.count("missing_messages", self.handler.queue, amount=gap.count)
+
+
+def _has_hung_call(closed: HandlerScheduler) -> bool:
+    """Return whether a thread or a task still makes a call for a receiver that is closed."""
+    return any(call.in_transaction or call.thread is not None for call in closed.calls.snapshot())

@@ -10,6 +10,7 @@ import math
 import re
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
+from functools import partial
 from importlib import import_module
 from typing import Any
 from urllib.parse import quote, urlencode
@@ -31,7 +32,8 @@ def connections_of(database: Any, slots: CallSlots) -> OwnPool | ApplicationPool
     if isinstance(database, str):
         return OwnPool(database, slots)
     if isinstance(database, DjangoSource):
-        return ApplicationPool(database.given, database.connect, False, source=database)
+        size = partial(_size_of_django_pool, database)
+        return ApplicationPool(database.given, database.connect, False, size, source=database)
     if isinstance(database, AlchemySource):
         return _of_engine(database)
     database = failures.unwrapped(database)
@@ -41,10 +43,14 @@ def connections_of(database: Any, slots: CallSlots) -> OwnPool | ApplicationPool
         settings = _fixed(database.kwargs) or {}
         address = _with_settings(_fixed(database.conninfo), settings)
         slots.pool_size = lambda: database.max_size or math.inf
-        return ApplicationPool(address, database.connection, is_async, psycopg_pool=database)
+        return ApplicationPool(
+            address, database.connection, is_async, slots.pool_size, psycopg_pool=database
+        )
     if "asyncpg" in packages and hasattr(database, "acquire"):
         slots.pool_size = database.get_max_size
-        return ApplicationPool(_address_of_asyncpg(database), database.acquire, True)
+        return ApplicationPool(
+            _address_of_asyncpg(database), database.acquire, True, slots.pool_size
+        )
     raise arguments.wrong(
         "database",
         "a SQLite file, a PostgreSQL URL, a pool of psycopg or asyncpg, SQLAlchemy's engine, "
@@ -55,9 +61,15 @@ def connections_of(database: Any, slots: CallSlots) -> OwnPool | ApplicationPool
 
 def _of_engine(source: AlchemySource) -> ApplicationPool:
     outside_writes.watch_engine(engine_of(source.engine))
+    size = partial(private_attributes.engine_pool_size, engine_of(source.engine))
     if source.sessions is not None and source.is_two_phase:
-        return ApplicationPool(source.engine, source.sessions, source.is_async)
-    return ApplicationPool(source.engine, source.connect, source.is_async, source=source)
+        return ApplicationPool(source.engine, source.sessions, source.is_async, size)
+    return ApplicationPool(source.engine, source.connect, source.is_async, size, source=source)
+
+
+def _size_of_django_pool(source: DjangoSource) -> float:
+    pool = getattr(source.connection(), "pool", None)  # Django has pools from version 5.1 on
+    return math.inf if pool is None else pool.max_size
 
 
 def _fixed(setting: Any) -> Any:
@@ -105,12 +117,15 @@ class ApplicationPool:
         address: object,
         connect: Callable[[], Any],
         is_async: bool,
+        size: Callable[[], float],
         *,
         psycopg_pool: Any = None,
         source: OrmSource | None = None,
     ) -> None:
         self.login = DatabaseLogin(address)
         self.is_async = is_async
+        self.size = size
+        """Returns the most connections that the pool lends, which may be infinite."""
         self._connect = connect
         self._psycopg_pool = psycopg_pool
         self._source = source

@@ -31,17 +31,18 @@ from ciphermq.client.outbox.postgres.postgres_store import PostgresOutboxStore
 from ciphermq.client.outbox.postgres.postgres_tables import TABLES
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.store import OutboxStore
+from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.inbox_base import TransactionWork
-from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import CipherMQError, InboxError, StoreError, UsageError
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import attempt_counts
 from ciphermq.service.borrowed import APPLICATION, BorrowedConnection
-from ciphermq.service.call_slots import NoConnection
-from ciphermq.service.database import ServiceDatabase, claim_outbox, staying_done
+from ciphermq.service.call_slots import SERVICE_SPARE_CALLS, NoConnection
+from ciphermq.service.database import ServiceDatabase, cancellable, claim_outbox, staying_done
 from ciphermq.service.orm.sessions import in_greenlet
 from ciphermq.service.orm.sources import AlchemySource, DjangoSource
 from ciphermq.service.orm.uncommitted_sends import note_send
+from ciphermq.service.postgres import connection_budget
 from ciphermq.service.postgres.application_session import (
     ApplicationSession,
     borrowed_session,
@@ -50,7 +51,7 @@ from ciphermq.service.postgres.application_session import (
     session_on_async,
 )
 from ciphermq.service.postgres.cancelling import canceller, disconnecting
-from ciphermq.service.postgres.connections import connections_of
+from ciphermq.service.postgres.connections import ApplicationPool, connections_of
 from ciphermq.service.postgres.django_idle import IdleDjangoConnections
 from ciphermq.service.postgres.inbox import ServiceInbox
 from ciphermq.service.postgres.shared_transaction import KnownSettings, PostgresSharedTransaction
@@ -61,8 +62,6 @@ HISTORY_TABLES: Final = TableSet("service", attempt_counts.SCHEMA, failure=Inbox
 
 _ONE_AT_A_TIME: Final = "SELECT 1 FROM pg_advisory_xact_lock(hashtext('ciphermq service'))"
 """``CREATE TABLE IF NOT EXISTS`` fails when two replicas race."""
-
-_DEFAULT_CONCURRENCY: Final = 4
 
 SERVICE_STALE_POOL: Final = 30.0  # limit
 """How long the application's pool may give a service read-only connections while the database has
@@ -95,6 +94,7 @@ class PostgresDatabase(ServiceDatabase):
         self._is_adopted = not self._pool.is_applications
         """Whether our own connections are known to have the schema of the application's."""
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._most_calls = 0
         self._read_only_since: float | None = None
         self._has_stale_pool = False
         self._opened_outbox: PostgresOutboxStore | None = None
@@ -120,7 +120,7 @@ class PostgresDatabase(ServiceDatabase):
         self._pool.check(is_async=is_async)
 
     def slots(self, concurrency: int | None) -> int:
-        return concurrency or _DEFAULT_CONCURRENCY
+        return concurrency or 1 + SERVICE_SPARE_CALLS
 
     def open(self) -> OutboxStore[Any]:
         if self._pool.is_applications:
@@ -131,6 +131,9 @@ class PostgresDatabase(ServiceDatabase):
         with closing(OwnConnection(self._pool.login, HISTORY_TABLES)) as history:
             history.create_tables()
             history.run(attempt_counts.prune())  # a missing right shows now
+            history.run(connection_budget.check_role(self._most_calls))
+        if isinstance(self._pool, ApplicationPool):
+            connection_budget.check_pool(self._most_calls, self._pool.size())
         return outbox
 
     def _first_session(self) -> ApplicationSession:
@@ -163,6 +166,7 @@ class PostgresDatabase(ServiceDatabase):
     @asynccontextmanager
     async def pooling(self, size: int) -> AsyncIterator[None]:
         self._loop = asyncio.get_running_loop()
+        self._most_calls = size
         try:
             async with self._pool.pooling(size):
                 with self._django.holding() if self._django else nullcontext():
@@ -192,12 +196,13 @@ class PostgresDatabase(ServiceDatabase):
     # --- transactions ---------------------------------------------------------------------------
 
     @contextmanager
-    def handler_transaction(self, inbox: PostgresInbox, message: Message) -> Iterator[Any]:
+    def handler_transaction(self, inbox: PostgresInbox, call: HandlerCall) -> Iterator[Any]:
+        message = call.message
         work = TransactionWork(inbox, [message])
-        with staying_done(work, message), self._borrowed(message) as borrowed:
+        with staying_done(work, message), self._borrowed(call) as borrowed:
             with (
                 self._inbox_transaction(inbox, borrowed, work),
-                self.cancellable(canceller(borrowed), message),
+                cancellable(call, canceller(borrowed)),
                 self.enclosing(borrowed),
                 borrowed.working() as db,
             ):
@@ -206,11 +211,12 @@ class PostgresDatabase(ServiceDatabase):
 
     @asynccontextmanager
     async def handler_transaction_async(
-        self, inbox: PostgresInbox, message: Message
+        self, inbox: PostgresInbox, call: HandlerCall
     ) -> AsyncIterator[Any]:
+        message = call.message
         work = TransactionWork(inbox, [message])
         with staying_done(work, message):
-            async with self._borrowed_async(message) as borrowed:
+            async with self._borrowed_async(call) as borrowed:
                 async with self._inbox_transaction_async(inbox, borrowed, work):
                     with self.enclosing(borrowed):
                         async with borrowed.working_async() as db:
@@ -219,44 +225,46 @@ class PostgresDatabase(ServiceDatabase):
 
     @contextmanager
     def shared_transaction(
-        self, inbox: PostgresInbox, messages: list[Message]
+        self, inbox: PostgresInbox, call: HandlerCall
     ) -> Iterator[PostgresSharedTransaction]:
+        messages = call.messages
         work = TransactionWork(inbox, messages)
-        with staying_done(work, messages[0]), self._borrowed(messages[0]) as borrowed:
-            group = PostgresSharedTransaction(borrowed, self._settings, self.enclosing)
+        with staying_done(work, messages[0]), self._borrowed(call) as borrowed:
+            shared = PostgresSharedTransaction(borrowed, self._settings, self.enclosing)
             with (
                 disconnecting(borrowed) as end,
-                self.cancellable(end, *messages),
+                cancellable(call, end),
                 self._inbox_transaction(inbox, borrowed, work),
             ):
-                borrowed.perform(group.begin(), prepare=not self._pool.is_applications)
-                yield group
-                work.keep_first(group.count)
-            for part, message in zip(group.committed_parts(), messages, strict=False):
+                borrowed.perform(shared.begin(), prepare=not self._pool.is_applications)
+                yield shared
+                work.keep_first(shared.count)
+            for part, message in zip(shared.committed_parts(), messages, strict=False):
                 with staying_done(work, message):
                     part.committed()
 
     @asynccontextmanager
     async def shared_transaction_async(
-        self, inbox: PostgresInbox, messages: list[Message]
+        self, inbox: PostgresInbox, call: HandlerCall
     ) -> AsyncIterator[PostgresSharedTransaction]:
+        messages = call.messages
         work = TransactionWork(inbox, messages)
         with staying_done(work, messages[0]):
-            async with self._borrowed_async(messages[0]) as borrowed:
-                group = PostgresSharedTransaction(borrowed, self._settings, self.enclosing)
-                with disconnecting(borrowed) as end, self.cancellable(end, *messages):
+            async with self._borrowed_async(call) as borrowed:
+                shared = PostgresSharedTransaction(borrowed, self._settings, self.enclosing)
+                with disconnecting(borrowed) as end, cancellable(call, end):
                     async with self._inbox_transaction_async(inbox, borrowed, work):
-                        await borrowed.perform_async(group.begin())
-                        yield group
-                        work.keep_first(group.count)
-                for part, message in zip(group.committed_parts(), messages, strict=False):
+                        await borrowed.perform_async(shared.begin())
+                        yield shared
+                        work.keep_first(shared.count)
+                for part, message in zip(shared.committed_parts(), messages, strict=False):
                     with staying_done(work, message):
                         await part.committed_async()
 
     @contextmanager
-    def _borrowed(self, message: Message) -> Iterator[BorrowedConnection]:
+    def _borrowed(self, call: HandlerCall) -> Iterator[BorrowedConnection]:
         self._check_pool()
-        self.call_slots.begin(message, after=SERVICE_CONNECTION_WAIT)
+        call.restart_timeout(after=SERVICE_CONNECTION_WAIT)
         borrowed = None
         try:
             with (
@@ -265,7 +273,7 @@ class PostgresDatabase(ServiceDatabase):
                 self.waking_relay(),
             ):
                 self._was_refused = False
-                self.call_slots.begin(message)
+                call.restart_timeout()
                 yield borrowed
         except Exception as error:
             if borrowed is None:
@@ -273,15 +281,15 @@ class PostgresDatabase(ServiceDatabase):
             raise
 
     @asynccontextmanager
-    async def _borrowed_async(self, message: Message) -> AsyncIterator[BorrowedConnection]:
+    async def _borrowed_async(self, call: HandlerCall) -> AsyncIterator[BorrowedConnection]:
         self._check_pool()
-        self.call_slots.begin(message, after=SERVICE_CONNECTION_WAIT)
+        call.restart_timeout(after=SERVICE_CONNECTION_WAIT)
         borrowed = None
         try:
             async with self._pool.borrow_async() as borrowed:
                 with self.waking_relay():
                     self._was_refused = False
-                    self.call_slots.begin(message)
+                    call.restart_timeout()
                     yield borrowed
         except Exception as error:
             if borrowed is None:

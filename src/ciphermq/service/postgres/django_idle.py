@@ -1,8 +1,10 @@
-"""Holds Django's persistent connections between calls, so that any thread can close them.
+"""Holds Django's persistent connections between calls, and lends them to any handler thread.
 
-Django gives each thread a connection that only this thread may close, and an idle thread would
-keep its slot in the database forever. So the driver's connection is taken out after each call, and
-put back before the thread's next one.
+Django gives each thread a connection that only this thread may use or close. A service has more
+handler threads than it runs calls, and each idle thread would keep a slot in the database forever.
+So a thread gives its connection up after each call, and takes any idle one for its next call.
+Django's connection object moves together with the driver's connection, because libraries keep the
+session's state in that object.
 """
 
 from __future__ import annotations
@@ -12,17 +14,19 @@ import math
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from importlib import import_module
 from typing import Any
 
-from ciphermq._common import clock
+from ciphermq._common import clock, django_connections
 from ciphermq._common.background import restarting
-from ciphermq.client.database import shortage
+from ciphermq.client.database import private_attributes, shortage
 from ciphermq.service.call_slots import CallSlots
 from ciphermq.service.orm.sources import DjangoSource
 
 
 class IdleDjangoConnections:
-    """Threads may share it: a connection belongs to whoever has popped it."""
+    """The idle connections. Threads need no lock: a connection belongs to the thread that has
+    popped it."""
 
     def __init__(
         self, source: DjangoSource, slots: CallSlots, logins: shortage.ConnectionShortage
@@ -30,8 +34,9 @@ class IdleDjangoConnections:
         self._logins = logins
         self._source = source
         self._slots = slots
-        self._idle: dict[object, tuple[Any, float]] = {}
-        """For each of Django's connections, the driver's, and since when that is idle."""
+        self._idle: dict[Any, tuple[Any, float]] = {}
+        """For each of Django's connection objects, the driver's connection and when it became
+        idle."""
         self._process = 0
         """The process in which the service runs. A forked child must not close its connections."""
 
@@ -49,15 +54,8 @@ class IdleDjangoConnections:
 
     @contextmanager
     def in_call(self) -> Iterator[None]:
-        """The block in which this thread uses its connection."""
-        db = self._source.connection()
-        if (idle := self._idle.pop(db, None)) is not None:
-            if db.connection is None:
-                db.connection = idle[0]
-                with suppress(Exception):  # the call then fails to begin
-                    db.close_if_unusable_or_obsolete()
-            else:
-                idle[0].close()
+        """Give this thread a connection for the block, if one is idle."""
+        db = self._take_idle() or self._source.connection()
         try:
             yield
         finally:
@@ -75,16 +73,39 @@ class IdleDjangoConnections:
                 idle[0].close()
         return bool(old)
 
+    def _take_idle(self) -> Any:
+        """Make the newest idle connection this thread's and return it, or return None."""
+        try:
+            db, (raw, _) = self._idle.popitem()
+        except KeyError:
+            return None
+        alias = self._source.alias
+        own = [each for each in django_connections.of_this_thread() if each.alias == alias]
+        if own and own[0].connection is not None:
+            # A key function has connected since the last call. That connection replaces the idle
+            # one, so that their number doesn't grow.
+            raw.close()
+            return None
+        private_attributes.move_to_this_thread(db)
+        import_module("django.db").connections[alias] = db
+        db.connection = raw
+        with suppress(Exception):  # the call then fails to begin
+            db.close_if_unusable_or_obsolete()
+        return db
+
     def _put_away(self, db: Any) -> None:
         if db.connection is None or db.in_atomic_block:
             return
         is_persistent = db.settings_dict["CONN_MAX_AGE"] != 0
-        # While calls are limited, the next one may run in another thread.
-        if is_persistent and self._process and self._slots.limit == math.inf:
-            self._idle[db] = (db.connection, clock.source.monotonic())
-            db.connection = None
-        else:
+        # After a refused login, the database needs the slot more than the next call does.
+        if not (is_persistent and self._process and self._slots.limit == math.inf):
             db.close()
+            return
+        del import_module("django.db").connections[self._source.alias]
+        db.queries_log.clear()  # this log grows with DEBUG
+        raw = db.connection
+        db.connection = None
+        self._idle[db] = (raw, clock.source.monotonic())
 
     async def _expire(self) -> None:
         while True:

@@ -56,7 +56,8 @@ _RESTORE: Final = """
 
 
 class KnownSettings:
-    """What the groups of one service have learnt. Threads share it, so values are replaced."""
+    """What the shared transactions of one service have learnt. Threads share this object, so its
+    values are replaced and never changed."""
 
     def __init__(self) -> None:
         self.names: tuple[str, ...] = ("role", "search_path")

@@ -24,7 +24,7 @@ from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.sqlite.sqlite_store import SqliteOutboxStore
 from ciphermq.client.outbox.sqlite.sqlite_tables import SCHEMA, perform_on
 from ciphermq.client.outbox.store import OutboxStore, adding_key
-from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.sqlite import Failure, SqliteStore, begin_as_a_write_would
 from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.protocol.message import OutgoingMessage
@@ -136,8 +136,8 @@ class SqliteDatabase(ServiceDatabase):
             return next(filter(None, tables.prune_in_steps()), 0)
 
     @contextmanager
-    def handler_transaction(self, inbox: Inbox, message: Message) -> Iterator[Any]:
-        with self.shared_transaction(inbox, [message]) as shared, shared.call() as db:
+    def handler_transaction(self, inbox: Inbox, call: HandlerCall) -> Iterator[Any]:
+        with self.shared_transaction(inbox, call) as shared, shared.call() as db:
             yield db
 
     @contextmanager
@@ -211,11 +211,11 @@ class SqliteDatabase(ServiceDatabase):
     def _wake_relay(self) -> None:
         self._outbox.wake_relay()
 
-    def handler_transaction_async(self, inbox: Inbox, message: Message) -> NoReturn:
+    def handler_transaction_async(self, inbox: Inbox, call: HandlerCall) -> NoReturn:
         refuse_async("define the handler without `async`")
 
-    def shared_transaction_async(self, inbox: Inbox, messages: list[Message]) -> NoReturn:
-        self.handler_transaction_async(inbox, messages[0])
+    def shared_transaction_async(self, inbox: Inbox, call: HandlerCall) -> NoReturn:
+        self.handler_transaction_async(inbox, call)
 
     def transaction_async(self, *, alone: bool = False) -> NoReturn:
         refuse_async("write `with`, in a plain function")

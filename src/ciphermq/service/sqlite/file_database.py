@@ -15,10 +15,10 @@ from typing import Any, NoReturn
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.inbox.sqlite_inbox import Inbox
 from ciphermq.client.outbox.resending import Receipts
+from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.inbox_base import TransactionWork
-from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import InboxError, UsageError
-from ciphermq.service.database import HAS_SQLITE_STATE, SharedTransaction
+from ciphermq.service.database import HAS_SQLITE_STATE, SharedTransaction, cancellable
 from ciphermq.service.sqlite.database import SqliteDatabase, refuse_async
 from ciphermq.service.sqlite.guard import SqliteGuard, cancelling, guarding
 
@@ -68,9 +68,8 @@ class SqliteFileDatabase(SqliteDatabase):
             yield inbox
 
     @contextmanager
-    def shared_transaction(
-        self, inbox: Inbox, messages: list[Message]
-    ) -> Iterator[SharedTransaction]:
+    def shared_transaction(self, inbox: Inbox, call: HandlerCall) -> Iterator[SharedTransaction]:
+        messages = call.messages
         work = TransactionWork(inbox, messages)
         with (
             self._in_turn(),
@@ -80,7 +79,7 @@ class SqliteFileDatabase(SqliteDatabase):
             inbox._transaction(work, messages) as db,  # noqa: SLF001
             _guarding(db) as guard,
             cancelling(db) as cancel,
-            self.cancellable(cancel, *messages),
+            cancellable(call, cancel),
         ):
             yield (shared := SqliteSharedTransaction(self, db, guard))
             work.keep_first(shared.count)

@@ -29,14 +29,20 @@ from ciphermq.client.inbox.sqlite_store import DurableStore
 from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.store import OutboxStore
+from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.inbox_base import TransactionWork
-from ciphermq.client.receiving.messages import Message
 from ciphermq.client.sqlite import path_of
 from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import outside_writes
 from ciphermq.service.borrowed import BorrowedConnection
-from ciphermq.service.database import HAS_HOOKS, HAS_SQLITE_STATE, SharedTransaction, staying_done
+from ciphermq.service.database import (
+    HAS_HOOKS,
+    HAS_SQLITE_STATE,
+    SharedTransaction,
+    cancellable,
+    staying_done,
+)
 from ciphermq.service.orm.sources import (
     AlchemySource,
     DjangoSource,
@@ -105,9 +111,8 @@ class SqliteOrmDatabase(SqliteDatabase):
             yield inbox
 
     @contextmanager
-    def shared_transaction(
-        self, inbox: Inbox, messages: list[Message]
-    ) -> Iterator[SharedTransaction]:
+    def shared_transaction(self, inbox: Inbox, call: HandlerCall) -> Iterator[SharedTransaction]:
+        messages = call.messages
         work = TransactionWork(inbox, messages)
 
         def with_entry(raw: sqlite3.Connection) -> AbstractContextManager[object]:
@@ -124,7 +129,7 @@ class SqliteOrmDatabase(SqliteDatabase):
             with (
                 self._begun(connection, with_entry) as guard,
                 cancelling(sqlite_connection(connection)) as cancel,
-                self.cancellable(cancel, *messages),
+                cancellable(call, cancel),
             ):
                 yield (shared := _OrmSharedTransaction(self, borrowed, guard))
                 work.keep_first(shared.count)

@@ -1,1 +1,5 @@
-"""Calls the handlers of `Receiver.run`, and turns each call's outcome into a settlement."""
+"""Calls the handlers of `Receiver.run`, and turns each call's outcome into a settlement.
+
+A `call.HandlerCall` is the record of one call. The `scheduler` creates these records, and workers
+make the calls: `handler_tasks` in tasks, and `client.sync.handler_threads` in threads.
+"""

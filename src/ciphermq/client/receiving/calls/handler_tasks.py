@@ -11,15 +11,16 @@ from typing import Any, Final
 
 from ciphermq._common import django_connections
 from ciphermq._common.threads import in_thread
-from ciphermq.client.receiving.calls.scheduler import HandlerCall, HandlerScheduler
-from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.calls.call import HandlerCall
+from ciphermq.client.receiving.calls.scheduler import HandlerScheduler
 
 _LONGEST_BLOCK: Final = 0.2
 """Seconds for which calls follow each other without a pass of the event loop. Handlers that never
 wait would otherwise hold up acks, renewals and signals for a whole batch."""
 
 YIELD_TIME: Final = 0.001
-"""Seconds that the event loop gets then. An ack needs more than the one pass of `sleep(0)`."""
+"""Seconds that the event loop gets after that time. An ack needs more than the one pass of
+`sleep(0)`."""
 
 
 class _LoopShare:
@@ -44,12 +45,14 @@ class _LoopShare:
 
 
 async def run_in_tasks(
-    handler: Callable[[Message], object],
+    handler: Callable[[Any], object],
     scheduler: HandlerScheduler,
     next_call: Callable[[], Awaitable[HandlerCall | None]],
-    count: int,
+    *,
+    passes_call: bool,
 ) -> None:
-    """Make the scheduler's calls in `count` tasks, until there are no more or a task fails."""
+    """Make the scheduler's calls in one task for each slot, until there are no more or a task
+    fails. `handler` gets the `HandlerCall` if `passes_call` is true, and otherwise the message."""
     caller = asyncio.current_task()
     cancellations = caller.cancelling() if caller else 0
     ending = asyncio.Event()
@@ -65,9 +68,9 @@ async def run_in_tasks(
                 continue
             if (call := scheduler.next_call() or await next_call()) is None:
                 return
-            call.on_timeout = task.cancel
+            call.cancel_task = task.cancel
             try:
-                result = call.context.run(handler, call.message)
+                result = call.context.run(handler, call if passes_call else call.message)
                 if type(result) is types.CoroutineType or (
                     result is not None and inspect.isawaitable(result)
                 ):
@@ -89,7 +92,7 @@ async def run_in_tasks(
             share.busy += 0.0 if call.has_waited else call.ended - call.began
 
     scheduler.start()
-    tasks = [asyncio.create_task(work(slot)) for slot in range(count)]
+    tasks = [asyncio.create_task(work(slot)) for slot in range(scheduler.calls.concurrency)]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
     finally:

@@ -1,39 +1,43 @@
-"""Schedules the handlers of one `run`, for the async and the blocking receiver.
+"""Schedules the handler calls of one `run`, for the async and the blocking receiver.
 
-A worker, which is a task or a thread, asks for `next_call`, calls the handler, and reports the
-outcome. One timer in the client's event loop renews messages and finds the overdue calls, so a
-message costs no timer of its own.
+A worker, which is a task or a thread, asks for the `next_call`, calls the handler, and reports the
+outcome. The scheduler keeps the calls in one table, and leaves each other decision to a part:
+
+- A `MessagePicker` decides which message is next: `QueueOrder`, or `KeyOrder` for `run(key=...)`.
+- A `Settler` decides how a call's message is settled.
+- With `batch`, a `SharedTransactionPlanner` decides how many messages share a transaction.
+- In a service, a `Rebalancer` releases a backlog to the queue's other consumers.
+
+One timer in the client's event loop renews messages and finds the overdue calls, so a message costs
+no timer of its own.
 
 While no handler can work, the receive loop is suspended, and the receiver holds no unstarted
 messages. That happens in the pause after a `Requeue`, and while every slot has an overdue call.
 Other receivers can then take the messages, none of them times out here, and they come back in the
 queue's order. Only transient requests stay, since they can't be requeued.
-
-A `Settler` decides how each call's message is settled, and the scheduler applies that.
-`keyed` extends this scheduler for `run(key=...)`.
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextvars
 import math
-import sys
-from collections.abc import Callable, Hashable
-from contextlib import suppress
+from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from ciphermq._common import clock
-from ciphermq._common.background import surviving
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client import tracing
-from ciphermq.client.connection.backoff import Backoff
+from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.calls import handling
-from ciphermq.client.receiving.calls.handling import HandlerFailure
+from ciphermq.client.receiving.calls.call import CallState, CallTable, HandlerCall
+from ciphermq.client.receiving.calls.handling import HandlerFailure, KeyFunction
+from ciphermq.client.receiving.calls.key_order import KeyOrder
+from ciphermq.client.receiving.calls.pause import HandlerPause
+from ciphermq.client.receiving.calls.picker import MessagePicker, QueueOrder, may_share
+from ciphermq.client.receiving.calls.rebalancing import Rebalancer
 from ciphermq.client.receiving.calls.settler import Settler
-from ciphermq.client.receiving.messages import Message
-from ciphermq.client.receiving.receive_loop import RETRY_INTERVAL, ReceiveLoop
+from ciphermq.client.receiving.calls.shared_transactions import SharedCall, SharedTransactionPlanner
+from ciphermq.client.receiving.calls.timer import CheckTimer
+from ciphermq.client.receiving.receive_loop import ReceiveLoop
 from ciphermq.client.receiving.remote_inbox import RemoteInbox
 from ciphermq.client.receiving.settlements import Disposition, Settlement
 
@@ -46,86 +50,201 @@ prefetched messages."""
 _TIMER_MARGIN: Final = 0.25
 """Seconds by which the timer may be late before the event loop counts as blocked."""
 
-_PAUSE_AFTER_BUG: Final = 1.0
 
+class CallOptions(NamedTuple):
+    """How the calls of one `run` are scheduled. Only a service sets the last two options."""
 
-class HandlerCall:
-    """One call of a handler. It keeps its slot until the handler returns, however late."""
-
-    overdue = False
-    """It has outlasted the handler timeout, or without one the queue's ack timeout."""
-    timed_out = False
-    """It has outlasted the handler timeout, so that its outcome doesn't count."""
-    logged = False
-    """The log says that it has outlasted its timeout."""
-    has_waited = False
-    """It has let the event loop run. Set by an async worker."""
-    redeliveries: tuple[Message, ...] = ()
-    """Later deliveries of its message, which wait for its outcome."""
-    on_timeout: Callable[[], object] | None = None
-    """Set by the worker, and called in the client's event loop."""
-
-    def __init__(self, message: Message, key: Hashable, context: contextvars.Context) -> None:
-        self.message = message
-        self.key = key
-        self.context = context
-        """The context variables of this call alone."""
-        if tracing.API in sys.modules:
-            context.run(tracing.continue_trace, message.headers)
-        self.began = self.ended = clock.source.monotonic()
+    concurrency: int
+    timeout: float | None
+    key: KeyFunction | None = None
+    batch: int = 1
+    """The most messages that share a transaction. Above 1, a call may be a `SharedCall`."""
+    usable_slots: Callable[[], int] | None = None
+    """Returns how many calls could run now. With this function and without a `key`, the receiver
+    rebalances its backlog."""
 
 
 class HandlerScheduler:
-    """Decides which message a handler gets, and how long it may take."""
+    """Decides which message a handler gets, and how long the handler may take."""
 
-    def __init__(
-        self, loop: ReceiveLoop, settler: Settler, concurrency: int, timeout: float | None
-    ) -> None:
-        """Made by the caller of `run`. `timeout`: its `handler_timeout`."""
-        self._context = contextvars.copy_context()
+    def __init__(self, loop: ReceiveLoop, settler: Settler, options: CallOptions) -> None:
+        """Create the scheduler in the context of `run`'s caller, because each handler call gets a
+        copy of that context. Raises `UsageError` if the `key` can't work."""
+        self.calls = CallTable(options.concurrency)
+        self.timeout = options.timeout
+        self.is_keyed = options.key is not None
         self._loop = loop
-        self._settler = settler
         self._source = loop.source
         self._buffer = loop.buffer
-        self._concurrency = concurrency
-        self._timeout = timeout
-        self._calls: dict[Hashable, HandlerCall] = {}
-        self._backoff = Backoff(handling.REQUEUE_PAUSE_INITIAL, handling.REQUEUE_PAUSE_MAX)
-        self._paused_until = 0.0
+        self._settler = settler
+        self._timer = CheckTimer(loop.source.loop, self._renew_and_supervise)
+        self._pause = HandlerPause(loop.source, settler, self._timer)
         self._grace_until = 0.0
-        self._timer: asyncio.Handle | None = None
-        """None before `start` and after `close`."""
-        self._on_finished: Callable[[HandlerCall], None] | None = None
-        """Tells a subclass that a call has ended and its message is settled."""
+
+        self._picker: MessagePicker
+        self._rebalancer: Rebalancer | None = None
+        if options.key is not None:
+            self._picker = KeyOrder(loop, self.calls, self._timer, self._pause, options.key)
+        else:
+            has_timeout = options.timeout is not None
+            self._picker = QueueOrder(loop, self.calls, self._timer, has_timeout=has_timeout)
+            if options.usable_slots is not None:
+                self._rebalancer = Rebalancer(loop, self.calls, self._timer, options.usable_slots)
+        self._planner = SharedTransactionPlanner(options.batch, options.timeout)
+        self._shares_transactions = options.batch > 1
+        if self._shares_transactions:
+            self._buffer.open_together(options.batch)
+
+    # --- in the workers -------------------------------------------------------------------------
+
+    def next_call(self) -> HandlerCall | None:
+        """Return the next call to make, or None if there is none now. A worker that is a thread
+        holds the buffer's lock."""
+        first = self._picker.take()
+        if first is None or not self._shares_transactions or not may_share(first.message):
+            return first
+        size = self._planner.size_at(first.began)
+        others = self._picker.take_more(first, size - 1) if size > 1 else None
+        if not others:
+            return first
+        shared = SharedCall([first, *others], self.calls.context.copy(), self._loop)
+        self.calls[shared.key] = shared
+        return shared
+
+    def returned(self, call: HandlerCall, result: object) -> None:
+        """Settle the message of a handler that has returned. Raises `UsageError` if `result` is
+        work that has not run."""
+        if type(call) is SharedCall:
+            self._end_shared(call)
+            return
+        settlement = self._settler.returned(call.message, result)
+        with self._buffer.lock:
+            self._finish(call, settlement)
+            if self._shares_transactions:
+                self._planner.single_call_returned(call)
+
+    def diagnosis(
+        self, call: HandlerCall, error: BaseException
+    ) -> Callable[[], HandlerFailure] | None:
+        """Return a blocking function that asks the database what a handler's error means, or None
+        if the meaning is certain. The worker passes the function's result to `raised`."""
+        with self._buffer.lock:
+            inbox = self._buffer.inbox
+            is_certain = call.timed_out or handling.failure_of(error) <= HandlerFailure.OUTAGE
+            if is_certain or not isinstance(inbox, RemoteInbox):
+                return None
+            if call.state is CallState.RUNNING:
+                call.state = CallState.DIAGNOSING
+        return partial(handling.ask_database, inbox, error, call.message)
+
+    def raised(
+        self, call: HandlerCall, error: BaseException, failure: HandlerFailure | None
+    ) -> None:
+        """Settle the message of a handler that has raised `error`. Raises `error` again if it ends
+        the receiver."""
+        if type(call) is SharedCall:
+            call.failed = True
+            self._end_shared(call)
+            return
+        failure = failure or handling.failure_of(error)
+        with self._buffer.lock:
+            if self._end(call):
+                if failure is HandlerFailure.ALREADY_DONE:
+                    self._pause.backoff.attempts = 0
+                settlement = call.context.run(self._settler.raised, call.message, error, failure)
+                if settlement is not None:
+                    _settle(call, settlement)
+                else:
+                    self._picker.hold_during_pause(call.message)
+                    self._pause.begin(error)
+                    _settle_redeliveries(call, done=False)
+            self._note_finished(call)
+
+    def _end_shared(self, call: SharedCall) -> None:
+        """Ack the messages that a shared transaction has committed, and put the others back."""
+        with self._buffer.lock:
+            self._end(call)
+            unfinished = []
+            for member in call.members:
+                settling, bits = member.message.settling, member.message.bits
+                if call.state is CallState.TIMED_OUT or settling.committed & bits:
+                    self._finish(member, settlements.ACK)  # after a timeout, the ack doesn't count
+                    continue
+                if call.failed:
+                    settling.unshared |= bits
+                unfinished.append(member)
+            if unfinished:
+                self._picker.put_back(unfinished)
+            self._planner.shared_call_ended(call, len(unfinished))
+            call.members = []  # each member refers to the call, and a cycle would keep the payloads
+
+    def _finish(self, call: HandlerCall, settlement: Settlement) -> None:
+        """End a call that has not failed, and settle its message unless the call has timed out."""
+        if self._end(call):
+            self._pause.backoff.attempts = 0
+            _settle(call, settlement)
+        self._note_finished(call)
+
+    def _note_finished(self, call: HandlerCall) -> None:
+        self._picker.finished(call)
+        if self._rebalancer is not None:
+            self._rebalancer.count_finished(call)
+
+    def _end(self, call: HandlerCall) -> bool:
+        """Remove a call from the table, and return whether its outcome counts."""
+        del self.calls[call.key]
+        now = call.ended = clock.source.monotonic()
+        if call.state is CallState.RUNNING:
+            # A handler that blocks the event loop also keeps the timer from noticing that.
+            is_slow = self.timeout is None and now - call.began > self._source.feed.ack_timeout
+            if is_slow and now > self._deadline(call):
+                self._log_once(call)
+            return True
+        if call.is_overdue:
+            self._timer.check_soon()
+        if call.state is CallState.TIMED_OUT:
+            call.message.nack()  # only a message that an Inbox stores is still unsettled
+        return not call.timed_out
+
+    # --- in any thread --------------------------------------------------------------------------
 
     @property
     def all_hung(self) -> bool:
-        """Whether every slot has an overdue call. Any thread may ask."""
-        return sum(call.overdue for call in list(self._calls.values())) == self._concurrency
+        """Whether every slot has an overdue call."""
+        return sum(call.is_overdue for call in self.calls.snapshot()) == self.calls.concurrency
 
     def log_overdue(self) -> float:
-        """Log the calls that the timer misses in a blocked event loop, and return the seconds in
-        which there can be no others. Any thread may call this."""
-        now = clock.source.monotonic()
-        late, delay = now - _TIMER_MARGIN, self._timeout or 0.0
+        """Log the overdue calls that the timer misses because the event loop is blocked. Return the
+        seconds in which no further call can become overdue."""
+        late = clock.source.monotonic() - _TIMER_MARGIN
+        delay = self.timeout or 0.0
         with self._buffer.lock:
-            for call in list(self._calls.values()):
-                self._update_beginning(call, now)
-                if (left := self._deadline(call) - late) >= 0:
+            for call in self._running_calls():
+                left = self._deadline(call) - late
+                if left >= 0:
                     delay = min(delay, left)
-                elif not call.overdue:
+                else:
                     self._log_once(call)
         return delay
 
+    def _running_calls(self) -> list[HandlerCall]:
+        return [call for call in self.calls.snapshot() if call.state is CallState.RUNNING]
+
+    def _deadline(self, call: HandlerCall) -> float:
+        start = self._settler.timeout_start(call)
+        if self.timeout is not None:
+            return start + self.timeout
+        return max(start, self._source.extended_at) + self._source.feed.ack_timeout
+
     def _log_once(self, call: HandlerCall) -> None:
-        if call.logged:
+        if call.is_logged_as_slow:
             return
-        call.logged = True
-        if self._timeout is not None:
+        call.is_logged_as_slow = True
+        if self.timeout is not None:
             _log.warning(
                 "a handler has outlasted its timeout, and a blocked event loop can't cancel it",
                 **handling.names_of(call.message),
-                handler_timeout=self._timeout,
+                handler_timeout=self.timeout,
             )
         else:
             _log.warning(
@@ -134,161 +253,52 @@ class HandlerScheduler:
                 ack_timeout=self._source.feed.ack_timeout,
             )
 
-    # --- in the workers -------------------------------------------------------------------------
-
-    def next_call(self) -> HandlerCall | None:
-        """The next call to make; None if there is none now. A thread holds the buffer's lock."""
-        if self._loop.suspended or self._source.stopping or self._buffer.over:
-            return None
-        while (message := self._buffer.next_uncounted()) is not None:
-            origin = message.origin
-            # This is `identity_of`, without the cost of a call.
-            key = origin.sender, origin.batch_id, origin.digest, message.index
-            if (call := self._calls.get(key)) is None:
-                call = self._calls[key] = HandlerCall(message, key, self._context.copy())
-                self._buffer.count(1)
-                return call
-            if call.timed_out:  # it may never return, and another receiver can do the work
-                message.release(handling.REQUEUE_PAUSE_INITIAL)
-            else:
-                call.redeliveries += (message,)
-        return None
-
-    def returned(self, call: HandlerCall, result: object) -> None:
-        """The handler has returned. Raises `UsageError` if `result` is work that has not run."""
-        settlement = self._settler.returned(call.message, result)
-        with self._buffer.lock:
-            if self._end(call):
-                self._backoff.attempts = 0
-                _settle(call, settlement)
-            if self._on_finished is not None:
-                self._on_finished(call)
-
-    def diagnosis(
-        self, call: HandlerCall, error: BaseException
-    ) -> Callable[[], HandlerFailure] | None:
-        """The handler has raised `error`. If only the database can tell what that means, return a
-        blocking function that asks it. The worker passes its result to `raised`."""
-        with self._buffer.lock:
-            inbox = self._buffer.inbox
-            certain = call.timed_out or handling.failure_of(error) <= HandlerFailure.OUTAGE
-            if certain or not isinstance(inbox, RemoteInbox):
-                return None
-            call.began = math.inf  # the handler has ended, and can't time out any more
-        return partial(handling.ask_database, inbox, error, call.message)
-
-    def raised(
-        self, call: HandlerCall, error: BaseException, failure: HandlerFailure | None
-    ) -> None:
-        """The handler has raised `error`, which is raised again if it ends the receiver."""
-        failure = failure or handling.failure_of(error)
-        with self._buffer.lock:
-            if self._end(call):
-                if failure is HandlerFailure.ALREADY_DONE:
-                    self._backoff.attempts = 0
-                if (settlement := self._settler.raised(call.message, error, failure)) is not None:
-                    _settle(call, settlement)
-                else:
-                    self._pause(call.message, error)
-                    _settle_redeliveries(call, done=False)
-            if self._on_finished is not None:
-                self._on_finished(call)
-
-    def _end(self, call: HandlerCall) -> bool:
-        """Free the call's slot, and return whether its outcome counts."""
-        del self._calls[call.key]
-        now = call.ended = clock.source.monotonic()
-        if call.overdue:
-            self._call_soon(self._check)
-            if call.timed_out:
-                call.message.nack()  # only a message that an Inbox stores is still unsettled
-                return False
-        elif (
-            now - call.began > self._source.feed.ack_timeout
-            and self._timeout is None
-            and now > self._deadline(call)
-        ):
-            self._log_once(call)  # it has blocked the event loop, and so the timer
-        return True
-
-    def _pause(self, message: Message, error: BaseException) -> None:
-        if self._loop.suspended or self._source.stopping:
-            message.release()
-        else:
-            self._buffer.put_back(message)
-        self._loop.suspended = True
-        self._begin_pause(error)
-
-    def _begin_pause(self, error: BaseException) -> None:
-        now = clock.source.monotonic()
-        if now >= self._paused_until:  # otherwise this handler began before the pause
-            pause = self._backoff.next()
-            if not self._source.feed.counts_every_nack:
-                pause = min(pause, self._settler.longest_pause())
-            self._paused_until = now + pause
-            self._settler.paused(self._paused_until)
-            _log.warning("handlers can't work now", reason=str(error), pause=round(pause, 1))
-        self._call_soon(self._check)
-
-    def _call_soon(self, function: Callable[[], None]) -> None:
-        with suppress(RuntimeError):  # a hung thread has outlived its client
-            self._source.loop.call_soon_threadsafe(function)
-
     # --- in the client's event loop -------------------------------------------------------------
 
     def start(self) -> None:
         """Begin to watch the calls."""
-        self._source.feed.on_consuming = self._check  # the queue's ack timeout is known then
-        self._timer = self._source.loop.call_soon(self._check)
+        self._picker.start()
+        # The queue's ack timeout is known only once the receiver consumes.
+        self._source.feed.on_consuming = self._timer.check_now
+        self._timer.start()
+        if self._rebalancer is not None:
+            self._rebalancer.start()
 
     def close(self) -> None:
-        """Watch the calls no longer."""
+        """Stop watching the calls."""
         self._source.feed.on_consuming = None
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-    def _check(self) -> None:
-        if self._timer is None:
-            return
-        self._timer.cancel()
-        delay = _PAUSE_AFTER_BUG
-        with surviving(self._check):
-            delay = self._renew_and_supervise()
-        self._timer = self._source.loop.call_later(max(delay, RETRY_INTERVAL), self._check)
+        self._timer.close()
+        self._picker.close()
+        if self._rebalancer is not None:
+            self._rebalancer.close()
 
     def _renew_and_supervise(self) -> float:
-        if self._renews():
+        """Do what is due, and return the seconds until the next check."""
+        if self._picker.may_renew():
             self._source.renew_in_time()
         if not self._buffer.lock.acquire(blocking=False):
             return 0.0
         try:
-            return self._supervise(clock.source.monotonic())
+            return self._picker.supervise(clock.source.monotonic(), self._supervise_calls)
         finally:
             self._buffer.lock.release()
 
-    def _renews(self) -> bool:
-        """Whether to renew. A renewal counts for all unacked messages, so it must not keep a
-        handler's message from an ack timeout that applies to it."""
-        calls = list(self._calls.values())
-        working = [call for call in calls if not call.overdue]
-        if working and self._timeout is not None:
-            return True
-        return all(call.message.settled for call in working or calls)
-
-    def _supervise(self, now: float) -> float:
-        """Do what is due, and return the seconds until the next check."""
-        # A call that begins after this check is not overdue before the next one.
-        delay = min(self._source.renewal / 2, self._timeout or math.inf)
-        for call in list(self._calls.values()):
-            if call.overdue:
-                continue
-            self._update_beginning(call, now)
-            if (left := self._deadline(call) - now) > 0:
+    def _supervise_calls(self, now: float) -> float:
+        """Find the overdue calls, and suspend or resume the receiver. Return the seconds until the
+        next check."""
+        # A timeout that starts after this check doesn't end before the next check.
+        delay = min(self._source.renewal / 2, self.timeout or math.inf)
+        for call in self._running_calls():
+            left = self._deadline(call) - now
+            if left > 0:
                 delay = min(delay, left)
+            elif self.timeout is None:
+                call.state = CallState.OVERDUE
+                self._log_once(call)
             else:
-                self._note_overdue(call)
-                if call.timed_out and call.on_timeout is not None:
+                self._time_out(call, self.timeout)
+                if call.cancel_task is not None:
+                    call.cancel_task()
                     self._grace_until = now + _CANCELLATION_GRACE
         hung = self._source.feed.hung = now >= self._grace_until and self.all_hung
         if now < self._grace_until:
@@ -299,39 +309,39 @@ class HandlerScheduler:
             return delay
         if not self._loop.requeue_unstarted().done():
             return 0.0
-        if now < self._paused_until:
-            return min(delay, self._paused_until - now)
+        if now < self._pause.until:
+            return min(delay, self._pause.until - now)
         if not self.all_hung:
             self._loop.resume()
         return delay
 
-    def _update_beginning(self, call: HandlerCall, now: float) -> None:
-        """Restart the timeout of a call that has waited for a connection or for a debugger."""
-        beginning = min(self._settler.beginning(call.message), now)
-        if beginning > call.began:
-            call.began = beginning
-
-    def _deadline(self, call: HandlerCall) -> float:
-        if self._timeout is not None:
-            return call.began + self._timeout
-        return max(call.began, self._source.extended_at) + self._source.feed.ack_timeout
-
-    def _note_overdue(self, call: HandlerCall) -> None:
-        call.overdue = True
-        if self._timeout is None:
-            self._log_once(call)
-            return
-        call.timed_out = True
-        self._settler.log_timeout(call.message, self._timeout)
+    def _time_out(self, call: HandlerCall, timeout: float) -> None:
+        """Take the message away from a call that has outlasted the handler timeout."""
+        call.state = CallState.TIMED_OUT
+        if type(call) is SharedCall:
+            self._time_out_members(call)
+        self._settler.log_timeout(call.message, timeout)
         inbox = self._buffer.inbox
-        tried = self._settler.timed_out(call.message).action is Disposition.NACK
+        tried = self._settler.timed_out(call).action is Disposition.NACK
         for message in (call.message, *call.redeliveries):
             message.settling.timed_out |= message.bits
-            # Such an Inbox counts attempts in its database, which the handler may be using.
+            # An Inbox that stores payloads counts attempts in its database, which the handler may
+            # be using. So `_end` nacks that message.
             if inbox is None or not inbox.store_payloads or message is not call.message:
                 message.settling.take_away(message.bits, tried=tried)
-        if call.on_timeout is not None:
-            call.on_timeout()
+
+    def _time_out_members(self, call: SharedCall) -> None:
+        self._planner.shared_call_timed_out(call)
+        for member in reversed(call.members):  # a key's retries are added at its front
+            for message in (member.message, *member.redeliveries):
+                message.settling.timed_out |= message.bits
+                message.settling.take_away(message.bits, tried=False)
+        # Only the running member stays, so that the others' redeliveries don't wait for its end.
+        running = call.message
+        for member in call.members:
+            if member.message is not running:
+                self._finish(member, settlements.release())
+        call.members = [each for each in call.members if each.message is running]
 
 
 def _settle(call: HandlerCall, settlement: Settlement) -> None:

@@ -1,7 +1,7 @@
 """Turns the result, the error or the timeout of a handler's call into a settlement.
 
-A scheduler gets one `Settler` when it is made, and applies what that decides. `Receiver.run` uses
-this class as it is, and a `Service` uses a subclass.
+A scheduler gets one `Settler` when it is created, and applies the settler's decisions.
+`Receiver.run` uses this class as it is, and a `Service` uses a subclass.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import Final
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.calls import handling
+from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.calls.conflicts import ConflictRetries
 from ciphermq.client.receiving.calls.handling import HandlerFailure
 from ciphermq.client.receiving.messages import Message
@@ -24,12 +25,8 @@ _log = get_logger("client")
 
 
 class Settler:
-    """Leaves the counting of attempts to whoever holds the message. No method may block."""
-
-    group_size = 1
-    """The most messages that share a transaction. Above 1, the handler must know `call_groups`."""
-    shares_backlog = False
-    """Whether other consumers get the messages that wait behind slow calls (`backlog_sharing`)."""
+    """A settler that leaves the counting of attempts to whoever holds the message, which is usually
+    the broker. No method may block."""
 
     def __init__(self) -> None:
         self._conflicts = ConflictRetries()
@@ -37,7 +34,8 @@ class Settler:
         """The ids of the messages that have failed here lately, oldest first."""
 
     def returned(self, message: Message, result: object) -> Settlement:
-        """The handler has returned. Raises `UsageError` if `result` is work that has not run."""
+        """Return the settlement for a handler that has returned. Raises `UsageError` if `result` is
+        work that has not run."""
         if result is not None:
             handling.check_result(result)
         return settlements.ACK
@@ -45,10 +43,8 @@ class Settler:
     def raised(
         self, message: Message, error: BaseException, failure: HandlerFailure
     ) -> Settlement | None:
-        """The handler has raised `error`, which is raised again if it ends the receiver.
-
-        None: the message keeps its place in the queue, and all handlers pause.
-        """
+        """Return the settlement for a handler that has raised `error`, or None if all handlers are
+        to pause while the message keeps its place. Raises `error` again if it ends the receiver."""
         if failure is HandlerFailure.ALREADY_DONE:
             return settlements.ACK
         if failure is HandlerFailure.RECEIVER:
@@ -70,26 +66,26 @@ class Settler:
         else:
             _log.warning("a handler has timed out", **fields)
 
-    def timed_out(self, message: Message) -> Settlement:
-        """The call has outlasted its timeout, and may still be running. This is called in the
-        client's event loop, and returns a nack or a release."""
+    def timed_out(self, call: HandlerCall) -> Settlement:
+        """Return a nack or a release for a call that has outlasted its timeout, and that may still
+        be running. The client's event loop calls this method."""
         return settlements.nack()
 
-    def beginning(self, message: Message) -> float:
-        """When the call's timeout begins, on the monotonic clock, if that is later than the call.
-        A time in the future means that the call still waits to begin."""
-        return -math.inf
+    def timeout_start(self, call: HandlerCall) -> float:
+        """Return when the call's timeout starts, on the monotonic clock. That time may be in the
+        future."""
+        return call.timeout_start
 
     def longest_pause(self) -> float:
-        """The most seconds of the pause that begins now."""
+        """Return the most seconds for a pause that begins now."""
         return math.inf
 
     def paused(self, until: float) -> None:
-        """All handlers pause until this time of the monotonic clock."""
+        """Note that all handlers pause until this time of the monotonic clock."""
 
     def _note_failure(self, message: Message) -> bool:
-        """Return whether this is the message's first failure here, or may be its last. Those are
-        logged as errors, which an error tracker shows."""
+        """Return whether this is the message's first failure here, or may be its last. Only
+        those two are logged as errors, which an error tracker shows."""
         is_first = message.id not in self._failed
         self._failed[message.id] = None
         if len(self._failed) > _REMEMBERED_FAILURES:
@@ -97,6 +93,7 @@ class Settler:
         return is_first or self._may_be_last(message)
 
     def _may_be_last(self, message: Message) -> bool:
-        """The broker doesn't say how many of the earlier deliveries were attempts."""
+        """Return whether this attempt may be the message's last. The broker doesn't say how many of
+        the earlier deliveries were attempts."""
         policy = RetryPolicy(message.queue, message.origin.max_tries)
         return policy.is_exhausted(message.redeliveries + 1)

@@ -1,4 +1,4 @@
-"""The scheduler of `run(key=...)`: one key's messages in order, different keys in parallel.
+"""The picker of `run(key=...)`: one key's messages in order, different keys in parallel.
 
 The broker never sees a key. It delivers the whole queue, in order, to one exclusive consumer, and
 four rules keep that order for each key:
@@ -6,13 +6,14 @@ four rules keep that order for each key:
 1. A key is busy until its handler has returned, even after a timeout or a lost connection.
 2. A failed message stays unacked, and is retried here. The broker would deliver its successors
    during the back-off. So delivery attempts are counted here too.
-3. A key goes on after a reject only when the broker has stored that. Otherwise a crash could bring
-   the message back after its successors.
+3. After a reject, a key continues only when the broker has stored the reject. Otherwise a crash
+   could bring the message back after its successors.
 4. Waiting messages leave only all together: when the consumer is lost, when the receiver closes,
    or when every handler is hung. The broker then delivers them again in order. A message that
    was running then, and fails later, follows them.
 
-The buffer's lock guards all state.
+A shared transaction may have several messages of one key, in order. All its keys are busy until the
+transaction ends. The buffer's lock guards all state.
 """
 
 from __future__ import annotations
@@ -21,22 +22,19 @@ import asyncio
 import itertools
 import math
 from collections import OrderedDict
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Final
 
 from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.acks import BatchAcks, DeliveryHolder
 from ciphermq.client.receiving.calls import handling
-from ciphermq.client.receiving.calls.backlog_sharing import (
-    SharingGroupingScheduler,
-    SharingScheduler,
-)
-from ciphermq.client.receiving.calls.call_groups import GroupingScheduler, may_join
+from ciphermq.client.receiving.calls.call import CallTable, HandlerCall
 from ciphermq.client.receiving.calls.handling import HandlerFailure, KeyFunction
 from ciphermq.client.receiving.calls.key_queues import KeyedMessage, KeyQueues
-from ciphermq.client.receiving.calls.scheduler import HandlerCall, HandlerScheduler
-from ciphermq.client.receiving.calls.settler import Settler
+from ciphermq.client.receiving.calls.pause import HandlerPause
+from ciphermq.client.receiving.calls.picker import may_share
+from ciphermq.client.receiving.calls.timer import CheckTimer
 from ciphermq.client.receiving.messages import Message, identity_of, redelivery_of
 from ciphermq.client.receiving.receive_loop import RETRY_INTERVAL, ReceiveLoop
 from ciphermq.errors import UsageError
@@ -53,24 +51,8 @@ _WARNING_INTERVAL: Final = 60.0
 """Seconds between two warnings of a full prefetch."""
 
 
-def scheduler_for(
-    loop: ReceiveLoop,
-    settler: Settler,
-    concurrency: int,
-    timeout: float | None,
-    key: KeyFunction | None,
-) -> HandlerScheduler:
-    """The scheduler for these arguments of `run`. Raises `UsageError` if `key` can't work."""
-    groups = settler.group_size > 1
-    if key is None and settler.shares_backlog:
-        return (SharingGroupingScheduler if groups else SharingScheduler)(
-            loop, settler, concurrency, timeout
-        )
-    if key is None:
-        return (GroupingScheduler if groups else HandlerScheduler)(
-            loop, settler, concurrency, timeout
-        )
-    handling.check_key(key)
+def _check_receiver(loop: ReceiveLoop) -> None:
+    """Raise `UsageError` if this receiver can't keep an order for each key."""
     if not loop.source.feed.exclusive:
         raise UsageError(
             "`key` needs `receiver(exclusive=True)`: otherwise another consumer could handle "
@@ -81,35 +63,40 @@ def scheduler_for(
             "`key` needs an Inbox without `store_payloads`: a standby would overtake the messages "
             "that this Inbox has stored"
         )
-    kind = KeyedGroupingScheduler if groups else KeyedScheduler
-    return kind(loop, settler, concurrency, timeout, key)
 
 
-class KeyedScheduler(HandlerScheduler):
-    """Gives each handler the oldest message whose key is free."""
+class KeyOrder:
+    """A `MessagePicker` that takes the oldest message whose key is free."""
 
     def __init__(
         self,
         loop: ReceiveLoop,
-        settler: Settler,
-        concurrency: int,
-        timeout: float | None,
+        calls: CallTable,
+        timer: CheckTimer,
+        pause: HandlerPause,
         key: KeyFunction,
     ) -> None:
-        super().__init__(loop, settler, concurrency, timeout)
+        """Raises `UsageError` if `key` can't work."""
+        handling.check_key(key)
+        _check_receiver(loop)
+        self._loop = loop
+        self._source = loop.source
+        self._buffer = loop.buffer
         self._buffer.retry_in_place(self._retry)
-        self._on_finished = self._finished
+        self._calls = calls
+        self._timer = timer
+        self._pause = pause
         self._key_of = key
         self._queues = KeyQueues()
         self._positions = itertools.count()
         self._requeued_before = 0
-        """The waiting messages before this position were requeued, as every handler was hung."""
+        """The waiting messages before this position were requeued because all handlers hung."""
         self._running: dict[Hashable, KeyedMessage] = {}
-        """The messages of `_calls`, both by ack state and bit."""
+        """The key and the position of each call's message, by the call's key."""
         self._failures: OrderedDict[Hashable, int] = OrderedDict()
         """Failed attempts, by `identity_of`."""
         self._unkeyed: Message | None = None
-        """The next message, until it has a key or is rejected. No later one may pass it."""
+        """The next message, until it has a key or is rejected. No later message may pass it."""
         self._newest: DeliveryHolder | None = None
         """The last delivery taken from the buffer. A consumer's deliveries are lost together."""
         self._confirmations: list[asyncio.Task[None]] = []
@@ -117,20 +104,20 @@ class KeyedScheduler(HandlerScheduler):
         self._confirmed: list[Hashable] = []
         """Keys whose reject the broker has stored. Only the client's event loop uses this."""
         self._worker_waits = False
-        self._warn_at = self._note_arrivals_at = -math.inf
+        self._warn_at = -math.inf
+        self._note_arrivals_at = -math.inf
         self._old_positions = range(0)
         """The messages that `_note_arrivals` will note next, if they still wait."""
 
     # --- in the workers -------------------------------------------------------------------------
 
-    def next_call(self) -> HandlerCall | None:
-        """See `HandlerScheduler.next_call`."""
+    def take(self) -> HandlerCall | None:
         source, queues = self._source, self._queues
         if self._loop.suspended or source.stopping or self._buffer.over:
             return None
         self._drop_lost()
         now = clock.source.monotonic()
-        while now >= self._paused_until and source.feed.failure is None:
+        while now >= self._pause.until and source.feed.failure is None:
             if queues.has_ready(now):
                 if (call := self._start(queues.take())) is not None:
                     self._wake_if_needed(now)
@@ -141,9 +128,38 @@ class KeyedScheduler(HandlerScheduler):
         if source.feed.failure is None:
             self._wake_if_needed(now)  # another worker may be the one that waits for deliveries
         self._worker_waits = True
-        self._loop.full = now < self._paused_until or queues.size >= limits.PREFETCH_BYTES
+        self._loop.full = now < self._pause.until or queues.size >= limits.PREFETCH_BYTES
         self._loop.hold_timeout(self._loop.full or not queues.idle)
         return None
+
+    def take_more(self, first: HandlerCall, count: int) -> list[HandlerCall]:
+        queues = self._queues
+        keys = [self._running[first.key].key]
+        calls: list[HandlerCall] = []
+        # The keys are free only during this loop, in which no other worker can take a message.
+        queues.free(keys[0])
+        try:
+            while len(calls) < count:
+                if not queues.has_ready(first.began):
+                    if queues.size >= limits.PREFETCH_BYTES or not self._enqueue_next():
+                        break
+                elif not may_share(queues.peek().message):
+                    break
+                elif (call := self._start(taken := queues.take())) is not None:
+                    calls.append(call)
+                    keys.append(taken.key)
+                    queues.free(taken.key)
+        finally:
+            queues.hold(keys)
+        self._wake_if_needed(first.began)
+        return calls
+
+    def put_back(self, calls: list[HandlerCall]) -> None:
+        for call in reversed(calls):
+            del self._calls[call.key]
+            taken = self._running.pop(call.key)
+            self._queues.put_back(taken)
+            self._queues.free(taken.key)
 
     def _drop_lost(self) -> None:
         if self._newest is not None and self._newest.lost:
@@ -152,12 +168,12 @@ class KeyedScheduler(HandlerScheduler):
                 message.settling.drop(message.bits)
 
     def _enqueue_next(self) -> bool:
-        """Move the buffer's next message to its key's queue. False: the buffer is empty."""
+        """Move the buffer's next message to its key's queue. Return False if there is none."""
         message = self._unkeyed = self._unkeyed or self._buffer.next_uncounted()
         if message is None:
             return False
         try:
-            key = self._context.copy().run(self._key_of, message)
+            key = self._calls.context.copy().run(self._key_of, message)
             hash(key)
         except Exception as error:  # noqa: BLE001 - whatever it is, other messages go on
             self._key_failed(message, error)
@@ -174,7 +190,7 @@ class KeyedScheduler(HandlerScheduler):
         if failure is HandlerFailure.RECEIVER:
             raise error
         if failure is HandlerFailure.OUTAGE:
-            self._begin_pause(error)
+            self._pause.begin(error)
         else:
             # A retry that succeeded would come after later messages of its key.
             _log.error(
@@ -195,7 +211,7 @@ class KeyedScheduler(HandlerScheduler):
             return None
         name = message.settling, message.bits
         self._running[name] = taken
-        call = self._calls[name] = HandlerCall(message, name, self._context.copy())
+        call = self._calls[name] = HandlerCall(message, name, self._calls.context.copy())
         self._buffer.count(1)
         if self._buffer.over:
             self._wake_worker()
@@ -208,9 +224,12 @@ class KeyedScheduler(HandlerScheduler):
         if tried:
             identity = identity_of(running.message)
             failures = self._failures[identity] = self._failures.pop(identity, 0) + 1
-            if len(self._failures) > self._queues.count + self._concurrency + _COUNTED_MESSAGES:
+            if (
+                len(self._failures)
+                > self._queues.count + self._calls.concurrency + _COUNTED_MESSAGES
+            ):
                 self._failures.popitem(last=False)
-            self._call_soon(self._ask_max_tries)
+            self._timer.call_soon(self._ask_max_tries)
             verdict = self._policy(running.message).after(failures, delay)
             delay = verdict.delay if isinstance(verdict, Retry) else 0
         if running.position < self._requeued_before and self._rejection(running.message) is None:
@@ -226,14 +245,15 @@ class KeyedScheduler(HandlerScheduler):
         return RetryPolicy(message.queue, self._source.counts.max_tries or message.origin.max_tries)
 
     def _rejection(self, message: Message) -> Reject | None:
-        """What ends a message that has no attempt left."""
+        """Return the rejection of a message that has no attempt left, or None if it has one."""
         if not self._failures or not (failures := self._failures.get(identity_of(message))):
             return None
         verdict = self._policy(message).after(failures)
         return verdict if isinstance(verdict, Reject) else None
 
     def _reject_if_exhausted(self, waiting: KeyedMessage) -> bool:
-        """Reject a busy key's message if it has no attempt left, and then let the key go on."""
+        """Reject a busy key's message if it has no attempt left, and then free the key. Return
+        whether the message was rejected."""
         message = waiting.message
         if (rejection := self._rejection(message)) is None or message.settling.delivery.lost:
             return False
@@ -242,17 +262,16 @@ class KeyedScheduler(HandlerScheduler):
         self._free_after_reject(waiting.key)
         return True
 
-    def _pause(self, message: Message, error: BaseException) -> None:
-        message.release()
-        self._begin_pause(error)
+    def hold_during_pause(self, message: Message) -> None:
+        message.release()  # `_retry` keeps the message at the front of its key's queue
 
-    def _finished(self, call: HandlerCall) -> None:
+    def finished(self, call: HandlerCall) -> None:
         self._drop_lost()
         position, key, message, _ = self._running.pop(call.key)
         settling, first = message.settling, self._queues.first(key)
         # A commit may have been under way when the handler timed out.
         failed = (settling.nacked | settling.timed_out) & ~settling.committed & message.bits
-        # The first is the same message after a failure, or if the broker has redelivered it.
+        # After a failure or a redelivery, the key's first waiting message is this same message.
         if first is not None and identity_of(first.message) != identity_of(message):
             first = None
         if not failed:
@@ -263,41 +282,41 @@ class KeyedScheduler(HandlerScheduler):
             if self._reject_if_exhausted(first):
                 return
         elif not settling.delivery.lost:  # it was rejected, or requeued since all handlers hung
-            if not call.overdue:
+            if not call.is_overdue:
                 self._failures.pop(identity_of(message), None)
             self._free_after_reject(key)
             return
         self._queues.free(key)  # this worker asks for a call next, so none needs to be woken
         if first is not None:
-            self._call_soon(self._check)  # for the timer of its back-off
+            self._timer.check_soon()  # for the timer of its back-off
 
     def _free_after_reject(self, key: Hashable) -> None:
         if (background := self._buffer.background) is not None:
             background.store([], lambda: self._await_reject(key))  # the reject may wait there
         else:
-            self._call_soon(lambda: self._await_reject(key))
+            self._timer.call_soon(lambda: self._await_reject(key))
 
     def _wake_if_needed(self, now: float) -> None:
         ready = self._queues.has_ready(now)
         has_capacity = self._loop.full and self._queues.size < limits.PREFETCH_BYTES
         timeout_begins = self._loop.timeout_held and self._queues.idle
-        if now >= self._paused_until and (ready or has_capacity or timeout_begins):
+        if now >= self._pause.until and (ready or has_capacity or timeout_begins):
             self._wake_worker()
 
     def _wake_worker(self) -> None:
-        """Make the worker that waits for deliveries look again. The others wait behind it."""
+        """Wake the worker that waits for deliveries. The other workers wait behind it."""
         if self._worker_waits:
             self._worker_waits = False
-            self._call_soon(self._source.wake)
+            self._timer.call_soon(self._source.wake)
 
     def _warn_if_full(self, now: float) -> None:
-        """A handler is idle. Log that if it is because a key's messages fill the prefetch."""
+        """Warn if a worker is idle because the messages of busy keys fill the prefetch."""
         queues = self._queues
         full = queues.count + len(self._running) >= self._source.feed.credit.target()
         if queues.count and now >= self._warn_at and (full or queues.size >= limits.PREFETCH_BYTES):
             self._warn_at = now + _WARNING_INTERVAL
             longest = queues.longest()
-            # The key is part of the plaintext, so a message stands for it.
+            # The key is part of the plaintext, so the log names one of its messages instead.
             _log.warning(
                 "messages that wait for their key fill the prefetch, so other keys wait too",
                 queue=self._source.queue,
@@ -309,13 +328,9 @@ class KeyedScheduler(HandlerScheduler):
     # --- in the client's event loop -------------------------------------------------------------
 
     def start(self) -> None:
-        """See `HandlerScheduler.start`."""
         self._source.feed.credit.eager = True
-        super().start()
 
     def close(self) -> None:
-        """See `HandlerScheduler.close`."""
-        super().close()
         for task in self._confirmations:
             task.cancel()
         if self._asking is not None:
@@ -323,7 +338,7 @@ class KeyedScheduler(HandlerScheduler):
 
     def _ask_max_tries(self) -> None:
         """Learn during a back-off whether an operator has changed the queue's limit."""
-        if self._timer is not None and (self._asking is None or self._asking.done()):
+        if self._timer.is_running and (self._asking is None or self._asking.done()):
             asking = self._source.counts.ask_max_tries()
             self._asking = self._source.loop.create_task(asking, name="ciphermq max_tries")
 
@@ -331,27 +346,27 @@ class KeyedScheduler(HandlerScheduler):
         async def wait() -> None:
             await self._source.feed.wait_for_nacks()
             self._confirmed.append(key)
-            self._check()
+            self._timer.check_now()
 
-        if self._timer is not None:
+        if self._timer.is_running:
             task = self._source.loop.create_task(wait(), name="ciphermq reject")
             self._confirmations.append(task)
             task.add_done_callback(self._confirmations.remove)
 
-    def _renews(self) -> bool:
-        # Waiting messages must not time out, except together with that of a hung handler.
-        overdue = [call.message for call in list(self._calls.values()) if call.overdue]
+    def may_renew(self) -> bool:
+        # Waiting messages must not time out, except together with a hung handler's message.
+        overdue = [call.message for call in self._calls.snapshot() if call.is_overdue]
         return all(message.settled or message.settling.delivery.lost for message in overdue)
 
-    def _supervise(self, now: float) -> float:
+    def supervise(self, now: float, supervise_calls: Callable[[float], float]) -> float:
         self._requeue_if_suspended()  # the next line may end the suspension, or begin one
-        delay = super()._supervise(now)
+        delay = supervise_calls(now)
         self._requeue_if_suspended()
         while self._confirmed:
             self._queues.free(self._confirmed.pop())
         self._wake_if_needed(now)
         self._note_arrivals(now)
-        times = self._queues.next_due, self._paused_until, self._note_arrivals_at
+        times = self._queues.next_due, self._pause.until, self._note_arrivals_at
         return min([delay, *(each - now for each in times if each > now)])
 
     def _requeue_if_suspended(self) -> None:
@@ -375,33 +390,3 @@ class KeyedScheduler(HandlerScheduler):
             if position in self._old_positions and message.origin.sighting is not None:
                 gaps.returning(message.origin, message.bits, lambda: None, block=False)
         self._old_positions = range(self._old_positions.stop, next(self._positions))
-
-
-class KeyedGroupingScheduler(GroupingScheduler, KeyedScheduler):
-    """A group may have several messages of a key, in order. Its keys are busy until it ends."""
-
-    def _take_more(self, first: HandlerCall, count: int) -> list[HandlerCall]:
-        queues, keys = self._queues, [self._running[first.key].key]
-        calls: list[HandlerCall] = []
-        queues.free(keys[0])  # only for this loop, in which no other worker can take a message
-        try:
-            while len(calls) < count:
-                if not queues.has_ready(first.began):
-                    if queues.size >= limits.PREFETCH_BYTES or not self._enqueue_next():
-                        break
-                elif not may_join(queues.peek().message):
-                    break
-                elif (call := self._start(taken := queues.take())) is not None:
-                    calls.append(call)
-                    keys.append(taken.key)
-                    queues.free(taken.key)
-        finally:
-            queues.hold(keys)
-        self._wake_if_needed(first.began)
-        return calls
-
-    def _undo(self, calls: list[HandlerCall]) -> None:
-        for call in reversed(calls):
-            del self._calls[call.key]
-            self._queues.put_back(taken := self._running.pop(call.key))
-            self._queues.free(taken.key)

@@ -1,0 +1,112 @@
+"""The record of one call of a handler, and the table of the calls that have not ended."""
+
+from __future__ import annotations
+
+import contextvars
+import enum
+import sys
+from collections.abc import Callable, Hashable
+
+from ciphermq._common import clock
+from ciphermq._common.telemetry import sentry
+from ciphermq.client import tracing
+from ciphermq.client.receiving.messages import Message
+
+
+class CallState(enum.Enum):
+    """What the scheduler knows of a call. The state changes only under the buffer's lock."""
+
+    RUNNING = enum.auto()
+    """The call occupies a slot, and is within its time."""
+    MEMBER = enum.auto()
+    """The message is part of a shared transaction, whose call has the slot and the timeout."""
+    DIAGNOSING = enum.auto()
+    """The handler has raised an error, and the worker asks the database what the error means. The
+    call can't time out any more."""
+    OVERDUE = enum.auto()
+    """The call has no handler timeout, and has outlasted the queue's ack timeout. Its outcome still
+    counts."""
+    TIMED_OUT = enum.auto()
+    """The call has outlasted the handler timeout, so its outcome doesn't count."""
+
+
+class HandlerCall:
+    """One call of a handler. The call keeps its slot until the handler returns, however late."""
+
+    state = CallState.RUNNING
+    shared: HandlerCall | None = None
+    """For a `MEMBER`, the call of its shared transaction."""
+    redeliveries: tuple[Message, ...] = ()
+    """Later deliveries of the same message, which wait for this call's outcome."""
+    is_logged_as_slow = False
+    """Whether the log already says that the call has outlasted a timeout."""
+    is_recalled = False
+    """Whether rebalancing wants the message back, because the call is still `waiting_for_slot`."""
+
+    # The worker sets these attributes.
+    has_waited = False
+    """Whether an async call has let the event loop run."""
+    cancel_task: Callable[[], object] | None = None
+    """Cancels an async call. The client's event loop calls this function at the timeout."""
+
+    # A service sets these attributes.
+    waiting_for_slot = False
+    """Whether the call waits for one of the slots that several handlers share."""
+    in_transaction = False
+    """Whether the call is in its transaction, or is about to begin it."""
+    thread: int | None = None
+    """The id of the thread that makes a plain call."""
+    cancel_statement: Callable[[], None] | None = None
+    """Makes the database statement fail for which the handler waits. This function doesn't
+    block."""
+
+    def __init__(self, message: Message, key: Hashable, context: contextvars.Context) -> None:
+        self.message = message
+        self.key = key
+        """The call's key in the `CallTable`."""
+        self.context = context
+        """The context variables of this call alone."""
+        if tracing.API in sys.modules:
+            context.run(tracing.continue_trace, message.headers)
+        if sentry.SDK in sys.modules:
+            context.run(sentry.begin_call)
+        now = clock.source.monotonic()
+        self.began = now
+        self.ended = now
+        self.timeout_start = now
+        """When the call's timeout starts. This time is in the future while the call waits for a
+        slot or a connection."""
+
+    @property
+    def messages(self) -> list[Message]:
+        """The messages of the call's transaction."""
+        return [self.message]
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the call still occupies its slot after its time."""
+        return self.state is CallState.TIMED_OUT or self.state is CallState.OVERDUE
+
+    @property
+    def timed_out(self) -> bool:
+        """Whether the call, or its shared transaction, has outlasted the handler timeout."""
+        return (self.shared or self).state is CallState.TIMED_OUT
+
+    def restart_timeout(self, *, after: float = 0.0) -> None:
+        """Start the call's timeout anew: now, or `after` that many seconds."""
+        self.timeout_start = clock.source.monotonic() + after
+
+
+class CallTable(dict[Hashable, HandlerCall]):
+    """The calls of one `run` that have not ended, by key. The buffer's lock guards changes."""
+
+    def __init__(self, concurrency: int) -> None:
+        """Create the table in the context of `run`'s caller, because each call gets a copy of that
+        context."""
+        super().__init__()
+        self.concurrency = concurrency
+        self.context = contextvars.copy_context()
+
+    def snapshot(self) -> list[HandlerCall]:
+        """Return the calls. Any thread may call this method without the lock."""
+        return list(self.values())

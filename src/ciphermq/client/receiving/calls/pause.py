@@ -1,0 +1,38 @@
+"""The pause of all handlers after one of them has raised `Requeue`, or has met an outage."""
+
+from __future__ import annotations
+
+from ciphermq._common import clock
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.connection.backoff import Backoff
+from ciphermq.client.receiving.calls import handling
+from ciphermq.client.receiving.calls.settler import Settler
+from ciphermq.client.receiving.calls.timer import CheckTimer
+from ciphermq.client.receiving.subscription import Subscription
+
+_log = get_logger("client")
+
+
+class HandlerPause:
+    """Decides how long the handlers pause. Each pause is longer, until a call succeeds."""
+
+    def __init__(self, source: Subscription, settler: Settler, timer: CheckTimer) -> None:
+        self.until = 0.0
+        """When the present or the last pause ends, on the monotonic clock."""
+        self.backoff = Backoff(handling.REQUEUE_PAUSE_INITIAL, handling.REQUEUE_PAUSE_MAX)
+        self._source = source
+        self._settler = settler
+        self._timer = timer
+
+    def begin(self, error: BaseException) -> None:
+        """Begin a pause because of `error`."""
+        now = clock.source.monotonic()
+        # A call that began before the present pause may fail during it. That doesn't extend it.
+        if now >= self.until:
+            seconds = self.backoff.next()
+            if not self._source.feed.counts_every_nack:
+                seconds = min(seconds, self._settler.longest_pause())
+            self.until = now + seconds
+            self._settler.paused(self.until)
+            _log.warning("handlers can't work now", reason=str(error), pause=round(seconds, 1))
+        self._timer.check_soon()

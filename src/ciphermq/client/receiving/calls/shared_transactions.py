@@ -1,0 +1,157 @@
+"""Plans shared transactions, in which one slot handles several waiting messages (`batch`).
+
+A shared transaction decides only one thing about a message: that it is done. A message that the
+transaction has not committed returns to its place in the receiver. After a failure, each such
+message gets a call of its own, whose outcome counts as usual.
+
+Only first deliveries share a transaction. So after a crash or a timeout each message is handled
+singly, and only the message at fault fails again.
+
+A shared transaction locks the Inbox's entries of all its messages, so no other worker can take the
+messages that wait behind a slow call. Shared transactions therefore begin small, and grow while
+their calls are fast. They never wait for a message to arrive.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextvars import Context
+from typing import Final
+
+from ciphermq._common import clock
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.receiving.calls.call import CallState, HandlerCall
+from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.receive_loop import ReceiveLoop
+
+SHARED_TRANSACTION_TIME: Final = 0.1  # limit
+"""How long a shared transaction of a service's handler begins further calls. Its locks and its
+messages wait for its commit."""
+
+SHARED_TRANSACTION_PAUSE: Final = 30.0  # limit
+"""How long a service's handler shares no transaction after a deadlock or a serialisation failure in
+one. PostgreSQL takes a second to find each deadlock."""
+
+_PAUSE_IN_TIMEOUTS: Final = 10
+
+_UNMEASURED_CALL: Final = 0.1
+"""Seconds that a call is assumed to take at the start of a backlog."""
+
+_PLANNED_SHARE: Final = 0.8
+"""The part of `SHARED_TRANSACTION_TIME` that a transaction is planned to fill. Returning surplus
+messages costs a statement."""
+
+_SIZE_LIFETIME: Final = 1.0
+"""Seconds for which a measured size holds. The next backlog may have slower jobs."""
+
+_SLOW_CALL: Final = 1.0
+"""A single call that takes more seconds is slow by itself, and not because of a slow commit."""
+
+_log = get_logger("client")
+
+
+class SharedCall(HandlerCall):
+    """The call of a shared transaction. Its `message` and its timeout are those of the member whose
+    handler is running."""
+
+    handler_seconds = 0.0
+    """The time that the members' handlers have taken, except the last one."""
+    failed = False
+    """Whether the transaction has ended without a commit. The service sets this attribute."""
+    needs_pause = False
+    """Whether further shared transactions would probably fail too. The service sets this
+    attribute."""
+
+    def __init__(self, members: list[HandlerCall], context: Context, loop: ReceiveLoop) -> None:
+        super().__init__(members[0].message, object(), context)
+        self.members = members
+        """The members that the scheduler has not ended."""
+        self._messages = [each.message for each in members]
+        self._loop = loop
+        for member in members:
+            member.state = CallState.MEMBER
+            member.shared = self
+
+    @property
+    def messages(self) -> list[Message]:
+        return self._messages
+
+    def messages_in_time(self) -> Iterator[Message]:
+        """Yield each message whose handler may still begin, and restart the timeout for it."""
+        start = clock.source.monotonic()
+        yield self.message
+        for message in self.messages[1:]:
+            now = clock.source.monotonic()
+            self.handler_seconds = now - start
+            if (
+                self.handler_seconds > SHARED_TRANSACTION_TIME
+                or message.settling.delivery.lost
+                or self.state is CallState.TIMED_OUT
+                or self._loop.takes_nothing
+            ):
+                return
+            self.timeout_start = now
+            self.message = message
+            yield message
+
+
+class SharedTransactionPlanner:
+    """Decides how many messages share the next transaction. The buffer's lock guards its state."""
+
+    def __init__(self, batch: int, timeout: float | None) -> None:
+        self._largest_size = batch
+        self._timeout = timeout
+        self._first_size = min(math.ceil(SHARED_TRANSACTION_TIME / _UNMEASURED_CALL), batch)
+        self._size = self._first_size
+        """The present size. It shrinks for slow calls, which would keep messages from idle
+        slots."""
+        self._measured_at = -math.inf
+        self._paused_until = -math.inf
+        self._retry_at = -math.inf
+        """When calls that were too slow to share a transaction are tried again."""
+
+    def size_at(self, now: float) -> int:
+        """Return the most messages for a transaction that begins now."""
+        if now < self._paused_until:
+            return 1
+        if now > self._measured_at + _SIZE_LIFETIME:
+            self._size = min(self._size, self._first_size)
+        return self._size
+
+    def single_call_returned(self, call: HandlerCall) -> None:
+        """Let calls share a transaction if this call was fast."""
+        took = call.ended - min(call.timeout_start, call.ended)
+        # A single call's time includes its commit, so a somewhat slow call deserves another trial.
+        may_retry = took < _SLOW_CALL and call.ended > self._retry_at
+        if self._size < 2 and (took < SHARED_TRANSACTION_TIME or may_retry):
+            self._size = 2
+            self._measured_at = call.ended
+
+    def shared_call_ended(self, call: SharedCall, unfinished: int) -> None:
+        """Adapt the size to a transaction that has left `unfinished` of its messages."""
+        self._measured_at = call.ended
+        if call.needs_pause:
+            self._paused_until = max(self._paused_until, call.ended + SHARED_TRANSACTION_PAUSE)
+        if unfinished and not call.failed:
+            self._size = len(call.members) - unfinished
+            self._retry_at = call.ended + SHARED_TRANSACTION_PAUSE
+        elif not unfinished and not call.timed_out:  # `handler_seconds` lacks a call that hung
+            self._size = max(self._size, self._fitting_size(call))
+
+    def shared_call_timed_out(self, call: SharedCall) -> None:
+        """Pause if sharing may have caused the timeout. That happens when a handler's second
+        connection waits for the locks of an earlier call in the same transaction."""
+        message = call.message
+        if message is not call.messages[0] and not message.settling.committed & message.bits:
+            pause = max(SHARED_TRANSACTION_PAUSE, _PAUSE_IN_TIMEOUTS * (self._timeout or 0))
+            self._paused_until = clock.source.monotonic() + pause
+            _log.warning("a timeout pauses a handler's `batch`", queue=message.queue, pause=pause)
+
+    def _fitting_size(self, call: SharedCall) -> int:
+        """Return how many messages fit into a transaction, if they are as fast as this call's."""
+        seconds_each = call.handler_seconds / (len(call.messages) - 1)
+        planned = _PLANNED_SHARE * SHARED_TRANSACTION_TIME
+        if seconds_each * self._largest_size <= planned:
+            return self._largest_size
+        return 1 + int(planned / seconds_each)

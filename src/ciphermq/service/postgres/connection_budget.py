@@ -1,0 +1,49 @@
+"""Warns if a backlog could leave the application with too few connections to PostgreSQL."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.database.operations import Operation, Sql
+
+_BESIDE_CALLS: Final = 4
+"""The most connections that a service with handlers has beside those of its calls."""
+
+_WITHOUT_HANDLERS: Final = 3
+"""The most connections of a service that only sends."""
+
+_ROLE_LIMIT: Final = """
+    SELECT rolname::text, rolconnlimit FROM pg_catalog.pg_roles
+    WHERE rolname = session_user AND rolconnlimit >= 0 AND NOT rolsuper
+"""
+"""PostgreSQL applies the limit of the role that has logged in, unless that is a superuser."""
+
+_log = get_logger("client")
+
+
+def check_pool(most_calls: int, pool_size: float) -> None:
+    """Warn if the service's calls can take more than half of the application's pool."""
+    if 2 * most_calls > pool_size:
+        _log.warning(
+            "during a backlog, the service's calls can take more than half of the application's "
+            "pool: if this process also serves requests, enlarge the pool or lower the handlers' "
+            "`concurrency`",
+            calls=most_calls,
+            pool_size=pool_size,
+        )
+
+
+def check_role(most_calls: int) -> Operation[None]:
+    """Warn if the service can take more than half of the connections that its role may have."""
+    connections = most_calls + _BESIDE_CALLS if most_calls else _WITHOUT_HANDLERS
+    for role, limit in (yield Sql(_ROLE_LIMIT)):
+        if 2 * connections > limit:
+            _log.warning(
+                "during a backlog, the service can take more than half of its role's connection "
+                "limit: if the application logs in with the same role, raise the limit, lower the "
+                "handlers' `concurrency`, or give the service a role of its own",
+                role=role,
+                connections=connections,
+                connection_limit=limit,
+            )
