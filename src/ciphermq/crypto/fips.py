@@ -1,6 +1,6 @@
 """FIPS 140 mode: approved algorithms only, computed by an OpenSSL that is in FIPS mode.
 
-There may be two copies of OpenSSL: Python's, which does TLS, and that of `cryptography`, which
+There may be two copies of OpenSSL: Python's, which does TLS, and the copy in `cryptography`, which
 seals and signs. The mode is on when both are in FIPS mode, as they are when the whole system is.
 ``CIPHERMQ_FIPS=1`` makes the mode mandatory: nothing starts unless both copies are in FIPS mode.
 

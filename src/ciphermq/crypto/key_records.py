@@ -172,7 +172,9 @@ def revoked_key(
         signed = keyrecord.parse(record)
         try:
             verifier.check_signer(signed.chain, now_ms, now_ms)
-        except SenderCertificateNotValid:  # a certificate stays revoked after its expiry
+        except SenderCertificateNotValid:
+            # A certificate stays revoked after it has expired, so check it again as of its last
+            # valid moment.
             expiry = names.load(signed.chain[0]).not_valid_after_utc
             verifier.check_signer(signed.chain, dates.to_ms(expiry), now_ms)
     except SenderRevoked:

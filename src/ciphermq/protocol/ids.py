@@ -46,7 +46,7 @@ def is_client_id(name: str) -> bool:
 
 
 def check_client_id(name: str) -> str:
-    """Return `name`, or raise `UsageError` with the rule that it breaks."""
+    """Return `name` if it is a valid client id, or raise `UsageError` with the broken rule."""
     if not is_client_id(name):
         raise UsageError(
             f"{name!r} can't be a client id: 1 to {limits.MAX_CLIENT_ID} letters of a to z or "
@@ -151,8 +151,8 @@ def new_keyed_id(now_ms: int) -> bytes:
     """Generate the id for an Outbox message that has an ordering key.
 
     The first 12 random bits are one more than they would be in a manifest's id. This mark tells the
-    receiver to send the receipt at once. A mark in the id needs no new field, which an older
-    receiver would refuse or pass on to its application.
+    receiver not to hold the receipt back to combine it with later ones. A mark in the id needs no
+    new field, which an older receiver would refuse or pass on to its application.
     """
     low = chance.ids.getrandbits(52)
     return _batch_id(now_ms, low % PAYLOAD_DIVISOR + 1, low)

@@ -39,7 +39,7 @@ class SessionSeal(StrEnum):
     """
 
     V1_4 = "ciphermq-1.4"
-    """A NaCl sealed box."""
+    """The session key is sealed in a NaCl sealed box."""
     V1_5 = "ciphermq-1.5"
     """The construction that ``ciphermq.v1.keys`` describes. Its key and nonce differ from 1.4's."""
 

@@ -59,7 +59,9 @@ class ConnectionAcceptor:
         refusals: Refusals | None = None,
         audit: AuditTrail | None = None,
     ) -> None:
-        """`sessions` maps each ALPN protocol name to the function that starts its session.
+        """Set the protocols and the limits.
+
+        `sessions` maps each ALPN protocol name to the function that starts its session.
 
         The key None is for peers that name no protocol. Refusals are recorded in `audit`.
         """

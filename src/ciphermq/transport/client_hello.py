@@ -54,7 +54,7 @@ def is_incomplete(data: bytes) -> bool:
 
 
 class HelloReader:
-    """Reads from an accepted socket until the ClientHello is complete, or can't become so."""
+    """Reads from an accepted socket until there is enough for TLS to accept or refuse."""
 
     def __init__(self, sock: socket.socket, peer: str) -> None:
         """Read from `sock`, which must be non-blocking."""

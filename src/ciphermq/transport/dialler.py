@@ -234,7 +234,7 @@ class _Greeting:
             connection.attach(*self._callers)
             keepalive_thread.keep_alive(connection)
             self.done.set_result(connection)
-        # The server has refused this client. The connection has already stored the CLOSE's error,
-        # and reports it when it ends.
         elif isinstance(frame, Close):
+            # The server has refused this client. The connection has already stored the CLOSE's
+            # error, and reports it when it ends.
             connection.abort()

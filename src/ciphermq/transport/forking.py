@@ -1,7 +1,7 @@
 """Keeps a forked child from using its parent's connections.
 
-A forked child has a copy of each socket. If the child wrote to one, even just the goodbye of an
-object that is being garbage-collected, it would end its parent's connection or break the
+A forked child has a copy of each socket. If the child wrote to one, even just the closing bytes
+that an object sends when it is deleted, it would end its parent's connection or break the
 encryption. Also, while the child holds the copy, the server can't notice that the parent has died.
 So at the fork, each copy in the child is replaced by a socket whose other end is closed.
 

@@ -55,7 +55,7 @@ and other connections' messages wait meanwhile.
 
 
 class _AcceptedConnection(TcpTlsConnection):
-    """A server's connection that replays the ClientHello, which was read before TLS began."""
+    """A server's connection that begins by passing TLS the ClientHello that was already read."""
 
     first_bytes = b""
 
@@ -120,7 +120,7 @@ class PendingHandshakes:
         acceptor: ConnectionAcceptor,
         options: LinkOptions,
     ) -> None:
-        """`context` returns the current TLS context, and is called when each handshake begins."""
+        """Start without connections. Each handshake calls `context` for its TLS context."""
         self._context = context
         self._acceptor = acceptor
         self._options = options
@@ -160,7 +160,7 @@ class PendingHandshakes:
     # --- the stages -------------------------------------------------------------------------
 
     def _read(self, pending: _Pending) -> bool:
-        """Read from a silent connection; return whether it has left that stage."""
+        """Read from a connection in the silent stage, and return whether it has left that stage."""
         if not pending.read():
             return False
         if pending.ended:

@@ -54,7 +54,7 @@ class TcpListener:
         *,
         options: LinkOptions | None = None,
     ) -> None:
-        """`context` returns the TLS context for each new connection.
+        """Prepare to listen at `where`. Each new connection calls `context` for its TLS context.
 
         Several listeners may share one `acceptor`.
         """
@@ -129,7 +129,8 @@ class TcpListener:
             return
         self.counters.add("accepted")
         sock.setblocking(False)
-        with suppress(OSError):  # macOS refuses options once the peer has reset the connection
+        # macOS refuses to set options once the peer has reset the connection.
+        with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             _keep_alive(sock)
         self._handshakes.add(sock, peer)

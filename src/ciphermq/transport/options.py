@@ -52,6 +52,6 @@ class LinkOptions:
 
     @property
     def tick(self) -> float:
-        """The seconds between checks of the timeouts, at most a quarter of each."""
+        """The seconds between checks of the timeouts, a quarter of the shortest one checked."""
         times = (self.handshake_timeout, self.frame_timeout, self.heartbeat)
         return min(*times, self.write_stall_timeout) / 4

@@ -43,7 +43,7 @@ class FileOpener:
     blocking: Final = False
 
     def __init__(self, suite: Suite, private_key: bytes) -> None:
-        """Raises `IdentityError` if `private_key` is not a key of `suite`."""
+        """Load the raw key. Raises `IdentityError` if it is not a private key of `suite`."""
         self._key = keys.load_private(suite, private_key)
         self._bytes = private_key
         self.suite = suite

@@ -69,7 +69,9 @@ STRONG: Final = Cost(n=1 << 17, r=8, p=1, iterations=1 << 20)
 """A guess costs 128 MiB and about half a second. This is the strongest that OWASP recommends."""
 
 CHEAP: Final = Cost(n=1 << 4, r=8, p=1, iterations=1 << 10)
-"""Only for tests, and where the "passphrase" is 32 random bytes, which can't be guessed."""
+"""A negligible cost. Use it only in tests, or if the "passphrase" is 32 random bytes, which nobody
+can guess.
+"""
 
 
 def seal(passphrase: bytes, secret: bytes, label: bytes, cost: Cost = STRONG) -> bytes:

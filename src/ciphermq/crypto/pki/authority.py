@@ -97,7 +97,7 @@ class CaDirectory:
     """The parts of a CA that can be read without its passphrase."""
 
     def __init__(self, path: Path) -> None:
-        """Raises `AuthorityError` when there is no CA at `path`."""
+        """Read the CA's certificate. Raises `AuthorityError` if there is no CA at `path`."""
         self.path = path
         self._issued = IssuedCertificates(path)
         self._crl: tuple[bytes, RevocationList] | None = None
@@ -638,8 +638,8 @@ def request_key(request: x509.CertificateSigningRequest) -> _PublicKey:
         key, proven = request.public_key(), request.is_signature_valid
     except names.UNREADABLE as error:
         raise CertificateError(f"the request can't be read: {error}") from error
-    # Without this check, somebody could have another client's public key certified under their own
-    # name.
+    # The signature proves that the requester has the private key. Without this check, somebody
+    # could have another client's public key certified under their own name.
     if not proven:
         raise CertificateError("the request is not signed by the key it names")
     if not isinstance(key, _PublicKey) or key.curve.name not in signatures.CURVES:

@@ -31,7 +31,10 @@ class RevocationList:
     """The CRL of one CA, with a verified signature. Immutable."""
 
     def __init__(self, der: bytes, authorities: Sequence[x509.Certificate]) -> None:
-        """Raises `RevocationListStale` when `der` is not a complete CRL of one of `authorities`."""
+        """Parse the CRL `der`, and verify its signature.
+
+        Raises `RevocationListStale` if it is not a complete CRL of one of `authorities`.
+        """
         if len(der) > limits.MAX_CRL:
             raise RevocationListStale(f"the CRL has {len(der)} bytes; {limits.MAX_CRL} are allowed")
         try:

@@ -55,7 +55,7 @@ class RenewalOutcome(NamedTuple):
 
     result: RenewalResult
     name: str = ""
-    """The client id, or a server's hosts; empty if the request is not genuine."""
+    """The client id or a server's host names, or empty if the request is not genuine."""
     reason: str = ""
     certificates: tuple[x509.Certificate, ...] = ()
     """The certificates to publish for the holder, or an empty tuple if the request is refused."""

@@ -167,7 +167,8 @@ def _targets_named(
     spelt = word.lower().replace(":", "")
     if _SERIAL.fullmatch(spelt):
         serial = int(spelt, 16)
-        # A mistyped serial number must not look like a successful revocation.
+        # Refuse an unknown serial number by default, so that a typing mistake does not look like a
+        # successful revocation.
         if serial in by_serial or unknown:
             return [RevocationTarget(serial, by_serial.get(serial))]
     raise AuthorityError(

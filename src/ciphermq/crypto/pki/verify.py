@@ -149,7 +149,7 @@ class ChainVerifier:
         """
         serial = certificate.serial_number
         for issuer, crl in self._crls.items():
-            # Two CAs may have the same name, so the name and the serial number are not enough.
+            # Two CAs may have the same name, so check the issuer's signature too.
             if (
                 serial in crl.serials
                 and certificate.issuer == issuer.subject

@@ -71,7 +71,10 @@ class RowKey:
     """A data key that encrypts Outbox rows, with the sealed batch in which the key is stored."""
 
     def __init__(self, secret: bytes, sealed: bytes, made_with: tuple[bytes, bytes]) -> None:
-        """`made_with` has the sealing key's id and the certificate's hash, as used for `sealed`."""
+        """Use `make` or `open` instead.
+
+        `made_with` is the id of the sealing key and the hash of the certificate that made `sealed`.
+        """
         self.sealed = sealed
         self.id = hashlib.sha256(sealed).digest()[:16]
         self._made_with = made_with

@@ -40,7 +40,7 @@ class ReceiverKey(msgspec.Struct, frozen=True):
 class BatchSealer:
     """Seals the batches that one sender sends to the same receivers by the same route.
 
-    All that these batches have in common is encoded and checked once.
+    The header fields that these batches share are encoded and checked only once.
     """
 
     def __init__(

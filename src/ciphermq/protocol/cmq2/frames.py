@@ -490,7 +490,8 @@ class Pause(Packed, frozen=True):
 class DeadRead(Packed, frozen=True):
     """Read the batch that contains one dead letter.
 
-    The OK's result is a map like those of PEEK, with the batch's bytes added as `sealed`.
+    The OK's result is the same map as PEEK gives for a batch, with the batch's bytes added as
+    `sealed`.
     """
 
     TYPE: ClassVar = FrameType.DEAD_READ
@@ -698,10 +699,11 @@ class CheckAccess(Packed, frozen=True):
     request: int
     client: str
     action: str
-    """``publish``, ``consume``, ``configure``, ``purge``, ``peek``, ``dead-letter`` or
-    ``administer``."""
+    """One of ``publish``, ``consume``, ``configure``, ``purge``, ``peek``, ``dead-letter`` and
+    ``administer``.
+    """
     object: str
-    """``queue:NAME``, ``exchange:NAME`` or ``broker``."""
+    """What the action applies to: ``queue:NAME``, ``exchange:NAME`` or ``broker``."""
 
 
 CLIENT_ALERTS: Final = ("state_directory", "mount", "key_retention", "key_service")

@@ -171,7 +171,7 @@ class Cmq2Machine:
             self._take(self._kind, memoryview(body).toreadonly())
 
     def _split_frames(self, size: int) -> None:
-        """Decode every complete frame in the scratch buffer, and keep the rest."""
+        """Decode every complete frame in the scratch buffer, and save any incomplete rest."""
         scratch, at, end = self._scratch, 0, size
         if head := self._head:
             scratch[: len(head)] = head

@@ -57,8 +57,8 @@ class _Job(Generic[T]):
             return
         try:
             self._result = self._work(owner)
-        # `wait` raises the error again in the caller's thread.
         except BaseException as error:  # noqa: BLE001
+            # `wait` raises the error again in the caller's thread.
             self._error = error
         self._ended.set()
 

@@ -302,7 +302,9 @@ class Token:
             except TokenError as error:
                 if not library.is_logged_in(error):
                     raise
-            owner.reinitialise()  # ends the login, so that the token checks this PIN
+            # Reinitialising the module ends the existing login, so that the token really checks
+            # this PIN.
+            owner.reinitialise()
             return self._replace_session(owner)
         except Stale as stale:
             raise library.away(f"{self.address} ({stale})") from stale

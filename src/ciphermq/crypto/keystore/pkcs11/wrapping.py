@@ -9,9 +9,10 @@ only the token can decrypt it. The file contains everything that decryption need
     method      rsa-oaep        RSAES-OAEP with SHA-1 and MGF1-SHA-1 (RFC 8017, section 7.1)
                 rsa-pkcs1-v1.5  RSAES-PKCS1-v1_5 (section 7.2), for devices that lack OAEP
                 p256            HPKE (RFC 9180) to the token's P-256 key, as in batches
-    nonce       the public key's fingerprint and a checksum of it, by which the token is identified
-                before it gets a PIN. The key encrypts once, so any nonce is safe, and readers that
-                refuse unknown members still open the file. A random nonce fails the checksum
+    nonce       not random, but the public key's fingerprint and a checksum of the fingerprint. It
+                identifies the token before the token gets a PIN. The fresh key encrypts only once,
+                so any nonce is safe. A new member for the fingerprint would make older readers
+                refuse the file. Older files have a random nonce, which fails the checksum
     sealed      AES-256-GCM of the secret; all other members but nonce are its associated data
 
 OAEP uses SHA-1 because every device supports that, and SoftHSM supports no other hash. This is
