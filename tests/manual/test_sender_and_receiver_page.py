@@ -29,7 +29,7 @@ def test_the_guide_has_the_examples_files() -> None:
 
 
 def test_the_guide_delivers_three_messages(tmp_path: Path, free_port: int) -> None:
-    *preparations, serve, receive, send, cat, tail, messages, keys = commands(PAGE)
+    *preparations, serve, receive, send, samples, cat, tail, messages, keys = commands(PAGE)
     with Terminals(tmp_path, {"CIPHERMQ_HTTP__ADDRESS": ""}) as terminals:
         for command in preparations:
             terminals.run(command)
@@ -38,9 +38,12 @@ def test_the_guide_delivers_three_messages(tmp_path: Path, free_port: int) -> No
         server = terminals.start(serve).shows("ciphermq ready on")
         receiver = terminals.start(receive).shows("Subscribed to queue")
         terminals.run(send)
+        terminals.run(samples)
         receiver.wait()
         server.stop()
-        ids = {json.loads(line)["message_id"] for line in terminals.run(cat).splitlines()}
+        received = [json.loads(line) for line in terminals.run(cat).splitlines()]
+        assert received[0]["message"] == "hello"
+        ids = {each["message_id"] for each in received}
         assert '"INFO"' in terminals.run(tail)
 
     def complete_rows(command: str) -> set[str]:

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from ciphermq._common.limits import MIB
+from ciphermq._common.limits import KIB, MIB
 
 MAX_V1_MESSAGE: Final = 1 * MIB
 """One 1.x message as JSON, so three quarters of that as text. It fits where a batch does."""
+
+MAX_V1_TEXT: Final = 764 * KIB
+"""A line that `ciphermq sender` sends. In base64, with its id and its sealed key, it stays below
+`MAX_V1_MESSAGE`."""
 
 MAX_V1_BATCH: Final = 20_000
 """Messages in one ``publish_batch``: the largest batch in the published measurements of 1.x."""

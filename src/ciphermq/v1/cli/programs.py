@@ -3,8 +3,12 @@ config.json."""
 
 from __future__ import annotations
 
+import os
 import signal
+import stat
 import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
@@ -41,11 +45,22 @@ _DialectOption = Annotated[
 
 
 def sender(
+    source: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[FILE]",
+            help="Your text, with one message on each line; - is standard input.",
+            show_default=False,
+        ),
+    ] = None,
     config: _ConfigOption = Path("config.json"),
     count: Annotated[
         int | None,
         typer.Option(
-            "--count", "-n", min=0, help="Send this many messages instead of the file's number."
+            "--count",
+            "-n",
+            min=0,
+            help="Send this many sample messages instead of the configuration's number.",
         ),
     ] = None,
     accept_new_keys: Annotated[
@@ -60,8 +75,9 @@ def sender(
 ) -> None:
     """Send messages as the sender of CipherMQ 1.x does, from its own config.json.
 
-    The messages are those that its section `sender` describes. Each is sent until the server has
-    acknowledged it; the status is 0 only if all were. `ciphermq send` sends other data.
+    It sends each line of FILE to each receiver: `echo hello | ciphermq sender -`. Without FILE, it
+    sends the sample messages that the section `sender` describes. Each message is sent until the
+    server has acknowledged it; the status is 0 only if all were.
     """
     from ciphermq.v1.cli.console import V1Console
     from ciphermq.v1.client_settings import SenderFile
@@ -69,8 +85,10 @@ def sender(
     from ciphermq.v1.programs.peer import V1Peer, dialect_of
     from ciphermq.v1.programs.sender import V1Sender
 
+    if source is not None and count is not None:
+        raise UsageError("--count is the number of sample messages: leave it out to send a FILE")
     file = _load(config, SenderFile, dialect)
-    with V1Console("SENDER", file.logging, as_json=as_json) as console:
+    with _texts_of(source) as texts, V1Console("SENDER", file.logging, as_json=as_json) as console:
         peer = V1Peer.of(file)
         keys = ReceiverKeyFiles(
             config.absolute().parent, file.generation, accept_new=accept_new_keys
@@ -79,7 +97,36 @@ def sender(
         program = V1Sender(
             file, peer, keys, dialect_of(file, dialect, v1_5=False), console.say, count=count
         )
-        run(program.run())
+        run(program.run(texts))
+
+
+@contextmanager
+def _texts_of(source: str | None) -> Iterator[AsyncIterator[list[bytes]] | None]:
+    """Open the sender's input and yield its lines, or yield None if there is no input."""
+    from ciphermq.cli.messages.input import Input
+    from ciphermq.v1.cli.texts import read_texts
+    from ciphermq.v1.limits import MAX_V1_TEXT
+
+    if source is None:
+        _warn_of_unread_input()
+        yield None
+        return
+    with closing(Input(source)) as opened:
+        yield read_texts(opened, longest=MAX_V1_TEXT)
+
+
+def _warn_of_unread_input() -> None:
+    """Warn if standard input is a pipe or a file with content.
+
+    A script that sends samples can have such an input for other reasons, so only `-` reads it.
+    """
+    with suppress(OSError):  # standard input may be closed
+        status = os.fstat(0)
+        if stat.S_ISFIFO(status.st_mode) or (stat.S_ISREG(status.st_mode) and status.st_size):
+            print(
+                "ciphermq: sending sample messages. To send standard input, use `sender -`",
+                file=sys.stderr,
+            )
 
 
 def receiver(

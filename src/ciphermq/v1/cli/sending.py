@@ -7,8 +7,9 @@ import codecs
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from ciphermq.cli.messages.lines import InputLines, read_whole
+from ciphermq.cli.messages.lines import read_whole
 from ciphermq.errors import Unroutable, UsageError
+from ciphermq.v1.cli.texts import read_texts, why_no_text
 
 if TYPE_CHECKING:
     from ciphermq.cli.messages.input import Input
@@ -57,25 +58,12 @@ class V1SendRun:
         """Send all messages, and wait until each is confirmed; raises the first error."""
         if self._plan.whole:
             whole = await self._source.reading(lambda: read_whole(self._source))
-            if (fault := _why_no_text(whole)) is not None:
+            if (fault := why_no_text(whole)) is not None:
                 raise UsageError(f"the input {fault}")
             await self._send(client, [whole.removeprefix(codecs.BOM_UTF8)])
             return
-        lines = InputLines(self._source)
-        while found := await self._source.reading(lines.read):
-            if self._advance is not None:
-                self._advance(lines.offset, self._source.size)
-            begin = lines.count - len(found)
-            if not begin:
-                found[0] = found[0].removeprefix(codecs.BOM_UTF8)
-            faults = ((number, _why_no_text(line)) for number, line in enumerate(found))
-            number, fault = next((each for each in faults if each[1]), (len(found), None))
-            # The line's end is not part of the message: receivers of 1.x add their own.
-            good = [line.removesuffix(b"\n").removesuffix(b"\r") for line in found[:number]]
-            if good:
-                await self._send(client, good)
-            if fault is not None:
-                raise UsageError(f"line {begin + number + 1} {fault}")
+        async for texts in read_texts(self._source, advance=self._advance):
+            await self._send(client, texts)
 
     async def _send(self, client: Client, payloads: list[bytes]) -> None:
         """Send these in order, and wait until they are confirmed; raises the first error."""
@@ -124,14 +112,3 @@ class V1SendRun:
 
 
 RUN_TYPE: Final[SendRunType] = V1SendRun
-
-
-def _why_no_text(payload: bytes) -> str | None:
-    """Why `payload` can't be a message of 1.x; None if it can."""
-    try:
-        payload.decode()
-    except UnicodeDecodeError:
-        return (
-            f"is not UTF-8 text ({payload[:40]!r}), and receivers of CipherMQ 1.x show nothing else"
-        )
-    return None

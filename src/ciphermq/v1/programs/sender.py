@@ -13,7 +13,7 @@ import secrets
 import time
 import uuid
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import AsyncIterable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
@@ -75,7 +75,7 @@ class V1Sender:
         *,
         count: int | None = None,
     ) -> None:
-        """`count`: number of messages, by default as in `file`."""
+        """`count`: the number of sample messages, by default as in `file`."""
         self._file = file
         self._pace = file.pace
         self._peer = peer
@@ -96,8 +96,11 @@ class V1Sender:
         self.without_key: list[str] = []
         """Receivers without a known key."""
 
-    async def run(self) -> None:
-        """Send all messages.
+    async def run(self, texts: AsyncIterable[Iterable[bytes]] | None = None) -> None:
+        """Send the user's `texts`, or else the sample messages that the file describes.
+
+        Each portion of `texts` is sent over a connection of its own. So no connection can be lost
+        while the sender waits for its input.
 
         Raises `Unfinished` when some have failed, a `TransportError` when the server stays
         unavailable, a `KeyRecordError` (such as `PinnedKeyChanged`) when a receiver's key must not
@@ -105,9 +108,11 @@ class V1Sender:
         """
         begun = time.monotonic()
         await self._fetch_keys()
-        self._new = self._groups_of(self._messages())
-        while not await self._send_over_one_connection():
-            pass
+        if texts is None:
+            await self._send_all(self._messages())
+        else:
+            async for portion in texts:
+                await self._send_all(self._messages(portion))
         seconds = time.monotonic() - begun
         self._say(
             "done",
@@ -207,31 +212,41 @@ class V1Sender:
 
     # --- messages ---------------------------------------------------------------------------
 
-    def _messages(self) -> Iterator[V1OutgoingMessage]:
-        """All messages, each sealed only when it is needed."""
+    def _samples(self) -> Iterator[tuple[str, bytes]]:
+        """Yield the correlation id and the text of each sample message."""
         for number in range(1, self._count + 1):
-            # All 128 bits: with the 32 bits of 1.x, two of some ten thousand messages may have the
-            # same id.
-            correlation = secrets.token_hex(16)
-            now = datetime.now(UTC)
+            correlation = _new_correlation_id()
             text = self._pace.message.render(
                 sender_id=self._peer.client,
                 correlation_id=correlation,
-                timestamp=f"{now.timestamp():.3f}",
+                timestamp=f"{datetime.now(UTC).timestamp():.3f}",
                 seq=str(number),
             )
+            yield correlation, text.encode()
+
+    def _messages(self, texts: Iterable[bytes] | None = None) -> Iterator[V1OutgoingMessage]:
+        """Yield a message for each receiver and each text, by default the samples.
+
+        A message is sealed only when it is needed.
+        """
+        if texts is None:
+            contents = self._samples()
+        else:
+            contents = ((_new_correlation_id(), text) for text in texts)
+        for correlation, text in contents:
+            now = datetime.now(UTC)
             for receiver, key in self._sealing.items():
                 yield self._sealed(text, correlation, receiver, key, now)
 
     def _sealed(
-        self, text: str, correlation: str, receiver: str, key: bytes, now: datetime
+        self, text: bytes, correlation: str, receiver: str, key: bytes, now: datetime
     ) -> V1OutgoingMessage:
         if self._file.generation is Generation.V1_4_0:
             message_id = str(uuid.uuid4())
         else:
             message_id = f"{self._peer.client}-{correlation}-{receiver}"
         sealed = seal_message(
-            text.encode(),
+            text,
             message_id=message_id,
             receiver=receiver,
             public_key=key,
@@ -267,6 +282,12 @@ class V1Sender:
         return group
 
     # --- sending ----------------------------------------------------------------------------
+
+    async def _send_all(self, outgoing: Iterator[V1OutgoingMessage]) -> None:
+        """Send these messages until each one is acknowledged or has failed."""
+        self._new = self._groups_of(outgoing)
+        while not await self._send_over_one_connection():
+            pass
 
     async def _send_over_one_connection(self) -> bool:
         """Send until everything is answered, which returns True, or the connection fails."""
@@ -401,6 +422,11 @@ class V1Sender:
             maybe_stored=message.maybe_stored,
             **fields,
         )
+
+
+def _new_correlation_id() -> str:
+    """Return 128 random bits. With the 32 of 1.x, two of ten thousand messages may share an id."""
+    return secrets.token_hex(16)
 
 
 def _backoff(attempts: int) -> float:

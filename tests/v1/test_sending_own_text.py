@@ -1,0 +1,92 @@
+"""``ciphermq sender FILE`` sends the user's own lines."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from ciphermq.cli.main import run
+from ciphermq.v1.limits import MAX_V1_TEXT
+from support.classic import ClassicDeployment
+from support.v1_server import threaded_server, write_config
+from support.waiting import until
+
+pytestmark = pytest.mark.extended
+
+Capture = pytest.CaptureFixture[str]
+
+
+@pytest.fixture
+def deployment(tmp_path: Path) -> Iterator[ClassicDeployment]:
+    made = ClassicDeployment(tmp_path)
+    with threaded_server(write_config(made.directory, made.port)):
+        yield made
+        made.close()
+
+
+def start_receiver(deployment: ClassicDeployment, generation: str) -> None:
+    deployment.receiver(generation).wait_for("Subscribed to queue")
+
+
+def received(deployment: ClassicDeployment, generation: str, count: int) -> list[str]:
+    """Wait until the receiver has `count` messages, and return their texts."""
+    until(lambda: len(deployment.received(generation)) >= count)
+    return [each["message"] for each in deployment.received(generation)]
+
+
+def send(deployment: ClassicDeployment, generation: str, content: bytes, *words: str) -> int:
+    """Send a file with this content, and return the exit status."""
+    (file := deployment.directory / "input.txt").write_bytes(content)
+    return run(["sender", str(file), "-c", str(deployment.file(generation, "sender")), *words])
+
+
+@pytest.mark.parametrize("generation", ["1.4.0", "1.4", "1.5"])
+def test_each_line_arrives_as_it_was_typed(deployment: ClassicDeployment, generation: str) -> None:
+    start_receiver(deployment, generation)
+    texts = ["hello", "", " {seq} {sender_id} 100% ", "Grüße 注文", "x" * MAX_V1_TEXT, "last"]
+    assert send(deployment, generation, "\r\n".join(texts).encode("utf-8-sig")) == 0
+    assert received(deployment, generation, len(texts)) == texts
+
+
+def test_the_sender_stops_at_a_line_that_it_cannot_send(
+    deployment: ClassicDeployment, capsys: Capture
+) -> None:
+    start_receiver(deployment, "1.5")
+    for line in (b"caf\xe9", b"x" * (MAX_V1_TEXT + 1)):
+        assert send(deployment, "1.5", b"first\n" + line + b"\nthird\n") == 2
+        out, err = capsys.readouterr()
+        assert "line 2 " in err
+        assert out.count("Encrypted message") == out.count("Server ACK received") == 1
+    assert received(deployment, "1.5", 2) == ["first", "first"]
+
+
+def test_an_empty_file_or_a_count_sends_no_samples(
+    deployment: ClassicDeployment, capsys: Capture
+) -> None:
+    start_receiver(deployment, "1.5")
+    assert send(deployment, "1.5", b"") == 0
+    assert send(deployment, "1.5", b"hello\n", "--count", "3") == 2
+    assert "Encrypted message" not in capsys.readouterr().out
+
+
+def test_standard_input_is_sent_as_it_arrives_and_only_on_request(
+    deployment: ClassicDeployment,
+) -> None:
+    start_receiver(deployment, "1.4.0")
+    command = [sys.executable, "-m", "ciphermq", "sender", "-c", deployment.file("1.4.0", "sender")]
+    with subprocess.Popen([*command, "-"], stdin=subprocess.PIPE, bufsize=0) as sender:
+        for count, line in enumerate((b"one\n", b"two\n"), 1):
+            sender.stdin.write(line)
+            assert len(received(deployment, "1.4.0", count)) == count
+    assert sender.returncode == 0
+    samples = subprocess.run(
+        [*command, "-n", "1"], input=b"three\n", capture_output=True, check=True
+    )
+    assert b"`sender -`" in samples.stderr
+    one, two, sample = received(deployment, "1.4.0", 3)
+    assert (one, two) == ("one", "two")
+    assert "three" not in sample
