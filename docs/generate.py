@@ -20,6 +20,7 @@ from limit_reference import limits_page
 from ciphermq import errors
 from ciphermq._common.http.metrics import Family, full_name
 from ciphermq.cli.common import errors as endings
+from ciphermq.cli.common import help_pages
 from ciphermq.cli.main import make_app
 from ciphermq.proxy import config, ctl, model
 from ciphermq.proxy import main as proxy_main
@@ -113,8 +114,8 @@ def _commands(
 ) -> Iterator[tuple[list[str], str, list[tuple[str, str]]]]:
     """Usage (command, then its arguments), help, and a row for each argument and option."""
     context = typer.Context(command, info_name=command.name or "ciphermq", parent=parent)
-    usage = [context.command_path, *command.collect_usage_pieces(context)]
-    records = [record for param in command.params if (record := param.get_help_record(context))]
+    usage = [context.command_path, *help_pages.usage_words(command)]
+    records = [row for param in command.params if (row := help_pages.describe(param, context))]
     if hasattr(command, "commands"):
         for name in command.commands:
             yield from _commands(command.commands[name], context)

@@ -13,7 +13,7 @@ import typer
 from ciphermq._common import textfile
 from ciphermq._common.terminal import discard_unwritable_log
 from ciphermq.cli import commands
-from ciphermq.cli.common import plain_values
+from ciphermq.cli.common import help_pages, plain_values
 from ciphermq.cli.common.errors import ending
 from ciphermq.cli.extensions import Command, add_command
 from ciphermq.version import __version__
@@ -45,10 +45,11 @@ def make_app(first: str | None = None) -> typer.Typer:
     """
     made = typer.Typer(
         name="ciphermq",
+        cls=help_pages.PlainHelpGroup,
         help="A message queue whose broker can't read, forge or swap messages.",
         no_args_is_help=True,
         pretty_exceptions_enable=False,
-        rich_markup_mode="markdown",
+        rich_markup_mode=None,
         context_settings={"help_option_names": list(_HELP)},
     )
     made.callback()(root)

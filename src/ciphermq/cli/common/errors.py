@@ -89,10 +89,11 @@ def show_error(message: str, code: str, *, as_json: bool) -> None:
 
 
 def _show_usage_error(error: TyperException, *, as_json: bool) -> None:
+    if type(error).__name__ == "NoArgsIsHelpError":  # typer doesn't export this class
+        print(error.format_message())
+        return
     # typer leaves the name that pydantic gives each ValueError in some messages.
     message = error.format_message().rstrip(".").replace(": Value error, ", ": ")
-    if not message:
-        return  # without any arguments typer has printed the help already
     context: typer.Context | None = getattr(error, "ctx", None)
     command = context.command_path if context is not None else "ciphermq"
     see = " See" if message.endswith("?") else "; see"
