@@ -96,6 +96,19 @@ async def test_queues_say_what_holds_them_up(rig: Rig) -> None:
     assert [row["from"] for row in first] == ["alice", "alice"]
 
 
+async def test_receipt_queues_share_one_line(rig: Rig) -> None:
+    alice = await rig.client("alice")
+    names = [f"alice/receipts-{digit * 24}" for digit in "012"]
+    for name in ("orders", *names):
+        await alice.ask(Declare, queue={"name": name})
+    await alice.ask(Pause, queue=names[0], paused=True)
+    folded = await view(rig, "queues")
+    assert {row["queue"] for row in rows(folded, "Queues")} == {"orders", names[0]}
+    assert folded["tables"][0]["note"].startswith("2 internal receipt queues")
+    unfolded = await view(rig, "queues", filter="/receipts-")
+    assert [row["queue"] for row in rows(unfolded, "Queues")] == names
+
+
 async def test_the_pages_of_a_queue_have_all_its_batches(rig: Rig) -> None:
     alice = await rig.client("alice")
     await rig.registered("bob")

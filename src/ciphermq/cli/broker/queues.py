@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ciphermq._common import limits
+from ciphermq.cli.broker.queue_listing import kind_of, print_queues
 from ciphermq.cli.common.connecting import administer, ask, list_rows
 from ciphermq.cli.common.connection_options import ConnectionOptions, with_administration
 from ciphermq.cli.common.options import DefaultsToList, JsonOption, YesOption, confirm
@@ -17,7 +18,6 @@ from ciphermq.cli.common.output import (
     moment,
     print_fields,
     print_json,
-    print_table,
     report,
 )
 from ciphermq.cli.common.values import DurationParser, SizeParser
@@ -44,40 +44,16 @@ def list_queues(
     prefix: Annotated[str, typer.Argument(help="Show only names that begin with this.")] = "",
     as_json: JsonOption = False,
 ) -> None:
-    """List queues and how many messages wait in them. `queues` alone does the same."""
+    """List queues and how many messages wait in them. `queues` alone does the same.
+
+    On a terminal, the services' internal receipt queues share one line. A prefix such as `shop/`
+    lists those of one service.
+    """
     rows = list_rows(access, "queues", prefix)
     if as_json:
         print_json(rows)
         return
-    counts = {"messages_ready": "ready", "messages_unacked": "unacked"}
-    if any(row.get("messages_delayed") for row in rows):
-        counts["messages_delayed"] = "delayed"
-    print_table(
-        ("queue", "kind", "owner", *counts.values(), "batches", "bytes", "consumers"),
-        (
-            (
-                row["name"],
-                _kind(row["name"], inbox=row["inbox"]) + (" (paused)" if row.get("paused") else ""),
-                row["owner"] or None,
-                *(row[member] for member in counts),
-                row["batches"],
-                row["bytes"],
-                row["consumers"],
-            )
-            for row in rows
-        ),
-    )
-
-
-def _kind(name: str, *, inbox: bool) -> str:
-    from ciphermq.protocol.ids import DEAD_PREFIX, group_owner
-    from ciphermq.protocol.payload import parse_queue
-
-    if inbox:
-        return "inbox" if group_owner(name) is None else "group"
-    if name.startswith(DEAD_PREFIX):
-        return "dead letters"
-    return "queue" if parse_queue(name) is None else "payload"
+    print_queues(rows, prefix)
 
 
 MaxMessagesOption = Annotated[
@@ -275,7 +251,7 @@ def _print_queue(info: dict[str, Any], *, as_json: bool) -> None:
     print_fields(
         {
             "queue": info["name"],
-            "kind": _kind(info["name"], inbox=info["inbox"]),
+            "kind": kind_of(info["name"], inbox=info["inbox"]),
             "owner": info["owner"] or None,
             "paused": "yes" if info["paused"] else "no",
             "ready": info["messages_ready"],

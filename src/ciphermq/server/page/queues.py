@@ -22,7 +22,7 @@ from ciphermq._common.http.views import (
 )
 from ciphermq.errors import CipherMQError, NotFound
 from ciphermq.protocol.cmq2.frames import Pause, Purge, Redrive, Request
-from ciphermq.protocol.ids import DEAD_PREFIX, message_id
+from ciphermq.protocol.ids import DEAD_PREFIX, message_id, receipt_queue_owner
 from ciphermq.protocol.topology import QueueInfo, QueueSpec
 from ciphermq.server.audit_entries import record_request
 from ciphermq.server.context import ServerContext
@@ -30,7 +30,7 @@ from ciphermq.server.engine.interface import QueueState
 from ciphermq.server.engine.queue_state import DELAYED
 from ciphermq.server.page.exchanges import bindings_of
 from ciphermq.server.page.queue_history import QueueHistory
-from ciphermq.server.page.scanning import find_queues
+from ciphermq.server.page.scanning import find_queues, matching
 from ciphermq.server.requests import messages, topology
 
 T = TypeVar("T")
@@ -94,12 +94,17 @@ class QueueViews:
             TableField("consumers", attrgetter("consumers"), "count"),
             TableField("held up by", self.held_up_by, sortable=False),
         ]
-        found = await find_queues(self._engine, query.get("filter", ""), dead=False)
+        part = query.get("filter", "")
+        found = await find_queues(self._engine, part, dead=False)
+        note = ""
+        if "/" not in part and "receipts" not in part:  # such a filter asks for receipt queues
+            note = _receipts_line(await matching(found, _is_folded))
+            found = await matching(found, lambda info: not _is_folded(info))
         empty = "There are no such queues."
         table = await paged_table(
             "Queues", fields, found, query, name="queues", sort="-ready", empty=empty
         )
-        return PageView("Queues", tables=[table], filter=True)
+        return PageView("Queues", tables=[replace(table, note=note)], filter=True)
 
     def _oldest_ms(self, info: QueueInfo) -> int | None:
         return self._engine.oldest_message_ms(info.spec.name) or None
@@ -266,6 +271,22 @@ class QueueViews:
 
 def _in_words(count: int) -> str:
     return f"{count:,} message{'' if count == 1 else 's'}"
+
+
+def _is_folded(info: QueueInfo) -> bool:
+    """Return whether this is a receipt queue. A paused one needs attention, so it keeps its row."""
+    return receipt_queue_owner(info.spec.name) is not None and not info.spec.paused
+
+
+def _receipts_line(queues: list[QueueInfo]) -> str:
+    """Return the line that stands for the services' receipt queues, or "" if there are none."""
+    if not queues:
+        return ""
+    waiting = sum(info.messages_ready + info.messages_unacked for info in queues)
+    return (
+        f"{len(queues):,} internal receipt queue{'' if len(queues) == 1 else 's'}, with "
+        f"{_in_words(waiting)}. The filter /receipts- lists them."
+    )
 
 
 def _kind(spec: QueueSpec) -> str:
