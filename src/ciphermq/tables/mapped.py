@@ -17,6 +17,10 @@ seqlock).
 counter or checksums differ was changed later, by a writer that crashed or by something else. It
 can't be rolled back, since the kernel writes dirty pages at any time.
 
+**Replacement.** A table that grows or is rebuilt gets a new file. The writer sets a mark in the
+former file, which tells its readers to open the path again. The mark is set before the rename,
+because nobody could open the former file to mark it if the writer were killed after the rename.
+
 **A full disk.** The whole file is allocated before it is mapped. A page without space on the disk
 would otherwise end the process with SIGBUS.
 """
@@ -27,6 +31,8 @@ import fcntl
 import mmap
 import os
 import struct
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 from zlib import crc32
@@ -39,6 +45,7 @@ _ORDER: Final = 0x01020304
 _FIXED: Final = struct.Struct("=8sIIIIQQ16s")
 """Magic, byte order, then the members of `Shape`."""
 _U32: Final = struct.Struct("=I")
+_COUNTER: Final = struct.Struct("=Q")
 CRC: Final = 4
 """The size of a checksum."""
 HEADER: Final = 4096
@@ -53,7 +60,7 @@ _RESIDUE: Final = 0x2144DF1C
 CHANGES: Final = 0
 RECORDS: Final = 1
 REPLACED: Final = 2
-"""1: a larger table is at the path now."""
+"""1 if another table is at the path now, or is about to be."""
 _CHECKPOINT: Final = 3
 _CONTENTS: Final = 4
 
@@ -125,8 +132,9 @@ class MappedFile:
         return made
 
     def publish(self) -> None:
-        """Rename a new table to its path, replacing any other."""
-        _new(self.path).rename(self.path)
+        """Rename a new table to its path, and tell the readers of the table that it replaces."""
+        with _marked_as_replaced(self.path):
+            _new(self.path).rename(self.path)
 
     def discard(self) -> None:
         """Delete a new table that was not published."""
@@ -155,6 +163,10 @@ class MappedFile:
             return True
         fcntl.flock(self._fd, fcntl.LOCK_UN)
         return False
+
+    def is_at_path(self) -> bool:
+        """Return whether the path still leads to this file."""
+        return os.path.samestat(os.fstat(self._fd), self.path.stat())
 
     def close(self) -> None:
         """Close the file as it is."""
@@ -195,6 +207,35 @@ class MappedFile:
 
 def _new(path: Path) -> Path:
     return path.with_name(path.name + ".new")
+
+
+@contextmanager
+def _marked_as_replaced(path: Path) -> Iterator[None]:
+    """Set `REPLACED` in the table at `path`, if there is one. Clear it if the block can't replace
+    the file."""
+    try:
+        fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
+    except (FileNotFoundError, PermissionError):
+        fd = None
+    if fd is None:
+        yield
+        return
+    offset = _LIVE + REPLACED * _COUNTER.size
+    try:
+        # A table whose header is damaged can still have readers, so any file is marked that the
+        # rename deletes. A file that has a second name lives on, and is marked only as a table.
+        if os.fstat(fd).st_nlink > 1 and os.pread(fd, len(_MAGIC), 0) != _MAGIC:
+            yield
+            return
+        before = os.pread(fd, _COUNTER.size, offset)
+        os.pwrite(fd, _COUNTER.pack(1)[: len(before)], offset)
+        try:
+            yield
+        except OSError:
+            os.pwrite(fd, before, offset)
+            raise
+    finally:
+        os.close(fd)
 
 
 def check_unused(path: Path) -> None:

@@ -52,9 +52,18 @@ T = TypeVar("T")
 
 
 def create_table(
-    path: Path, layout: str, *, slots: int, key_size: int, value_size: int, secret: bytes = b""
+    path: Path | str,
+    layout: str,
+    *,
+    slots: int,
+    key_size: int,
+    value_size: int,
+    secret: bytes = b"",
 ) -> HashTable:
     """Create a table, replacing any other at that path, and open it for writing.
+
+    The readers of a replaced table switch to the new one, which is empty at first. Don't delete the
+    former file beforehand, because its readers could not be told then.
 
     Args:
         path: The table's file.
@@ -73,6 +82,7 @@ def create_table(
         OSError: The disk has no space for the whole table.
         ValueError: `layout` is unknown.
     """
+    path = Path(path).absolute()
     check_unused(path)
     kind = _KINDS.index(layout)
     sizes = LAYOUTS[layout].sizes(slots)
@@ -82,7 +92,7 @@ def create_table(
     return HashTable(file)
 
 
-def open_table(path: Path) -> tuple[HashTable, bytes]:
+def open_table(path: Path | str) -> tuple[HashTable, bytes]:
     """Verify a table's whole file, and open it for writing.
 
     Args:
@@ -96,7 +106,7 @@ def open_table(path: Path) -> tuple[HashTable, bytes]:
         TableInUse: The table has a writer.
         OSError: The file can't be opened.
     """
-    file = MappedFile.open(path, write=True)
+    file = MappedFile.open(Path(path).absolute(), write=True)
     try:
         note = file.last_checkpoint()
     except BaseException:
@@ -105,7 +115,7 @@ def open_table(path: Path) -> tuple[HashTable, bytes]:
     return HashTable(file), note
 
 
-def read_table(path: Path, patience: Seconds = TABLE_TIMEOUT) -> TableReader:
+def read_table(path: Path | str, patience: Seconds = TABLE_TIMEOUT) -> TableReader:
     """Open a table for reading, while another process may write to it.
 
     Args:
@@ -119,7 +129,7 @@ def read_table(path: Path, patience: Seconds = TABLE_TIMEOUT) -> TableReader:
         TableRefused: The file is not a table.
         OSError: The file can't be opened.
     """
-    return TableReader(MappedFile.open(path, write=False), patience)
+    return TableReader(MappedFile.open(Path(path).absolute(), write=False), patience)
 
 
 class _Table:
@@ -152,12 +162,15 @@ class _Table:
     @property
     def slots(self) -> int:
         """The capacity, in records."""
-        return self._file.shape.slots
+        return self._current_shape().slots
 
     @property
     def size(self) -> int:
         """The size of the file in bytes."""
-        return self._file.shape.file_size
+        return self._current_shape().file_size
+
+    def _current_shape(self) -> Shape:
+        return self._file.shape
 
     def _items(self) -> Iterator[tuple[bytes, bytes]]:
         key_size = self._file.shape.key_size
@@ -323,7 +336,6 @@ class HashTable(_Table):
             raise
         larger.counters[RECORDS] = self._counters[RECORDS]
         larger.publish()
-        former.counters[REPLACED] = 1
         self.close()
         self._use(larger)
 
@@ -349,12 +361,22 @@ class TableReader(_Table):
 
     `read_table` makes one. `len` gives the number of records, and leaving its `with` block closes
     it. A method raises `TableRefused` when it finds a damaged record, or when the writer stays in
-    the middle of a change, as a killed one does.
+    the middle of a change, as a killed one does. When the table grows or is created again, the
+    reader switches to the new file.
     """
 
     def __init__(self, file: MappedFile, patience: Seconds) -> None:
         super().__init__(file)
         self._attempts = _SPINS + round(to_seconds(patience) / _PAUSE)
+
+    def __len__(self) -> int:
+        self._follow()
+        return super().__len__()
+
+    def _current_shape(self) -> Shape:
+        if not self._file.map.closed:
+            self._follow()
+        return self._file.shape
 
     def get(self, key: bytes) -> bytes | None:
         """Look up a key.
@@ -384,7 +406,13 @@ class TableReader(_Table):
         Raises:
             UsageError: A key has the wrong size.
         """
-        return [self._consistently(partial(self._find, *each)) for each in self._hashed(keys)]
+        self._follow()
+        while True:
+            secret = self._file.shape.secret
+            found = [self._consistently(partial(self._find, *each)) for each in self._hashed(keys)]
+            # A table that was created again meanwhile has another secret, so the hashes were wrong.
+            if self._file.shape.secret == secret:
+                return found
 
     def items(self) -> list[tuple[bytes, bytes]]:
         """Read all records as they were at one moment.
@@ -398,7 +426,7 @@ class TableReader(_Table):
 
     @property
     def changes(self) -> int:
-        """A counter that grows with each change, and begins again when the table grows."""
+        """A counter that grows with each change, and begins again in each new file."""
         self._follow()
         return self._counters[CHANGES]
 
@@ -436,8 +464,8 @@ class TableReader(_Table):
         raise TableRefused(f"{self._file.path}: its writer is in the middle of a change")
 
     def _follow(self) -> None:
-        """Switch to the larger table that is at the path now, if there is one."""
-        while self._counters[REPLACED]:
-            larger = MappedFile.open(self._file.path, write=False)
+        """Switch to the table that has replaced this one, if there is one."""
+        while self._counters[REPLACED] and not self._file.is_at_path():
+            successor = MappedFile.open(self._file.path, write=False)
             self.close()
-            self._use(larger)
+            self._use(successor)
