@@ -54,7 +54,7 @@ def test_sockets_meet_before_any_other_call(certificates, host, router_binds, ra
         router.send(router.peers[0], b"the server speaks first")
         assert dealer.recv(timeout=SOON) == b"the server speaks first"
         dealer.send(b"kept")
-        dealer.close()
+        dealer.close(0)
         until(lambda: not router.peers, "the client has not left")
         assert router.recv(timeout=0)[1] == b"kept"
 
@@ -223,13 +223,14 @@ def test_a_program_logs_how_many_messages_it_drops(certificates, program):
 
 @pytest.mark.parametrize("end", ["", "; context.term()"])
 def test_a_child_waits_for_the_queue_of_a_closed_socket(certificates, end):
-    program = BLOCKING.replace("in messages", "in [bytes(500_000)]") + "dealer.close(60)" + end
+    program = BLOCKING.replace("in messages", "in [bytes(500_000)]")
+    program += "while dealer._end.pending():\n    dealer.flush()\ndealer.close(0)" + end
     program = "\n" + in_context(program) if end else program
     program = in_child(program) + "\nfor _ in range(9):"
     program += "\n    (process := type(process)(target=child)).start(); process.join()"
     with TlsRouter(server(certificates)) as router:
         router.bind(address := nobody())
-        assert run_to_its_end(program, certificates, address, 60_000) == ""
+        assert run_to_its_end(program, certificates, address, 60_000).count("messages=1 ") == 10
         assert [len(router.recv(timeout=SOON)[1]) for _ in range(10)] == [500_000] * 10
 
 

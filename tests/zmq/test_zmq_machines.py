@@ -751,7 +751,6 @@ def test_a_req_that_closes_frees_its_session(certificates: Certificates) -> None
     net.dealer.send([b"one"])
     net.settle()
     ((peer, _),) = net.router.inbox
-    assert list(net.dealer.close()) == []  # it is not its turn
     net.router.send(peer, [b"answer"])
     net.settle()
     for frames in net.dealer.close():

@@ -5,6 +5,9 @@ the application gets one error with the reason, and the next session begins. Bef
 have encrypted too much, the client opens a new session beside it, which names the one it replaces
 and takes over between two messages. The server moves its answers over too, and closes the old
 session.
+
+The server limits the sessions of each client. So whenever the client drops a session that the
+server may still have, it tells the server.
 """
 
 from __future__ import annotations
@@ -149,9 +152,11 @@ class DealerMachine:
         self.error: CipherMQError | None = None
         """Why a session ended, until `raise_error`."""
         self.lost = 0
-        """Number of messages that this session's server had not acknowledged."""
+        """Number of unacknowledged messages in the sessions that `error` has ended."""
+        self.awaits_acks = False
+        """Whether a close or a drain is waiting for the server's acknowledgements."""
         self._harmless = False
-        """Whether the session ended without losing any message."""
+        """Whether `error` is an orderly end that `raise_at_end` need not raise."""
         self._alerts: list[list[Buffer]] = []
         self._scratch = memoryview(bytearray(limits.NETWORK_BUFFER))
 
@@ -184,7 +189,15 @@ class DealerMachine:
         """Number of sent messages that the server has not acknowledged, or for a REQ answered."""
         if self._strict:
             return int(self._expecting and not self.waiting.messages)
-        return sum(endpoint.unacknowledged for endpoint in self._live.values())
+        return sum(endpoint.unacknowledged for endpoint in list(self._live.values()))
+
+    @property
+    def expects_acks(self) -> bool:
+        """Whether an acknowledgement is outstanding that is worth waiting for. A REQ's answer is
+        not, once the application has stopped waiting for it."""
+        if self._strict and (self._timed_out or self.error is not None):
+            return False
+        return self.unacknowledged > 0
 
     @property
     def idle(self) -> bool:
@@ -212,12 +225,14 @@ class DealerMachine:
     @property
     def peer_certificate(self) -> bytes:
         """The server's certificate in DER; empty while there is no session."""
-        return self._current.session.pump.peer_certificate if self._current else b""
+        current = self._current  # the socket's thread may end the session meanwhile
+        return current.session.peer_certificate if current else b""
 
     @property
     def tls_version(self) -> str:
         """``TLSv1.3`` or ``TLSv1.2``; empty while there is no session."""
-        return self._current.session.pump.version if self._current else ""
+        current = self._current
+        return current.session.pump.version if current else ""
 
     def send(self, parts: Sequence[Buffer]) -> int:
         """Queue a message, and return what `SendQueue.put` returns. A REQ must receive its answer
@@ -244,7 +259,7 @@ class DealerMachine:
         """Abandon the request, and end the session, so that a late answer can't be mistaken for the
         next one."""
         if self._expecting and self._current is not None:
-            self._forget(self._current)
+            self._reset(self._current, "it has stopped waiting for its answer")
             self._failed = True
         self._trying_from = None
         self._expecting = False
@@ -282,7 +297,8 @@ class DealerMachine:
 
     def raise_at_end(self) -> None:
         """Like `raise_error`, for when the application closes the socket. It is then no error if
-        the server ended the session gracefully after acknowledging all messages."""
+        the server ended the session gracefully, either after it had acknowledged all messages or
+        while the socket was waiting for that."""
         if not self._harmless:
             self.raise_error()
 
@@ -291,11 +307,23 @@ class DealerMachine:
         for endpoint in self._live.values():
             endpoint.session.take()
 
+    def request_acks(self) -> None:
+        """Ask the server to acknowledge at once. A REQ can't ask, and waits for its answer."""
+        if not self._strict:
+            for endpoint in self._live.values():
+                if endpoint.unacknowledged:
+                    endpoint.session.ask_soon()
+
     def close(self) -> Iterator[list[Buffer]]:
-        """The messages that end the sessions. A REQ sends one only if it awaits no answer, and
-        never in the bare protocol: the published example has none."""
-        if self._kind is PacketKind.BARE or self._expecting:
+        """Yield the messages that end the sessions. The bare protocol has none, like the published
+        example."""
+        if self._kind is PacketKind.BARE:
             return
+        if self._expecting and self._current is not None:
+            self._reset(self._current, "it was closed before its answer came")
+        if not self.inbox:
+            self.take()
+        yield from self._take_alerts()
         for endpoint in self._live.values():
             if endpoint.session.established:
                 yield from endpoint.closing_messages()
@@ -328,13 +356,16 @@ class DealerMachine:
             self.inbox += found
             if found:
                 self._used = True
+            elif head.kind is PacketKind.PING and not self.inbox:
+                self.take()  # the server may be closing, and waits for this acknowledgement
         except TransportError as error:
-            self._ended(endpoint, error, now)
+            self._ended(endpoint, error, now, server_knows=head.kind is PacketKind.RESET)
             return
         if self._expecting and self.inbox:
             self._expecting = False
         if session.pump.ended:
-            self._ended(endpoint, ConnectionLost(f"{self._who} ended this session"), now)
+            ended = ConnectionLost(f"{self._who} ended this session")
+            self._ended(endpoint, ended, now, server_knows=True)
 
     def tick(self, now: float) -> Iterator[list[Buffer]]:
         """Check the timeouts, and yield any messages that result."""
@@ -354,14 +385,13 @@ class DealerMachine:
 
     def outgoing(self, now: float) -> Iterator[list[Buffer]]:
         if self._alerts:
-            alerts, self._alerts = self._alerts, []
-            yield from alerts
+            yield from self._take_alerts()
         if self.waiting.messages and not self._used:
             self._note_use()
         current = self._current
         stale = current is not None and self._stale(current, now) and bool(self.waiting.messages)
         if current is not None and stale and current.session.strict:
-            self._forget(current)
+            yield from self._close_between_requests(current)
             current = None
         if current is None:
             wanted = self.waiting.messages or self._wanted or (self._greets and not self._used)
@@ -376,7 +406,7 @@ class DealerMachine:
             and now >= self._not_before
         ):
             self._holds = stale
-            self._replace(current, now)
+            yield from self._replace(current, now)
             current = self._current = self._current or self._begin(now)
         if self._next is not None:
             yield from self._next.outgoing(more=False)
@@ -437,13 +467,32 @@ class DealerMachine:
                 ProtocolNotOffered(f"{self._who} doesn't speak {ALPN}: is it a TlsRouter?")
             )
 
-    def _replace(self, current: TlsEndpoint, now: float) -> None:
+    def _replace(self, current: TlsEndpoint, now: float) -> list[list[Buffer]]:
         """Begin to replace a session whose keys have reached their usage limit, or that may be
-        stale."""
+        stale. Return the messages that end it, if it ends at once."""
         if not self._strict:
             self._next = self._begin(now)
-        elif not self._expecting or self.waiting.messages:  # between two requests
-            self._forget(current)
+        elif not self._expecting or self.waiting.messages:
+            return self._close_between_requests(current)
+        return []
+
+    def _close_between_requests(self, endpoint: TlsEndpoint) -> list[list[Buffer]]:
+        """Forget a REQ's session that awaits no answer, and return the messages that end it."""
+        self._forget(endpoint)
+        if self.bare or not endpoint.session.established:
+            return []
+        return endpoint.closing_messages()
+
+    def _reset(self, endpoint: TlsEndpoint, reason: str) -> None:
+        """Forget a session, and tell the server why. A session that is still in its handshake needs
+        no notice, because it does not count against the client's limit."""
+        self._forget(endpoint)
+        if endpoint.session.established and not self.bare:
+            self._alerts.append(endpoint.session.reset_notice(reason))
+
+    def _take_alerts(self) -> list[list[Buffer]]:
+        alerts, self._alerts = self._alerts, []
+        return alerts
 
     def _switch_session(self, old: TlsEndpoint, new: TlsEndpoint, now: float) -> None:
         new.replaces(old.session)
@@ -463,20 +512,25 @@ class DealerMachine:
     def _let_go(self, endpoint: TlsEndpoint) -> None:
         """Forget a session that was replaced long ago. The server should have closed it; if not,
         the server may have dropped it earlier, and lost the last messages to it."""
-        self._forget(endpoint)
+        self._reset(endpoint, "another session has replaced it")
         if endpoint.session.untaken:
+            self.lost += endpoint.unacknowledged
             self.error = ConnectionLost(
                 f"{self._who} had dropped a session; the last messages to it may be lost"
             )
 
-    def _ended(self, endpoint: TlsEndpoint, error: TransportError, now: float) -> None:
-        """Handle a session that has failed or ended."""
+    def _ended(
+        self, endpoint: TlsEndpoint, error: TransportError, now: float, *, server_knows: bool
+    ) -> None:
+        """Handle a session that has failed or ended. `server_knows`: the server has ended it."""
         mattered = endpoint is self._current
         # Messages lost at the end of a replaced session are reported too.
         report = mattered or (endpoint.session.token in self._retired and endpoint.session.error)
         # The alert with the reason; a REQ can't send it. Nothing else can be encrypted any more.
         if not self._strict and (alert := endpoint.session.alert()) is not None:
             self._alerts.append(alert)
+        elif not server_knows:
+            self._reset(endpoint, str(error))
         self._forget(endpoint)
         if endpoint is self._next:
             # The application gets no error that would slow down the next attempts, so delay them
@@ -493,9 +547,13 @@ class DealerMachine:
             # Nothing is lost. A refusal would only recur, so the first call repeats and raises it.
             self._greets = self._greets and isinstance(error, ConnectionLost)
         elif report:
-            self.error, self.lost = error, endpoint.unacknowledged
-            unsent = self.waiting.messages or endpoint.mid_message or endpoint.session.untaken
-            self._harmless = endpoint.session.error is None and not unsent
+            self.error = error
+            self.lost += endpoint.unacknowledged
+            unsent = self.waiting.messages or endpoint.mid_message
+            # A server may end a session as soon as it has read the last message, without
+            # acknowledging it. A close that is already waiting then only logs the message.
+            in_doubt = endpoint.session.untaken and not (self.awaits_acks and server_knows)
+            self._harmless = endpoint.session.error is None and not unsent and not in_doubt
 
     def _note_use(self) -> None:
         """The application's first call need not wait for the back-off of sessions before it."""
@@ -529,7 +587,7 @@ class DealerMachine:
     def _check_handshake(self, endpoint: TlsEndpoint, now: float) -> None:
         if now - endpoint.session.began <= self._handshake_timeout:
             return
-        self._forget(endpoint)
+        self._reset(endpoint, "the handshake took too long")
         self._back_off(now, was_good=False)
         if endpoint is self._next:
             self._next = None
@@ -552,7 +610,7 @@ class DealerMachine:
         asked = self._asked > session.heard and now - self._asked > interval
         if silent > 3 * interval and asked:
             error = ConnectionLost(f"{self._who} has been silent for {silent:.0f} s")
-            self._ended(endpoint, error, now)
+            self._ended(endpoint, error, now, server_knows=False)
         elif silent > interval and now - self._asked > interval:
             self._asked = now
             yield session.ask()

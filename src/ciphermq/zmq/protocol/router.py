@@ -8,6 +8,7 @@ begins a new session.
 
 from __future__ import annotations
 
+# ruff: noqa: SLF001 - `Peer` is public, and shares its private members only with the router
 import itertools
 import ssl
 from collections import Counter, deque
@@ -89,7 +90,7 @@ class Peer:
         token: Internal: not used.
     """
 
-    __slots__ = ("certificate", "client", "entry", "envelope", "error", "token")
+    __slots__ = ("_unwanted_answer", "certificate", "client", "entry", "envelope", "error", "token")
 
     def __init__(self, client: str | None, certificate: bytes, envelope: Envelope) -> None:
         self.client = client
@@ -102,6 +103,8 @@ class Peer:
         """The router's record of its session."""
         self.error: CipherMQError | None = None
         """Why it has ended; None while it is connected, or after a graceful end."""
+        self._unwanted_answer = False
+        """Whether it is a REQ that has abandoned a request which the application may yet answer."""
 
     @property
     def alive(self) -> bool:
@@ -168,6 +171,9 @@ class RouterMachine:
         """Number of invalid ZeroMQ messages."""
         self.refused = 0
         """Number of sessions that failed before their client was known."""
+        self.lost = 0
+        """Number of unacknowledged messages in sessions that have failed. A client that closes its
+        session in order wants no further messages, so those don't count."""
         self._context = context
         self._identify = identify
         self._bare = bare
@@ -176,6 +182,8 @@ class RouterMachine:
         self._bounds = bounds or SessionLimits()
         self._entries: dict[tuple[Envelope, bytes], _Entry] = {}
         self._handshakes: dict[tuple[Envelope, bytes], _Entry] = {}
+        self._req_sessions: dict[tuple[Envelope, str], _Entry] = {}
+        """The session of each REQ socket, by its envelope and its client id."""
         self._per_client: Counter[str] = Counter()
         self._large: Counter[str | None] = Counter()
         self._dirty: dict[_Entry, None] = {}
@@ -201,8 +209,19 @@ class RouterMachine:
         """Whether a message waits to be sent."""
         return bool(self._now) or any(
             entry.speaker.waiting.messages or entry.speaker.mid_message or entry.speaker.stuck
-            for entry in self._dirty
+            for entry in list(self._dirty)
         )
+
+    @property
+    def unacknowledged(self) -> int:
+        """Number of sent messages that connected clients have not acknowledged. Answers to a REQ
+        don't count, since a REQ acknowledges nothing."""
+        return sum(entry.speaker.unacknowledged for entry in list(self._entries.values()))
+
+    @property
+    def expects_acks(self) -> bool:
+        """Whether an acknowledgement is outstanding."""
+        return any(entry.speaker.unacknowledged for entry in list(self._entries.values()))
 
     @property
     def stuck(self) -> bool:
@@ -211,9 +230,13 @@ class RouterMachine:
 
     def send(self, peer: Peer, parts: Sequence[Buffer]) -> int:
         """Queue a message, and return what `SendQueue.put` returns. Raises `ConnectionLost` when
-        the peer has ended."""
+        the peer has ended, except for the answer to an abandoned request, which is dropped."""
         entry = peer.entry
         if entry is None:
+            if peer._unwanted_answer:
+                # A slow service must not fail because its client has stopped waiting.
+                peer._unwanted_answer = False
+                return 0
             raise ConnectionLost(f"nothing can be sent to {peer!r}: {peer.error or 'it has left'}")
         speaker = entry.speaker
         session = speaker.session
@@ -238,7 +261,7 @@ class RouterMachine:
         if entry is None:
             return
         self._now += entry.speaker.closing_messages()
-        self._leave(entry, ConnectionLost(reason))
+        self._leave(entry, ConnectionLost(reason), on_purpose=True)
 
     def take(self) -> None:
         """Note that the application has consumed all of `inbox`."""
@@ -248,6 +271,13 @@ class RouterMachine:
             if session.due:
                 self._dirty[entry] = None
         self._untaken.clear()
+
+    def request_acks(self) -> None:
+        """Ask the clients that have unacknowledged messages to acknowledge at once."""
+        for entry in self._entries.values():
+            if entry.speaker.unacknowledged and not entry.speaker.session.strict:
+                entry.speaker.session.ask_soon()
+                self._dirty[entry] = None
 
     def close(self) -> Iterator[list[Buffer]]:
         """The messages that end all sessions; a REQ gets none."""
@@ -282,6 +312,8 @@ class RouterMachine:
         self._untaken[entry] = None
         if session.due:
             self._dirty[entry] = None
+            if not self.inbox:  # the client may be closing, and waits for this acknowledgement
+                self.take()
         if session.pump.ended and session.kind is not PacketKind.BARE:
             self._leave(entry, None)
         elif session.strict and not found and session.owes:
@@ -291,6 +323,7 @@ class RouterMachine:
         """The messages that `packet` completes. Any error ends the session."""
         speaker, session = entry.speaker, entry.speaker.session
         if packet.head.kind is PacketKind.RESET:
+            self._note_abandoned_request(entry)
             raise session.reset(packet.body)
         found = speaker.receive(packet.head, packet.body, now)
         if session.strict and found and (len(found) > 1 or session.owes > 1):
@@ -429,15 +462,36 @@ class RouterMachine:
         certificate = pump.peer_certificate
         client = self._identify(certificate) if certificate else None
         if client is not None:
+            if session.kind is PacketKind.REQUEST:
+                self._end_former_req_session(entry.key[0], client)
             over = self._per_client[client] - self._bounds.per_client
             if over > 0 or (over == 0 and not self._may_replace(client, entry.key[0])):
                 raise ResourceLimit(f"{client} has {self._bounds.per_client} sessions already")
             self._per_client[client] += 1
+            if session.kind is PacketKind.REQUEST:
+                self._req_sessions[entry.key[0], client] = entry
         self._handshakes.pop(entry.key, None)
         entry.peer = Peer(client, certificate, entry.key[0])
         entry.peer.entry = entry
         if not session.strict:  # a client that replaces a session waits for a message
             session.greet()
+
+    def _end_former_req_session(self, envelope: Envelope, client: str) -> None:
+        """End the session that a REQ socket had before its new one.
+
+        A REQ has one session at a time, and normally ends the former one itself. But that message
+        can be lost, and clients up to 2.0.0b5 don't send it.
+        """
+        former = self._req_sessions.get((envelope, client))
+        if former is not None:
+            self._note_abandoned_request(former)
+            self._leave(former, ConnectionLost(f"{client} has begun a new session in its place"))
+
+    def _note_abandoned_request(self, entry: _Entry) -> None:
+        """Let the application still answer the request of a session that its client has left."""
+        speaker = entry.speaker
+        if entry.peer is not None and speaker.session.owes and not speaker.waiting.messages:
+            entry.peer._unwanted_answer = True
 
     def _count_large(self, entry: _Entry, client: str | None, size: int) -> None:
         """Count the memory for the large message that is arriving."""
@@ -495,8 +549,13 @@ class RouterMachine:
             self.refused += 1
         self._leave(entry, error)
 
-    def _leave(self, entry: _Entry, error: CipherMQError | None) -> None:
+    def _leave(
+        self, entry: _Entry, error: CipherMQError | None, *, on_purpose: bool = False
+    ) -> None:
+        """End a session, and tell `on_end`. `on_purpose`: the application has asked for that."""
         peer = entry.peer
+        if error is not None and not on_purpose:
+            self.lost += len(entry.speaker.waiting.messages) + entry.speaker.unacknowledged
         self._drop(entry)
         if peer is not None:
             peer.error = error
@@ -516,6 +575,8 @@ class RouterMachine:
         if entry.announced:
             self._count_large(entry, peer.client, 0)
         if peer.client is not None:
+            if self._req_sessions.get((entry.key[0], peer.client)) is entry:
+                del self._req_sessions[entry.key[0], peer.client]
             self._per_client[peer.client] -= 1
             if not self._per_client[peer.client]:
                 del self._per_client[peer.client]

@@ -88,6 +88,8 @@ class TlsSession:
         checks its client's certificate only then."""
         self.error: TransportError | None = None
         """Why the session has ended."""
+        self.peer_certificate = b""
+        """The peer's certificate in DER, or empty until the handshake is finished."""
         self.before = before
         """The frames before the header of all its messages."""
         self._chunks: list[bytes] = []
@@ -101,6 +103,8 @@ class TlsSession:
         self._unreported_bytes = 0
         self._owed = 0
         self._answer_ping = False
+        self._ack_kind = PacketKind.ACK
+        """The kind of the next message without data: PING after `ask_soon`."""
 
     # --- state --------------------------------------------------------------------------------
 
@@ -201,6 +205,8 @@ class TlsSession:
             raise self.fail(tls_errors.explain(error, self.role.peer, self.where)) from error
         finally:
             self.gather()
+        if done:
+            self.peer_certificate = self.pump.peer_certificate
         return done
 
     def fill(self, buffer: memoryview) -> int:
@@ -291,6 +297,16 @@ class TlsSession:
         """Schedule an ACK, which confirms the session to the peer."""
         self._answer_ping = True
 
+    def ask_soon(self) -> None:
+        """Schedule a PING after the data that is ready, so that the peer acknowledges at once."""
+        self._answer_ping = True
+        self._ack_kind = PacketKind.PING
+
+    def reset_notice(self, reason: str) -> list[Buffer]:
+        """Return the RESET which tells the peer that this side has dropped the session."""
+        head = PacketHeader(PacketKind.RESET, self.token, self._out, 0).encode()
+        return [*self.before, head, reason.encode()[: 4 * _REASON]]
+
     def tell_soon(self) -> None:
         """Schedule an acknowledgement of whatever has been processed, however little."""
         self._answer_ping |= self._processed > self._reported
@@ -314,11 +330,10 @@ class TlsSession:
         return self._ack_message()
 
     def _ack_message(self) -> list[Buffer]:
+        head = PacketHeader(self._ack_kind, self.token, self._out, self._tell())
         self._answer_ping = False
-        return [
-            *self.before,
-            PacketHeader(PacketKind.ACK, self.token, self._out, self._tell()).encode(),
-        ]
+        self._ack_kind = PacketKind.ACK
+        return [*self.before, head.encode()]
 
     def _tell(self) -> int:
         self._reported = self._processed

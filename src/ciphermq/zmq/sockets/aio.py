@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import os
 import ssl
+import threading
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Self
@@ -24,10 +25,11 @@ from ciphermq.zmq.protocol.dealer import Timeouts
 from ciphermq.zmq.protocol.packet import Buffer, PacketKind
 from ciphermq.zmq.protocol.router import OnEnd, Peer, SessionLimits
 from ciphermq.zmq.sockets.at_exit import (
+    CLOSE_GRACE,
     before_close,
     close_abandoned,
     close_at_exit,
-    warn_of_unsent,
+    warn_of_unacknowledged,
 )
 from ciphermq.zmq.sockets.sessions import (
     DealerSessions,
@@ -80,6 +82,10 @@ class _LoopSocket:
         """Whether a push has left messages: the next `send` lets the loop run first, which reads
         the acknowledgements."""
         self._closed = False
+        self._has_waited = False
+        """Whether a drain or the program's end has waited for acknowledgements."""
+        self._close_finished: threading.Event | None = None
+        """Made when the program's end asks the loop's thread to close the socket."""
         self._fault: zmq.ZMQError | None = None
         self._fault_raised = False
         self._postponed = 0
@@ -105,16 +111,25 @@ class _LoopSocket:
         return not self._closed
 
     def _send_at_exit(self) -> tuple[bool, bool]:
+        self._has_waited = True
         if self._loop.is_running() and self._loop is not _running_loop():
-            return False, not self._closed and self._end.pending()  # its thread still sends
+            return False, not self._closed and self._end.awaits_peer()  # its thread still sends
         heard = self._end.catch_up()
         self._end.tick()
         self._end.push()
-        return heard, self._end.pending()
+        self._end.request_acks()
+        self._end.push()
+        return heard, self._end.awaits_peer()
+
+    def _wait_for_close(self) -> None:
+        if self._close_finished is not None:
+            self._close_finished.wait(CLOSE_GRACE)
 
     def _close_at_exit(self) -> None:
         if self._loop.is_running():
+            self._close_finished = threading.Event()
             self._loop.call_soon_threadsafe(self.close)
+            self._loop.call_soon_threadsafe(self._close_finished.set)
         else:
             self._waiters.clear()  # their tasks never run again
             self.close()
@@ -152,16 +167,20 @@ class _LoopSocket:
     def close(self) -> None:
         """Send what can be sent at once, end the sessions, and close the socket.
 
-        Other queued messages are dropped with a warning, so call `drain` first. ZeroMQ goes on
-        sending for its LINGER time. A second call does nothing.
+        This can't wait for the peer, so call `drain` first. A warning says how many messages are
+        unacknowledged. ZeroMQ goes on sending for its LINGER time. A second call does nothing.
         """
         if self._closed:
             return
         self._closed = True
         with contextlib.suppress(zmq.ZMQError):
+            if self._end.awaits_peer():  # an acknowledgement may have come
+                self._end.begin_ack_wait()
+                self._end.take_in()
             self._end.push()
-        messages, reason = self._end.unsent()
-        warn_of_unsent(messages, f"{reason}; drain() waits until all is sent")
+        messages, reason = self._end.unacknowledged()
+        advice = "" if self._has_waited else "; await drain() before close(), or use `async with`"
+        warn_of_unacknowledged(messages, reason + advice)
         before_close(self)
         with contextlib.suppress(zmq.ZMQError):
             self._end.end_sessions()
@@ -183,19 +202,33 @@ class _LoopSocket:
             self._raise_unreported()
 
     async def drain(self) -> None:
-        """Wait up to two seconds until ZeroMQ has all sent messages.
+        """Wait up to two seconds until the peer has acknowledged all sent messages.
 
-        A handshake may have to finish first, or the peer may have to read. Leaving `async with`
-        does this too.
+        A handshake may have to finish first, and the peer's application has to receive the
+        messages. Leaving `async with` does this too. Messages are sent without this call.
 
         Cancellation:
             Ends only the wait.
         """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limits.LINGER):
+        self._has_waited = True
+        self._end.begin_ack_wait()
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(limits.LINGER):
+                    await self._wait_for_acks()
+        finally:
+            self._end.end_ack_wait()
+
+    async def _wait_for_acks(self) -> None:
+        self._push()
+        while self._end.awaits_peer() and not self._closed:
+            next_request = self._loop.call_later(self._end.request_acks(), self._wake)
+            try:
                 self._push()
-                while self._end.pending() and not self._closed:
+                if self._end.awaits_peer() and not self._closed:
                     await self._wait()
+            finally:
+                next_request.cancel()
 
     def _raise_unreported(self) -> None:
         """Raise the error that ended the socket or its session, unless a call has already raised
@@ -217,7 +250,7 @@ class _LoopSocket:
         if not self._closed:
             self._closed = True
             self._fault = fault
-            warn_of_unsent(*self._end.unsent())
+            warn_of_unacknowledged(*self._end.unacknowledged())
             self._shut()
 
     # --- the socket -----------------------------------------------------------------------------
@@ -622,7 +655,8 @@ class TlsRouter(RouterSessions, _LoopSocket):
             parts: Up to 4,096 buffers, of 64 MiB in all.
 
         Raises:
-            ConnectionLost: The peer's session has ended.
+            ConnectionLost: The peer's session has ended. The answer to a request that a REQ has
+                abandoned is dropped without an error.
             UsageError: The message is invalid, the socket is closed, or the peer is a REQ that
                 waits for no answer.
 
@@ -653,7 +687,8 @@ class TlsRouter(RouterSessions, _LoopSocket):
             data: A buffer of up to 64 MiB.
 
         Raises:
-            ConnectionLost: The peer's session has ended.
+            ConnectionLost: The peer's session has ended. The answer to a request that a REQ has
+                abandoned is dropped without an error.
             UsageError: The message is invalid, the socket is closed, or the peer is a REQ that
                 waits for no answer.
 

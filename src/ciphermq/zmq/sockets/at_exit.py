@@ -1,5 +1,6 @@
-"""Sends the waiting messages of sockets that the application does not close: when they are
-garbage-collected, when their context is destroyed, or when the program ends.
+"""Closes the sockets that the application does not close: when they are garbage-collected, when
+their context is destroyed, or when the program ends. Like `close`, this waits for the peer's
+acknowledgements, and logs how many are missing.
 
 One thread, which runs only while there is work, serves all collected sockets.
 """
@@ -23,7 +24,7 @@ from typing import Any, Final, Protocol
 import zmq
 from ciphermq._common import limits
 from ciphermq._common.telemetry.logger import get_logger
-from ciphermq.zmq.sockets.socket_io import CONTEXT_ENDED, End
+from ciphermq.zmq.sockets.socket_io import End
 
 _log = get_logger("net.zmq")
 
@@ -32,13 +33,11 @@ _STEP: Final = 0.002
 
 _SLOWEST: Final = 0.1
 
-_GRACE: Final = 0.5
-"""Seconds after the linger time in which ZeroMQ reports that it has dropped a queue."""
+CLOSE_GRACE: Final = 1.0
+"""Seconds beyond its timeout that the program's end allows another thread to finish a close."""
 
 _LAST: Final = -1000
 """A priority below those of multiprocessing's own finalisers."""
-
-_NOT_TAKEN: Final = "the peer has neither acknowledged nor taken them in time, so they may be lost"
 
 
 class OpenSocket(Protocol):
@@ -51,15 +50,18 @@ class OpenSocket(Protocol):
 
     def _send_at_exit(self) -> tuple[bool, bool]:
         """Read and send what is possible at once; return whether anything was read, and whether
-        more waits to be sent."""
+        messages still wait to be sent or acknowledged."""
 
     def _close_at_exit(self) -> None:
         """Close the socket, and log what it drops."""
 
+    def _wait_for_close(self) -> None:
+        """Wait until another thread that is closing the socket has finished, if there is one."""
+
 
 class _Closing:
-    """A socket that sends its messages, is closed, and then waits until ZeroMQ has written its
-    queue, all within its linger time. Any thread may take the next step."""
+    """A socket that waits for its messages to be acknowledged, is closed, and then waits until
+    ZeroMQ has written its queue, all within its linger time. Any thread may take the next step."""
 
     def __init__(self, sock: OpenSocket) -> None:
         self.sock: OpenSocket | None = sock
@@ -67,12 +69,10 @@ class _Closing:
         self.due = time.monotonic()
         """When the next step is worth taking."""
         self.deadline = self.due + _linger(sock)
-        self.was_closed_first = False
-        """Whether the application has closed it, so that `Context.term` waits for its queue."""
         self._delay = _STEP
         self._lock = threading.RLock()
         self._monitor: zmq.Socket[bytes] | None = None
-        self._messages = 0
+        sock._end.begin_ack_wait()
 
     def sends(self) -> bool:
         """Send what is possible at once; return whether to try again."""
@@ -86,20 +86,24 @@ class _Closing:
             self._back_off(afresh=heard)
             return pending and time.monotonic() < self.deadline
 
-    def close(self, *, only_zeromq: bool = False) -> None:
-        """`only_zeromq`: the application still has the socket, whose calls now raise `ZMQError`."""
+    def close(self, *, only_zeromq: bool = False, watch: bool = True) -> None:
+        """Close the socket. With `watch`, the caller must then call `writes` until it is false.
+
+        `only_zeromq`: the application still has the socket, whose calls now raise `ZMQError`.
+        """
         with self._lock:
             if (sock := self.sock) is None:
                 return
-            self.watch(sock)
-            if self._monitor is not None:
-                with contextlib.suppress(zmq.ZMQError):
-                    left = self.deadline - time.monotonic()
-                    sock.socket.linger = max(0, math.ceil(1000 * left)) + 1
+            sock.socket.on_close = None
+            if watch and sock._is_open():
+                left = self.deadline - time.monotonic()
+                self.watch(sock)
+                if self._monitor is not None:
+                    with contextlib.suppress(zmq.ZMQError):
+                        sock.socket.linger = max(0, math.ceil(1000 * left)) + 1
             if only_zeromq:
                 sock.socket.close()
             else:
-                warn_of_unsent(*sock._end.lost())
                 sock._close_at_exit()
             self.sock = None
 
@@ -108,40 +112,36 @@ class _Closing:
 
         `Context.term` would wait for that too, but also for the application's own sockets.
         """
-        sock.socket.on_close = None
-        self._messages = 0 if sock.socket.closed else sock._end.unacknowledged()
+        seconds = 0.0 if sock.socket.closed else sock._end.time_to_write()
+        if not seconds:
+            return
+        self.deadline = min(self.deadline, time.monotonic() + seconds)
         self._back_off(afresh=True)
-        if self._messages:
-            address = f"inproc://ciphermq-exit-{os.urandom(8).hex()}"
-            try:
-                self._monitor = zmq.Socket(sock.socket.context, zmq.PAIR)
-                self._monitor.connect(address)
-                sock.socket.monitor(address, zmq.EVENT_MONITOR_STOPPED)
-            except zmq.ZMQError as error:
-                self._end_watch(CONTEXT_ENDED if error.errno == zmq.ETERM else str(error))
+        address = f"inproc://ciphermq-exit-{os.urandom(8).hex()}"
+        try:
+            self._monitor = zmq.Socket(sock.socket.context, zmq.PAIR)
+            self._monitor.connect(address)
+            sock.socket.monitor(address, zmq.EVENT_MONITOR_STOPPED)
+        except zmq.ZMQError:
+            self._end_watch()
 
-    def writes(self, until: float = math.inf) -> bool:
-        """Whether ZeroMQ still has the closed socket's queue. Gives up at the time `until`."""
+    def writes(self) -> bool:
+        """Return whether ZeroMQ still has the closed socket's queue, and time to write it."""
         with self._lock:
             if self._monitor is None:
                 return False
             try:
-                stopped = int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN
-            except zmq.ZMQError:
-                self._end_watch("" if self.was_closed_first else CONTEXT_ENDED)
-                return False
-            now = time.monotonic()
-            if stopped or now >= until:
-                # After the linger time, the monitor stops because ZeroMQ has dropped the queue.
-                self._end_watch("" if stopped and now < self.deadline else _NOT_TAKEN)
+                stopped = bool(int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN)
+            except zmq.ZMQError:  # its context is terminated
+                stopped = True
+            if stopped or time.monotonic() >= self.deadline:
+                self._end_watch()
                 return False
             self._back_off(afresh=False)
             return True
 
-    def _end_watch(self, failure: str) -> None:
+    def _end_watch(self) -> None:
         monitor, self._monitor = self._monitor, None
-        if failure:
-            warn_of_unsent(self._messages, failure)
         if monitor is not None:
             monitor.close(0)
 
@@ -228,7 +228,7 @@ def before_close(sock: OpenSocket) -> None:
     if sock.socket.on_close is not None and _is_child() and _linger(sock):
         closing = _Closing(sock)
         closing.watch(sock)
-        closing.sock, closing.was_closed_first = None, True
+        closing.sock = None
         if closing.writes():
             _closer.add(closing)
     sock.socket.on_close = None
@@ -237,8 +237,8 @@ def before_close(sock: OpenSocket) -> None:
 def close_abandoned(sock: OpenSocket) -> None:
     """Send the messages of a socket that is being garbage-collected, and close it."""
     closing = _closing_of(sock)
-    if not (sock._end.pending() or sock._end.unacknowledged()) or sock.socket.closed:
-        closing.close()
+    if not sock._end.awaits_peer() or sock.socket.closed:
+        closing.close(watch=False)
     elif threading.main_thread().is_alive():
         sock.socket.on_close = partial(_finish, [closing])
         _closer.add(closing)
@@ -249,10 +249,14 @@ def close_abandoned(sock: OpenSocket) -> None:
         _closer.closings.discard(closing)
 
 
-def warn_of_unsent(messages: int, reason: str) -> None:
-    """Log that a socket has dropped messages, if it has."""
+def warn_of_unacknowledged(messages: int, reason: str) -> None:
+    """Log how many messages of a closed socket are unacknowledged, if any are."""
     if messages:
-        _log.warning("a socket was closed before all was sent", messages=messages, reason=reason)
+        _log.warning(
+            "a socket was closed with unacknowledged messages, which may be lost",
+            messages=messages,
+            reason=reason,
+        )
 
 
 def _on_destroy(of: weakref.ref[OpenSocket]) -> None:
@@ -260,7 +264,7 @@ def _on_destroy(of: weakref.ref[OpenSocket]) -> None:
     sock = of()
     if sock is not None and sock._is_open():
         closing = _Closing(sock)
-        while sock._end.pending() and closing.sends():
+        while closing.sends():
             _pause([closing])
         closing.close(only_zeromq=True)
         _finish([closing])
@@ -302,9 +306,16 @@ atexit.register(id, _AfterExitHandlers())
 
 def _close_all() -> None:
     sockets = [sock for ref in _sockets.keyrefs() if (sock := ref()) is not None]
+    # A socket that another thread is closing may need one of the open sockets as its peer.
+    for sock in sockets:
+        sock._wait_for_close()
     closings = {_closing_of(sock) for sock in sockets if sock._is_open()}
     # Read last, so that it has every socket that the thread has closed meanwhile.
     _finish(list(closings | _closer.closings))
+    for sock in sockets:  # other threads may have begun to close some meanwhile
+        sock._wait_for_close()
+    # In a child of multiprocessing, those sockets now wait for ZeroMQ to write their queues.
+    _finish(list(_closer.closings))
 
 
 def _closing_of(sock: OpenSocket) -> _Closing:
@@ -320,7 +331,7 @@ def _finish(closings: Sequence[_Closing]) -> None:
     for closing in closings:
         closing.close()
     for closing in closings:
-        while closing.writes(until=closing.deadline + _GRACE):
+        while closing.writes():
             _pause([closing])
 
 

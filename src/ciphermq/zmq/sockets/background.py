@@ -29,7 +29,7 @@ from ciphermq._common.telemetry.logger import get_logger
 from ciphermq.errors import UsageError
 from ciphermq.transport.forking import leave_to_parent, why_closed
 from ciphermq.zmq.protocol import limits
-from ciphermq.zmq.sockets.at_exit import close_abandoned, close_at_exit
+from ciphermq.zmq.sockets.at_exit import CLOSE_GRACE, close_abandoned, close_at_exit
 from ciphermq.zmq.sockets.lock import SocketLock
 from ciphermq.zmq.sockets.socket_io import End, configure, new_socket
 
@@ -71,6 +71,9 @@ class BackgroundSocket(ABC):
         self._woken = threading.Event()
         self._thread: threading.Thread | None = None
         self._closed = threading.Event()
+        self._close_deadline: float | None = None
+        """When the first call of `close` stops waiting for the peer, or None before that call."""
+        self._close_finished = threading.Event()
         self._program_ends = False
         self._collected = False
         """Whether `at_exit` has taken over from the thread."""
@@ -85,6 +88,7 @@ class BackgroundSocket(ABC):
         self._lock = self._socket_lock.lock
         self._closed = threading.Event()
         self._closed.set()
+        self._close_deadline = None
         self.socket.on_close = None
         self._forget_all()
 
@@ -110,11 +114,18 @@ class BackgroundSocket(ABC):
         with self._socket_lock, self.socket.guard:
             if self._closed.is_set():
                 return False, False
-            return self._look(time.monotonic()), self._end.pending()
+            self._push()
+            self._end.request_acks()
+            return self._look(time.monotonic()), self._end.awaits_peer()
 
     def _close_at_exit(self) -> None:
         self._program_ends = True
         self._shut(0.0)
+
+    def _wait_for_close(self) -> None:
+        if self._close_deadline is not None:
+            left = max(0.0, self._close_deadline - time.monotonic())
+            self._close_finished.wait(min(left + CLOSE_GRACE, threading.TIMEOUT_MAX))
 
     # --- with the lock held -------------------------------------------------------------------
 

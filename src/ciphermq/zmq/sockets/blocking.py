@@ -28,7 +28,7 @@ from ciphermq.zmq.protocol.blocks import Parts
 from ciphermq.zmq.protocol.dealer import Timeouts
 from ciphermq.zmq.protocol.packet import Buffer, PacketKind
 from ciphermq.zmq.protocol.router import OnEnd, Peer, SessionLimits
-from ciphermq.zmq.sockets.at_exit import before_close, warn_of_unsent
+from ciphermq.zmq.sockets.at_exit import before_close, warn_of_unacknowledged
 from ciphermq.zmq.sockets.background import BackgroundSocket
 from ciphermq.zmq.sockets.sessions import (
     DealerSessions,
@@ -64,9 +64,11 @@ class BlockingSocket(BackgroundSocket):
         self._answers = False
         self._waiting: set[int] = set()
         """Threads that wait in a call."""
-        self._close_within: float | None = None
+        self._closed_by_signal = False
         """Set by a signal handler: the interrupted thread then closes the socket."""
         self._released = False
+        self._left_at_close: tuple[int, str] | None = None
+        """The number of unacknowledged messages and the reason, until they are logged."""
         super().__init__(kind, context, end)
 
     def bind(self, address: str) -> None:
@@ -110,19 +112,20 @@ class BlockingSocket(BackgroundSocket):
             self._push_on()
 
     def close(self, timeout: Seconds = limits.LINGER) -> None:
-        """Send the queued messages, end the sessions, and close the socket.
+        """Wait until the peer has acknowledged all messages, end the sessions, and close.
 
-        Unsent messages are dropped with a warning. ZeroMQ goes on sending for its LINGER time. A
-        second call does nothing. Another thread or a signal handler may call this to end waiting
-        calls, which then raise `UsageError`.
+        A warning says how many messages are still unacknowledged after `timeout`, or were in a
+        session that has failed. ZeroMQ goes on sending for its LINGER time. A second call does
+        nothing. Another thread or a signal handler may call this to end waiting calls, which then
+        raise `UsageError`.
 
         Args:
-            timeout: How long to wait for a handshake, or for the peer to read.
+            timeout: How long to wait for a handshake and for the acknowledgements.
         """
         timeout = to_seconds(timeout)
         if threading.get_ident() in self._waiting:
-            self._close_within = timeout
-            self._closed.set()
+            self._closed_by_signal = True
+            self._begin_close(timeout)
             self._socket_lock.ring()
             return
         self._shut(timeout)
@@ -136,8 +139,8 @@ class BlockingSocket(BackgroundSocket):
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         """Close the socket. If an error ended a client's session and no call has raised it, it is
         raised here, unless the block has raised another: the last messages may be lost. To avoid
-        that, call `close` first. It is no error that a server ended the session in order and had
-        taken all messages."""
+        that, call `close` first. It is no error that a server is slow or unavailable, or that it
+        ended the session in order and had taken all messages."""
         self.close()
         if error is None:
             self._raise_at_end()
@@ -158,34 +161,65 @@ class BlockingSocket(BackgroundSocket):
     def _shut(self, timeout: float) -> None:
         if os.getpid() != self._process:
             return  # the socket belongs to the parent
+        self._begin_close(timeout)
+        try:
+            with self._socket_lock:
+                self._close_now()
+        finally:
+            self._finish_close()  # without the lock, because a log handler may use this socket
+
+    def _begin_close(self, timeout: float) -> None:
+        if self._close_deadline is None:
+            self._close_deadline = time.monotonic() + timeout
         self._closed.set()  # a thread that waits with the lock sees this, and leaves
-        with self._socket_lock:
-            unsent = self._close_now(timeout)
+
+    def _finish_close(self) -> None:
+        """End the background thread, and log what `_close_now` has left unacknowledged."""
         self._send_due.set()
         self._woken.set()
-        warn_of_unsent(*unsent)
+        unacknowledged, self._left_at_close = self._left_at_close, None
+        if unacknowledged is not None:
+            warn_of_unacknowledged(*unacknowledged)
+            self._close_finished.set()
 
-    def _close_now(self, timeout: float) -> tuple[int, str]:
+    def _close_now(self) -> None:
+        """Wait for the peer and release the socket, unless another call has done so. An exception
+        such as that of Ctrl-C ends only the wait."""
         if self._released:
-            return 0, ""
+            return
         if self.socket.closed:  # with its context
             self._released = True
-            return self._end.unsent()
-        with contextlib.suppress(zmq.ZMQError):
-            deadline = time.monotonic() + timeout
-            self._push()
-            while self._end.pending() and self._step(deadline):
+            self._left_at_close = self._end.unacknowledged()
+            return
+        thread = threading.get_ident()
+        self._waiting.add(thread)  # a signal handler's `close` must not wait for the lock
+        try:
+            with contextlib.suppress(zmq.ZMQError):
+                self._wait_for_acks(self._close_deadline or 0.0)
+        finally:
+            self._released = True
+            self._left_at_close = self._end.unacknowledged()
+            before_close(self)
+            with contextlib.suppress(zmq.ZMQError):
+                self._end.end_sessions()
+            self._forget_all()
+            self.socket.close()
+            self._waiting.discard(thread)
+
+    def _wait_for_acks(self, deadline: float) -> None:
+        end = self._end
+        end.begin_ack_wait()
+        self._push()
+        while end.awaits_peer():
+            now = time.monotonic()
+            if now >= deadline:
+                end.take_in()
                 self._push()
-        with contextlib.suppress(zmq.ZMQError):
+                return
+            next_request = now + end.request_acks()
             self._push()
-        self._forget_all()
-        unsent = self._end.unsent()
-        before_close(self)
-        with contextlib.suppress(zmq.ZMQError):
-            self._end.end_sessions()
-        self.socket.close()
-        self._released = True
-        return unsent
+            self._step(min(deadline, next_request))
+            self._push()
 
     def _push_on(self) -> None:
         """Send what can be sent; the background thread sends the rest."""
@@ -230,9 +264,12 @@ class BlockingSocket(BackgroundSocket):
                 self._check_open()
         finally:
             self._waiting.discard(thread)
-            if self._close_within is not None:
-                within, self._close_within = self._close_within, None
-                warn_of_unsent(*self._close_now(within))
+            if self._closed_by_signal:
+                self._closed_by_signal = False
+                try:
+                    self._close_now()
+                finally:
+                    self._finish_close()
 
     def _step(self, deadline: float | None) -> bool:
         """Check the timeouts, then wait a little for messages. The caller has checked that it must
@@ -587,7 +624,8 @@ class TlsRouter(RouterSessions, BlockingSocket):
 
         Raises:
             WaitTimeout: `timeout` has passed.
-            ConnectionLost: The peer's session has ended.
+            ConnectionLost: The peer's session has ended. The answer to a request that a REQ has
+                abandoned is dropped without an error.
             UsageError: The message is invalid, the socket is closed, or the peer is a REQ that
                 waits for no answer.
         """
@@ -624,7 +662,8 @@ class TlsRouter(RouterSessions, BlockingSocket):
 
         Raises:
             WaitTimeout: `timeout` has passed.
-            ConnectionLost: The peer's session has ended.
+            ConnectionLost: The peer's session has ended. The answer to a request that a REQ has
+                abandoned is dropped without an error.
             UsageError: The message is invalid, the socket is closed, or the peer is a REQ that
                 waits for no answer.
         """

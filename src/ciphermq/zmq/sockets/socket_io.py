@@ -7,6 +7,7 @@ client, `RouterIO` for a server, and the properties of their sessions.
 from __future__ import annotations
 
 import ipaddress
+import math
 import secrets
 import threading
 import time
@@ -48,9 +49,14 @@ checks."""
 _UNUSED_LINGER: Final = 100
 """Milliseconds for the close_notify of a session that has carried no message."""
 
-CONTEXT_ENDED: Final = (
-    "its ZeroMQ context was ended first, so they may be lost: close the socket before its context"
-)
+_FAREWELL_TIME: Final = 0.25
+"""Seconds that a program's end waits for ZeroMQ to write a close_notify, if no message waits."""
+
+_FIRST_ACK_DELAY: Final = 0.001
+"""Seconds until a closing socket asks again for acknowledgements. The delay doubles each time, so
+that the requests don't fill the queue to a dead peer."""
+
+_CONTEXT_ENDED: Final = "its ZeroMQ context was ended first: close the socket before its context"
 
 _REQ_OPTIONS: Final = frozenset({zmq.REQ_RELAXED, zmq.REQ_CORRELATE})
 
@@ -229,6 +235,8 @@ class _SocketIO:
 
     sock: zmq.Socket[bytes]
     machine: DealerMachine | RouterMachine
+    _ack_delay = _FIRST_ACK_DELAY
+    _next_ack_request = 0.0
 
     def connect(self, address: str) -> None:
         connect(self.sock, address)
@@ -236,12 +244,44 @@ class _SocketIO:
     def begin(self) -> None:
         """The socket has been bound or connected."""
 
+    def pending(self) -> bool:
+        """Return whether queued messages wait to be sent."""
+        return self.machine.pending
+
+    def awaits_peer(self) -> bool:
+        """Return whether a close should wait: for messages to be sent, or to be acknowledged."""
+        return self.pending() or self.machine.expects_acks
+
+    def begin_ack_wait(self) -> None:
+        """Note that a close or a drain begins to wait until `awaits_peer` is false."""
+        self._ack_delay = _FIRST_ACK_DELAY
+        self._next_ack_request = 0.0
+
+    def end_ack_wait(self) -> None:
+        """Note that a drain is over, and the socket stays open."""
+
+    def request_acks(self) -> float:
+        """Have the next `push` ask for acknowledgements, if that is due. Return the seconds until
+        it is due again.
+
+        By itself, a peer acknowledges only every `ZMQ_TICK`, which would make each close slow. The
+        request is repeated, because a peer acknowledges only what its application has received.
+        """
+        if self.pending():
+            return zmq_limits.ZMQ_TICK
+        now = time.monotonic()
+        if now >= self._next_ack_request:
+            self.machine.request_acks()
+            self._next_ack_request = now + self._ack_delay
+            self._ack_delay *= 2
+        return self._next_ack_request - now
+
     def _unless_ended(self, reason: str) -> str:
-        """Why messages are unsent: `reason`, unless the socket could not send any more."""
+        """Why messages are unacknowledged: `reason`, unless the socket could not send any more."""
         try:
             has_input(self.sock)
         except zmq.ZMQError:
-            return CONTEXT_ENDED
+            return _CONTEXT_ENDED
         return reason
 
     def take_in(self) -> int:
@@ -296,21 +336,29 @@ class DealerIO(_SocketIO):
     def begin(self) -> None:
         self.machine.greet()
 
-    def unsent(self) -> tuple[int, str]:
-        """How many messages are not sent yet (at least), and why."""
+    def begin_ack_wait(self) -> None:
+        super().begin_ack_wait()
+        self.machine.awaits_acks = True
+
+    def end_ack_wait(self) -> None:
+        self.machine.awaits_acks = False
+
+    def unacknowledged(self) -> tuple[int, str]:
+        """Return how many messages the server has not acknowledged, sent or not, and why. Messages
+        of a session whose error the application has got don't count."""
         machine = self.machine
-        messages = len(machine.waiting.messages) or int(self.pending())
-        late = "the server did not read it in time" if machine.established else "no server answered"
-        return messages, str(machine.error or self._unless_ended(late))
+        messages = len(machine.waiting.messages) + machine.unacknowledged + machine.lost
+        if machine.established:
+            reason = f"the server at {machine.where} did not acknowledge them in time"
+        else:
+            reason = "no server answered"
+        return messages, str(machine.error or self._unless_ended(reason))
 
-    def unacknowledged(self) -> int:
-        """How many sent messages may still be in ZeroMQ's queue."""
-        return self.machine.unacknowledged
-
-    def lost(self) -> tuple[int, str]:
-        """How many messages a failed session may have lost without an error being raised, and
-        why."""
-        return self.machine.lost, str(self.machine.error)
+    def time_to_write(self) -> float:
+        """Return how many seconds ZeroMQ's queue is worth waiting for after a close."""
+        if self.machine.unacknowledged:
+            return math.inf
+        return _FAREWELL_TIME if self.machine.established else 0.0
 
     def stuck(self) -> bool:
         """Whether a message did not fit into ZeroMQ's queue."""
@@ -384,24 +432,26 @@ class RouterIO(_SocketIO):
     def stuck(self) -> bool:
         return self.machine.stuck
 
-    def pending(self) -> bool:
-        return self.machine.pending
+    def unacknowledged(self) -> tuple[int, str]:
+        """Return how many messages clients have not acknowledged, sent or not, and why."""
+        machine = self.machine
+        speakers = (peer.speaker for peer in machine.peers)
+        unsent = sum(
+            len(speaker.waiting.messages) + int(speaker.session.strict and bool(speaker.stuck))
+            for speaker in speakers
+            if speaker is not None
+        )
+        outstanding = unsent + machine.unacknowledged
+        if outstanding:
+            reason = self._unless_ended("clients did not acknowledge them in time")
+        else:
+            reason = "the sessions of their clients had failed"
+        return outstanding + machine.lost, reason
 
-    def unsent(self) -> tuple[int, str]:
-        """How many messages are not sent yet (at least), and why."""
-        found = (peer.speaker for peer in self.machine.peers)
-        messages = sum(len(speaker.waiting.messages) for speaker in found if speaker is not None)
-        reason = self._unless_ended("clients did not read it in time")
-        return messages or int(self.pending()), reason
-
-    def unacknowledged(self) -> int:
-        """How many sent messages may still be in ZeroMQ's queue."""
-        found = (peer.speaker for peer in self.machine.peers)
-        return sum(speaker.unacknowledged for speaker in found if speaker is not None)
-
-    def lost(self) -> tuple[int, str]:
-        """Nothing: a router reports failed sessions to `on_end`."""
-        return 0, ""
+    def time_to_write(self) -> float:
+        """Return how many seconds ZeroMQ's queue is worth waiting for after a close. The queue may
+        hold answers to REQ sockets, which are never acknowledged."""
+        return math.inf if self.machine.peers else 0.0
 
     def push(self) -> None:
         machine, sock = self.machine, self.sock
