@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from ciphermq._common import limits
 from ciphermq._common.clock import SteadyClock, now_ms
 from ciphermq._common.telemetry import get_logger
-from ciphermq.amqp.records import RecordSource, source_of
+from ciphermq.amqp.expiry import ExpiryWatch
+from ciphermq.amqp.records import BrokerRecords, FolderRecords, RecordSource, source_of
 from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto import fips
@@ -20,6 +22,7 @@ from ciphermq.errors import (
     CipherMQError,
     KeyMissing,
     KeyRecordError,
+    KeyRecordExpired,
     KeyRecordRevoked,
     NotForThisReceiver,
     RevocationListStale,
@@ -54,7 +57,9 @@ class Directory:
         self.identity = identity
         self.generation = 0
         """Counts the changes of the identity and of known groups: see `state`."""
+        self.expiry = ExpiryWatch(identity, exported=not isinstance(source, BrokerRecords))
         self._source = source
+        self._renewal_failing = False
         self._state_failing = False
         self._known: dict[str, _Known] = {}
         self._clock = SteadyClock()  # records also age while the machine is suspended
@@ -68,7 +73,8 @@ class Directory:
         return self.generation, self.identity.verifier.revocation_lists
 
     def refresh(self) -> None:
-        """Reload the identity's renewed files, and install newer CRLs from the source.
+        """Reload the identity's renewed files, install newer CRLs from the source, renew the
+        identity's exported record, and warn if its certificate or a CRL expires soon.
 
         Raises as `Identity.refresh` does. An unavailable source is only logged."""
         fault = self.identity.directory.state_warning()
@@ -80,6 +86,37 @@ class Directory:
                 self.generation += 1
         finally:  # a half-copied certificate must not delay a revocation
             self._install_crls()
+            self.expiry.check_identity()
+        self._renew_own_record()
+
+    def check_expiry(self, names: Iterable[str]) -> None:
+        """Warn if the record of one of these clients or groups expires soon, even if no message
+        needs it now."""
+        for name in filter(self.expiry.is_due, names):
+            # A missing record or an unavailable source is reported when a message needs it.
+            with suppress(CipherMQError):
+                self.expiry.note_record(name, self._source.record(name))
+
+    def _renew_own_record(self) -> None:
+        """Keep the identity's record in a folder current. At a broker, `_install_crls` has done so,
+        and a web server can't be written."""
+        if not isinstance(self._source, FolderRecords):
+            return
+        name = self.identity.name
+        try:
+            if self._source.renew_own_record(self.identity):
+                _log.info("renewed the exported key record", name=name)
+        except (CipherMQError, OSError) as error:
+            if not self._renewal_failing:
+                _log.warning(
+                    "the exported key record can't be renewed here",
+                    name=name,
+                    reason=str(error),
+                    remedy="run `ciphermq keys export` again where the folder can be written",
+                )
+            self._renewal_failing = True
+        else:
+            self._renewal_failing = False
 
     def refresh_groups(self) -> None:
         """Fetch the known groups' records, so that no data key outlasts a member's removal.
@@ -211,7 +248,16 @@ class Directory:
         return self._accept(name, self._source.record(name), self._clock())
 
     def _accept(self, name: str, data: bytes, fetched_ms: int) -> _Known:
-        """Verify a record, and cache it."""
+        """Verify a record and cache it, and warn if it expires soon."""
+        self.expiry.note_record(name, data)
+        try:
+            return self._verify_and_cache(name, data, fetched_ms)
+        except KeyRecordExpired as error:
+            raise self.expiry.record_error(name, error) from None
+        except RevocationListStale as error:
+            raise self.expiry.crl_error(error) from None
+
+    def _verify_and_cache(self, name: str, data: bytes, fetched_ms: int) -> _Known:
         identity, state = self.identity, self.state
         if ids.group_owner(name) is None:
             record = identity.accept(data, name, now_ms())

@@ -29,6 +29,7 @@ from ciphermq.errors import (
     BatchTooOld,
     MessageMoved,
     NotSealed,
+    RevocationListStale,
     RuleNotTaken,
     SenderNotAllowed,
 )
@@ -382,13 +383,16 @@ class AmqpOpener:
         return time.monotonic() > cache.expires or cache.state != self._directory.state
 
     def _verify(self, batch: bytes, receiver: str) -> VerifiedBatch:
-        return verify_batch(
-            batch,
-            receiver=receiver,
-            verifier=self._directory.identity.verifier,
-            now_ms=now_ms(),
-            label=derivation.AMQP_KEY_LABEL,
-        )
+        try:
+            return verify_batch(
+                batch,
+                receiver=receiver,
+                verifier=self._directory.identity.verifier,
+                now_ms=now_ms(),
+                label=derivation.AMQP_KEY_LABEL,
+            )
+        except RevocationListStale as error:
+            raise self._directory.expiry.crl_error(error) from None
 
     def _check(self, known: KnownKey, sent: int) -> None:
         now = now_ms()

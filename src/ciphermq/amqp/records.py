@@ -24,6 +24,7 @@ from ciphermq._common import disk, limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.connecting import connect
 from ciphermq.client.connection import broker_crls
+from ciphermq.client.identity import sealing_keys
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore.armour import armour, strip_armour
 from ciphermq.crypto.pki import pem
@@ -100,6 +101,25 @@ class FolderRecords:
     def revocation_lists(self) -> Sequence[bytes]:
         """See `RecordSource`."""
         return _source_crls(lambda name: self._read(self._folder / name, _MAX_CRL_FILE))
+
+    def renew_own_record(self, identity: Identity) -> bool:
+        """Replace the identity's record in the folder by its newest one; return whether it did.
+
+        An identity that has exported no record gets none. Raises `CipherMQError` if the record
+        can't be signed, and `OSError` if the folder can't be written.
+        """
+        path = self._folder / f"{identity.name}.pem"
+        if not path.exists():
+            return False
+        record = identity.key_record(now_ms())
+        # The workers of a proxy do this at the same time. Without the lock, an earlier version
+        # could overwrite a later one, which senders would then refuse as a rollback.
+        with sealing_keys.locked(identity.keys.directory):
+            if not _supersedes(record, self.record(identity.name), identity):
+                return False
+            _check_same_ca(identity, path)
+            disk.write_file(path, armour(_LABELS[0], record), mode=disk.PUBLIC, replace=True)
+        return True
 
     def _read(self, path: Path, max_size: int = limits.MAX_GROUP_FILE) -> bytes | None:
         try:
@@ -205,6 +225,18 @@ def export_records(identity: Identity, folder: Path) -> list[Path]:
         disk.write_file(path, text, mode=disk.PUBLIC, replace=True)
         written.append(path)
     return written
+
+
+def _supersedes(record: bytes, exported: bytes, identity: Identity) -> bool:
+    """Return whether the identity's `record` should replace the `exported` one.
+
+    Another machine may have a copy of the identity with a later certificate or a newer key. Its
+    record must stay, or senders would return to a key that may have been replaced after a theft.
+    """
+    new, old = keyrecord.parse(record).record, keyrecord.parse(exported).record
+    if new.version <= old.version or new.not_after_ms < old.not_after_ms:
+        return False
+    return old.key_id in identity.keyring or old.not_after_ms < now_ms()
 
 
 def _check_same_ca(identity: Identity, path: Path) -> None:

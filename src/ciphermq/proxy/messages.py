@@ -92,6 +92,20 @@ class AskSealing(_Message, frozen=True):
     """Ask for the counts of opened and refused messages."""
 
 
+class AskExpiries(_Message, frozen=True):
+    """Ask when the certificate, the CRLs and the key records for sealing expire."""
+
+
+class SealingExpiry(msgspec.Struct, frozen=True):
+    """How long something that sealing needs is still valid."""
+
+    kind: str
+    name: str
+    remaining_seconds: float
+    is_near: bool
+    """Whether the worker warns of the expiry in its log."""
+
+
 class StopAccepting(_Message, frozen=True):
     """Close the listening sockets, because the proxy is being replaced or is stopping."""
 
@@ -203,6 +217,7 @@ ToWorker = (
     | AskReport
     | AskHealth
     | AskSealing
+    | AskExpiries
     | StopAccepting
     | Drain
 )
@@ -220,6 +235,7 @@ ANSWERS: Final[Mapping[type, Any]] = {
     AskReport: Report,
     AskHealth: dict[str, dict[str, Any]],
     AskSealing: dict[str, dict[str, dict[str, int]]],
+    AskExpiries: list[SealingExpiry],
     StopAccepting: None,
     Drain: int,
     MayOpen: LimitDecision,

@@ -15,6 +15,7 @@ import signal
 import socket
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -103,6 +104,7 @@ class Worker:
         open_files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         most = max(1, (open_files - PROXY_DESCRIPTOR_RESERVE) // 2)
         self._acceptor = Acceptor(self._accept, lambda: len(self._sessions), most)
+        self._sealing_changed = asyncio.Event()
         self._refreshing = self._loop.create_task(restarting(self._refresh_sealing))
         # These objects live as long as the process, so the garbage collector can skip them.
         gc.collect()
@@ -145,6 +147,9 @@ class Worker:
             case messages.AskSealing():
                 sealing = self._admission.sealing
                 return sealing.report() if sealing is not None else {}
+            case messages.AskExpiries():
+                sealing = self._admission.sealing
+                return sealing.expiries() if sealing is not None else []
             case messages.StopAccepting():
                 self._acceptor.close(drain_backlog=question.drain_backlog)
             case messages.Drain():
@@ -184,6 +189,7 @@ class Worker:
             self._admission.sealing = _sealing_service(
                 configuration.sealing, self._admission.sealing
             )
+            self._sealing_changed.set()
         self._context = self._make_context(contexts)
         if configuration.sealing != before.sealing:
             self._reconnect_for_new_rules(before.sealing or SealingSettings())
@@ -205,13 +211,16 @@ class Worker:
             self._set_rates(before)
 
     async def _refresh_sealing(self) -> None:
+        """Refresh at the start, after each change of the rules, and every `AMQP_REFRESH`."""
         while True:
-            await asyncio.sleep(AMQP_REFRESH)
+            self._sealing_changed.clear()
             if self._admission.sealing is not None:
                 try:
                     await self._admission.sealing.refresh()
                 except Exception as error:  # noqa: BLE001  (the next look may find a revocation)
                     _log.error("the CRL refresh failed", exc_info=error)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._sealing_changed.wait(), AMQP_REFRESH)
 
     def _reconnect_for_new_rules(self, before: SealingSettings) -> None:
         """Make clients reconnect if the sealing rules of their virtual host have changed."""

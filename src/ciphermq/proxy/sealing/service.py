@@ -6,12 +6,15 @@ import asyncio
 import ipaddress
 from collections.abc import Mapping
 
+from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.amqp.directory import Directory, open_directory
 from ciphermq.errors import CipherMQError, ConfigError, SessionRefused
+from ciphermq.protocol import ids
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.tuning import Tune
+from ciphermq.proxy.messages import SealingExpiry
 from ciphermq.proxy.model import Listener, SealingSettings
 from ciphermq.proxy.sealing.connection import SealedConnection
 from ciphermq.proxy.sealing.endpoint import SealingEndpoint
@@ -67,8 +70,8 @@ class SealingService:
                 )
 
     async def refresh(self) -> None:
-        """Reload renewed certificates, CRLs and group records, and retry an identity that could not
-        be loaded before."""
+        """Reload renewed certificates, CRLs and group records, renew the identity's own record,
+        warn of what expires soon, and retry an identity that could not be loaded before."""
         if not self.settings.identity:
             return
         try:
@@ -81,6 +84,25 @@ class SealingService:
             _log.warning("the identity can't be renewed", reason=str(error))
         if self.directory is not None:
             await in_thread(self.directory.refresh_groups)
+            await in_thread(self.directory.check_expiry, self._record_names(self.directory))
+
+    def _record_names(self, directory: Directory) -> set[str]:
+        """Return the clients and groups whose key records the rules depend on."""
+        names = {name for rule in self.settings.publish for name in rule.receivers}
+        for rule in self.settings.consume:
+            names.add(directory.identity.name)
+            names.update(filter(ids.group_owner, rule.senders))
+        return names
+
+    def expiries(self) -> list[SealingExpiry]:
+        """Return when the certificate, the CRLs and the key records that the rules need expire."""
+        if self.directory is None:
+            return []
+        now = now_ms()
+        return [
+            SealingExpiry(each.kind, each.name, (each.end_ms - now) / 1000, bool(each.warning(now)))
+            for each in self.directory.expiry.expiries(self._record_names(self.directory))
+        ]
 
     def covers(self, vhost: str) -> bool:
         """Whether the virtual host's messages are sealed or opened here."""

@@ -66,6 +66,19 @@ FAMILIES: Final[tuple[Family, ...]] = (
         "refused, by the error's code",
         ("vhost", "queue", "result"),
     ),
+    Family(
+        "sealing_remaining_seconds",
+        "gauge",
+        "Until the proxy's `certificate`, a CRL (`revocation_list`) or a `key_record` that its "
+        "rules for sealing need expires",
+        ("what", "name"),
+    ),
+    Family(
+        "sealing_expiring",
+        "gauge",
+        "1 if that expiry is near or past. The log has the remedy, often `ciphermq keys export`",
+        ("what", "name"),
+    ),
     Family("spilled_sessions", "gauge", "Sessions with bytes that a side doesn't read yet"),
     Family("workers", "gauge", "Worker processes that answer"),
     Family("workers_accepting", "gauge", "Workers that take new connections"),
@@ -114,6 +127,11 @@ def _values(status: ProxyStatus) -> Iterator[tuple[str, Values]]:
             for result, number in counts.items()
         ],
     )
+    # The workers refresh at different moments, so the earliest expiry among them counts.
+    latest_first = sorted(status.expiries, key=lambda each: each.remaining_seconds, reverse=True)
+    expiries = {(each.kind, each.name): each for each in latest_first}.items()
+    yield "sealing_remaining_seconds", [(key, each.remaining_seconds) for key, each in expiries]
+    yield "sealing_expiring", [(key, float(each.is_near)) for key, each in expiries]
     alive = [report for report in sample.reports if report is not None]
     process = sample.process
     yield "cpu_seconds", [(("user",), process.user), (("system",), process.system)]

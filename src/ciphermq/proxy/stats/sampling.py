@@ -14,7 +14,7 @@ from typing import NamedTuple
 from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ProxyError
-from ciphermq.proxy.messages import Report
+from ciphermq.proxy.messages import Report, SealingExpiry
 from ciphermq.proxy.stats.counts import ProcessUsage, Snapshot, StatTotals
 
 _log = get_logger("proxy.statistics")
@@ -42,6 +42,8 @@ class ProxyStatus(NamedTuple):
     statsd_lost: int
     opened: Mapping[str, Mapping[str, Mapping[str, int]]] = {}
     """Counts of consumed messages by virtual host, queue and result."""
+    expiries: Sequence[SealingExpiry] = ()
+    """What each worker knows of the expiry of the certificate, CRLs and key records for sealing."""
 
 
 class Sampler:

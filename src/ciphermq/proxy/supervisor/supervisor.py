@@ -561,7 +561,12 @@ class Supervisor(ControlledProxy):
             log_lines_dropped=self._writer.dropped,
             statsd_lost=self._statsd.lost,
             opened=await self.sealed() if self.configuration.sealing is not None else {},
+            expiries=await self._expiries() if self.configuration.sealing is not None else [],
         )
+
+    async def _expiries(self) -> list[messages.SealingExpiry]:
+        answers = await self._workers.ask_all(lambda _: messages.AskExpiries())
+        return [expiry for answer in answers for expiry in answer or ()]
 
 
 def _sum(answers: Sequence[int | None]) -> int:
