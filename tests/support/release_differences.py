@@ -18,7 +18,14 @@ from types import ModuleType
 
 import pytest
 
-INTENDED: dict[str, list[str]] = {}
+INTENDED: dict[str, list[str]] = {
+    "a `TlsReq` that closes before its answer has come ends its session at the router": [
+        "test_a_req_that_closes_frees_its_session",
+    ],
+    "`close(60)` waits for acknowledgements, and this router receives only afterwards": [
+        "test_a_child_waits_for_the_queue_of_a_closed_socket[*]",
+    ],
+}
 """By reason, the names of tests. `*` stands for any text. A release empties this list."""
 
 PUBLIC_MODULES = (
