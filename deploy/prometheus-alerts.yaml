@@ -80,7 +80,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.queue }} has been paused for an hour"
-          action: "`ciphermq queues resume` lets it deliver again."
+          # A client chooses its queues' names, so a shell must take each as one plain word.
+          action: >-
+            `ciphermq queues resume -- '{{ $labels.queue | reReplaceAll "'" "'\\''" }}'` lets it deliver again.
       - alert: CipherMQClientAlert
         expr: ciphermq_client_alerts > 0
         for: 5m
@@ -104,7 +106,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "New dead letters at {{ $labels.instance }}: {{ $labels.reason }}"
-          action: "`ciphermq dead list` shows them; `ciphermq dead redrive` puts them back."
+          action: "`ciphermq dead list` names their queues. If a sender's keys wait for them, its `outbox status` prints the commands."
       - alert: CipherMQCertificateEnds
         # what="client_certificate" is the first of all clients' certificates to expire.
         # What a program renews lasts for days only, and counts when that program is late.
@@ -232,7 +234,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The service at {{ $labels.instance }} can't handle or send messages"
-          action: "/health/ready says why: its database, the broker, a queue or a binding."
+          action: "/health/ready says why: its database, the broker, its hardware token, a queue or a binding."
       - alert: CipherMQServiceMissesMessages
         # A service may find a gap at its start, and `increase` doesn't count what is in the first scrape.
         expr: >
@@ -255,7 +257,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The service at {{ $labels.instance }} has rejected messages of {{ $labels.queue }}: {{ $labels.reason }}"
-          action: "Its log has the cause. Correct that, then run `ciphermq dead redrive`."
+          action: >-
+            Its log has the cause. Correct that, then put all dead letters of this queue back with
+            `ciphermq dead redrive -- '{{ $labels.queue | reReplaceAll "'" "'\\''" }}'`. Before that, drop those that their sender has cancelled.
       - alert: CipherMQReceiverSilent
         expr: ciphermq_service_silent_receiver == 1
         for: 5m
@@ -288,16 +292,23 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A message has waited for {{ $value | humanizeDuration }} in the Outbox of {{ $labels.instance }}"
-          action: "If receipts are owed, start the receiver. Otherwise the relay's log has the reason."
+          action: >-
+            At the sender, `ciphermq outbox status "$DATABASE_URL"` names the receiver, and prints the commands for each stuck key.
+            If receipts are owed, start the receiver. Otherwise the relay's log has the reason.
       - alert: CipherMQOutboxHasFailedMessages
         expr: ciphermq_outbox_failed_messages{code!~"cancelled|batch-expired|reader-revoked"} > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} messages have failed as {{ $labels.code }} in the Outbox of {{ $labels.instance }}"
-          action: "`ciphermq outbox failed` lists them. Correct the cause, then retry them, or end this alert with `ciphermq outbox forget-failed`."
+          action: >-
+            At the sender, `ciphermq outbox failed "$DATABASE_URL"` lists them. Correct the cause, then run
+            `ciphermq outbox retry "$DATABASE_URL" --all`. If you can do without all that are left, and their keys may go on,
+            `ciphermq outbox forget-failed "$DATABASE_URL"` ends this alert.
       - alert: CipherMQOutboxLeavesReaderOut
         expr: ciphermq_outbox_left_out_messages > 0
         labels: {severity: warning}
         annotations:
           summary: "The revoked reader {{ $labels.reader }} has missed {{ $value }} messages of {{ $labels.instance }}"
-          action: "Give the reader a new key and confirm it, or take it out of `to`. Then run `ciphermq outbox forget-failed`."
+          action: >-
+            Give the reader a new key and confirm it, or take it out of `to`. Once `ciphermq outbox failed "$DATABASE_URL"` at the
+            sender lists no other failures, `ciphermq outbox forget-failed "$DATABASE_URL"` ends this alert.

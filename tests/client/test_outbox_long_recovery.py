@@ -24,6 +24,7 @@ from ciphermq.errors import NoReceipt
 from ciphermq.protocol import ids
 from support.broker import TIMEOUT
 from support.outboxes import Worker, make_outbox
+from support.printed_commands import paste, printed
 from support.released import environment
 
 pytestmark = pytest.mark.extended
@@ -169,6 +170,18 @@ async def test_a_later_since_finishes_a_killed_resend_without_a_gap(
     assert "resend" not in capsys.readouterr().err
     key_of = {each: key or each for each, key in zip(sent, [*keys, "a"], strict=True)}
     assert sorted(await deliver(), key=key_of.get) == sorted(sent, key=key_of.get)
+
+
+async def test_the_printed_command_finishes_a_killed_resend(stored, deliver, capsys, monkeypatch):
+    monkeypatch.setenv("DATABASE_URL", str(stored.where))
+    sent = [stored.add(b"x", key="a") for _ in range(4)]
+    await deliver()
+    sent.append(add_and_admit(stored))
+    resend_until_killed(stored, 2)
+    assert await asyncio.to_thread(run, ["outbox", "status", str(stored.where)]) == 0
+    (resend,) = printed(capsys.readouterr().err.partition("run: ")[2], "outbox resend")
+    assert await asyncio.to_thread(paste, resend) == 0
+    assert await deliver() == sent
 
 
 @pytest.mark.parametrize("transactions", [1, 2])

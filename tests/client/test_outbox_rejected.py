@@ -30,6 +30,7 @@ from support.broker import TIMEOUT
 from support.databases import url_of
 from support.outboxes import AnyOutbox, Worker, make_outbox
 from support.postgres import PASSWORD
+from support.printed_commands import paste, printed
 from support.released import environment
 from support.waiting import until_async
 
@@ -199,6 +200,22 @@ def test_the_commands_count_list_retry_and_cancel_one_receivers_copy(steps):
     steps.receipt(steps.add(b"x"), done=False)
     assert steps.command("cancel", "--all", "--to", "bob").startswith("3 messages")
     assert (steps.kept(), steps.stored.sql("SELECT 1 FROM @order")) == (set(), [])
+
+
+def test_the_printed_command_frees_a_key_behind_a_hold_that_an_old_relay_has_left(
+    steps, monkeypatch
+):
+    monkeypatch.setenv("DATABASE_URL", str(steps.stored.where))
+    first, second = (steps.add(b"x", ["bob", "carol"], **HOLD) for _ in range(2))
+    with monkeypatch.context() as old_relay:
+        old_relay.setattr(key_holds, "deleting", lambda _: None)
+        steps.receipt(first, done=True)
+    status = steps.command("status")
+    assert f"1 behind {first} (done) for bob" in status
+    (cancel,) = printed(status, "outbox cancel")
+    assert paste(cancel) == 0
+    released = steps.stored.sql("SELECT id FROM @waiting WHERE again_ms = 0 ORDER BY seq")
+    assert [ids.message_id(base, 0) for (base,) in released] == [first, second]  # carol's, bob's
 
 
 def test_status_shows_what_each_receivers_key_waits_for(steps):

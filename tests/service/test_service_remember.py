@@ -19,6 +19,7 @@ from ciphermq.errors import UsageError
 from ciphermq.service import pruning
 from ciphermq.testing import InlineBroker
 from support.handler_stacks import Stack
+from support.printed_commands import paste, printed
 from support.pruning import prune_in_the_past
 from support.service_processes import started
 from support.services import dead_letters
@@ -230,3 +231,18 @@ async def test_a_replica_that_starts_after_an_outage_forgets_nothing_of_the_back
         assert rig.old_entries() == 1
         await rig.until_done(rig.send("busy", days_ago=2.5))
     assert rig.effects() == ["busy", "new", "quiet"]
+
+
+@on("sqlite")
+async def test_the_logged_command_cancels_only_the_copy_that_is_too_old(rig, caplog, monkeypatch):
+    monkeypatch.setenv("DATABASE_URL", str(rig.shop_file))
+    rig.broker.identity("mail")
+    async with await rig.billing(remember=DAY):
+        await rig.fill()
+        await until_async(lambda: not rig.old_entries())
+        with rig.outbox(clock=lambda: time.time() - 4 * DAY) as outbox:
+            late = outbox.add("late", to=["billing", "mail"])
+        await until_async(lambda: printed(caplog.text, "outbox cancel"))
+    (cancel, *_) = printed(caplog.text, "outbox cancel")
+    assert await asyncio.to_thread(paste, cancel) == 0
+    assert rig.shop.state(late).owing == ("mail",)

@@ -116,6 +116,26 @@ async def open_dead_letters(
     return found
 
 
+class MessageIdReader:
+    """Reads the messages' own ids in one queue of dead letters."""
+
+    def __init__(self, context: ClientContext, queue: str) -> None:
+        self._context = context
+        self._queue = queue
+        self._groups = GroupKeys(context)
+
+    async def read(self, wanted: list[str]) -> list[str]:
+        """Return the ids for these broker ids of one batch, or an empty list if the batch can't be
+        opened or has left the queue."""
+        if not wanted:
+            return []
+        try:
+            letters = await _read(self._context, self._groups, self._queue, wanted)
+        except NotFound:
+            return []
+        return [letter["id"] for letter in letters if letter["error"] is None]
+
+
 def _checked(answer: object, kind: type[T]) -> T:
     try:
         return msgspec.convert(answer, kind)

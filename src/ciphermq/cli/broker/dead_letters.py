@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import base64
+import shlex
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from ciphermq._common import limits
+from ciphermq.cli.broker.dead_letter_ids import add_message_ids, for_each_copy
 from ciphermq.cli.broker.peek import (
     AllOption,
     CountOption,
     SkipOption,
     has_no_dead_letters,
     note_on_topics,
-    peek_batches,
+    read_batches,
 )
 from ciphermq.cli.broker.queues import QueueArgument
 from ciphermq.cli.common.connecting import administer, list_rows
@@ -39,10 +42,11 @@ dead = typer.Typer(
     name="dead", cls=DefaultsToList, help="List, show, redrive and drop dead letters."
 )
 
-_ID_HELP = "One message's broker id, from `dead list` or the worker's log."
-BrokerIdArgument = Annotated[
-    str | None, typer.Argument(metavar="ID", help=_ID_HELP, show_default=False)
-]
+_ID_HELP = (
+    "One message's id, from `dead list` or the worker's log. An id that an Outbox has printed "
+    "needs the receiver's --identity, and names all copies of the message."
+)
+IdArgument = Annotated[str | None, typer.Argument(metavar="ID", help=_ID_HELP, show_default=False)]
 
 
 @dead.command("list")
@@ -62,11 +66,19 @@ def list_dead(
     show_all: AllOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """List dead letters and their reasons. `dead` alone does the same."""
+    """List dead letters and their reasons. `dead` alone does the same.
+
+    With the receiver's --identity, it shows each message under the id that its sender knows.
+    """
     from ciphermq.protocol.ids import DEAD_PREFIX
 
+    async def read(client: Client, dead: str) -> tuple[list[dict[str, Any]], str]:
+        rows, note = await read_batches(client, dead, None if show_all else count, skip)
+        await add_message_ids(client, dead, rows)
+        return rows, note
+
     if queue is not None:
-        rows, note = peek_batches(access, dead_queue(queue), None if show_all else count, skip)
+        rows, note = administer(access, partial(read, dead=dead_queue(queue)))
         if as_json:
             print_json(rows)
         else:
@@ -92,7 +104,7 @@ def list_dead(
 def show(
     access: ConnectionOptions,
     queue: QueueArgument,
-    broker_id: BrokerIdArgument = None,
+    message_id: IdArgument = None,
     count: Annotated[
         int, typer.Option("--count", "-n", min=1, max=limits.MAX_PEEK, help="Messages to show.")
     ] = 10,
@@ -107,14 +119,16 @@ def show(
 
     async def read(client: Client) -> tuple[list[dict[str, Any]], int]:
         print_note(await note_on_topics(client, dead))
+        if message_id is not None:
+            open_one = partial(client.open_dead_letters, dead)
+            copies = await for_each_copy(client, dead, message_id, open_one)
+            return [letter for (letter,) in copies], len(copies)
         try:
-            letters = await client.open_dead_letters(dead, broker_id, messages=count)
+            letters = await client.open_dead_letters(dead, messages=count)
         except NotFound:
-            if broker_id is not None or not await has_no_dead_letters(client, dead):
+            if not await has_no_dead_letters(client, dead):
                 raise
             return [], 0
-        if broker_id is not None:
-            return letters, 1
         rows = [row async for row in client.rows("queues", dead) if row["name"] == dead]
         return letters, sum(row["messages_ready"] + row["messages_unacked"] for row in rows)
 
@@ -131,7 +145,7 @@ def show(
     if total > len(letters):
         print_note(
             f"there are {total - len(letters):,} more: name one by its ID, from "
-            f"`ciphermq dead list {queue} --all`"
+            f"`ciphermq dead list {shlex.quote(queue)} --all`"
         )
     if letters and all(letter["error"] for letter in letters):
         error = letters[0]["error"]
@@ -162,15 +176,21 @@ def _described(letter: dict[str, Any]) -> dict[str, Any]:
 def drop(
     access: ConnectionOptions,
     queue: QueueArgument,
-    broker_id: Annotated[str, typer.Argument(metavar="ID", help=_ID_HELP)],
+    message_id: Annotated[str, typer.Argument(metavar="ID", help=_ID_HELP)],
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Delete one dead letter, for good. `ciphermq purge dead.QUEUE` deletes all."""
+    """Delete one message's dead letters, for good. `ciphermq purge dead.QUEUE` deletes all."""
     dead = dead_queue(queue)
-    confirm(f"Delete the dead letter {broker_id!r} from {dead!r}, for good?", yes=yes)
-    administer(access, lambda client: client.drop_dead_letter(dead, broker_id))
-    report(f"1 message removed from {dead!r}", {"queue": queue, "messages": 1}, as_json=as_json)
+    confirm(f"Delete the dead letter {message_id!r} from {dead!r}, for good?", yes=yes)
+
+    async def delete(client: Client) -> int:
+        drop_one = partial(client.drop_dead_letter, dead)
+        return len(await for_each_copy(client, dead, message_id, drop_one))
+
+    removed = administer(access, delete)
+    said = f"{counted(removed, 'message')} removed from {dead!r}"
+    report(said, {"queue": queue, "messages": removed}, as_json=as_json)
 
 
 @dead.command()
@@ -178,7 +198,7 @@ def drop(
 def redrive(
     access: ConnectionOptions,
     queue: QueueArgument,
-    broker_id: BrokerIdArgument = None,
+    message_id: IdArgument = None,
     count: Annotated[
         int | None,
         typer.Option("--count", "-n", min=1, help="Messages, oldest first.  [default: all]"),
@@ -191,19 +211,19 @@ def redrive(
     """
     dead = dead_queue(queue)
 
-    if broker_id is not None and count is not None:
+    if message_id is not None and count is not None:
         raise UsageError("give the ID of one dead letter or --count, not both")
 
     async def move(client: Client) -> tuple[int, int]:
         print_note(await note_on_topics(client, dead))
         try:
-            if broker_id is None:
+            if message_id is None:
                 moved = await client.redrive(dead, count)
             else:
-                await client.redrive_dead_letter(dead, broker_id)
-                moved = 1
+                redrive_one = partial(client.redrive_dead_letter, dead)
+                moved = len(await for_each_copy(client, dead, message_id, redrive_one))
         except NotFound:
-            if broker_id is not None or not await has_no_dead_letters(client, dead):
+            if message_id is not None or not await has_no_dead_letters(client, dead):
                 raise
             return 0, 0
         rows = [row async for row in client.rows("queues", dead) if row["name"] == dead]
@@ -211,7 +231,7 @@ def redrive(
 
     moved, left = administer(access, move)
     said = f"{counted(moved, 'message')} put back from {dead!r}"
-    if left and count is None and broker_id is None:
+    if left and count is None and message_id is None:
         said += (
             f"; {left:,} still there: the queue is full or deleted, or another client's, or they "
             "have just failed again"
@@ -220,14 +240,16 @@ def redrive(
 
 
 def _print_dead_letters(rows: list[dict[str, Any]]) -> None:
-    """Print a line for each message of the batches that `peek_batches` has returned."""
+    """Print a line for each message of the batches that `read_batches` has returned."""
     table = []
     for row in rows:
         why = row["dead"] or {}
         cells = [row["sender"], ",".join(row["receivers"]), row["routing_key"] or None]
         cells += [row["published"], why.get("queue"), why.get("reason"), why.get("detail") or None]
-        table += [[each, *cells] for each in row.get("broker_ids", [row["batch_id"]])]
-    columns = ("broker id", "from", "to", "key", "published", "from queue", "reason", "detail")
+        names = row.get("ids") or row.get("broker_ids", [row["batch_id"]])
+        table += [[name, *cells] for name in names]
+    id_column = "id" if any("ids" in row for row in rows) else "broker id"
+    columns = (id_column, "from", "to", "key", "published", "from queue", "reason", "detail")
     print_table(columns, table)
 
 

@@ -102,22 +102,26 @@ async def _read_pages(
 def peek_batches(
     access: ConnectionOptions, queue: str, count: int | None, skip: int
 ) -> tuple[list[dict[str, Any]], str]:
+    """Connect, and return the result of `read_batches`."""
+    return administer(access, lambda client: read_batches(client, queue, count, skip))
+
+
+async def read_batches(
+    client: Client, queue: str, count: int | None, skip: int
+) -> tuple[list[dict[str, Any]], str]:
     """Return `count` batches of a queue or all, with ids and times formatted for people, and a note
     if there are more, here or in its topics."""
     from ciphermq.client.dead_letters import broker_ids
     from ciphermq.protocol.ids import message_id
 
-    async def look(client: Client) -> tuple[list[dict[str, Any]], str]:
-        try:
-            rows, note = await _read_pages(client, queue, count, skip)
-        except NotFound:
-            if not await has_no_dead_letters(client, queue):
-                raise
-            rows = []
-            note = ""
-        return rows, note or await note_on_topics(client, queue)
-
-    rows, note = administer(access, look)
+    try:
+        rows, note = await _read_pages(client, queue, count, skip)
+    except NotFound:
+        if not await has_no_dead_letters(client, queue):
+            raise
+        rows = []
+        note = ""
+    note = note or await note_on_topics(client, queue)
     for row in rows:
         row.pop("next", None)
         if row["dead"]:

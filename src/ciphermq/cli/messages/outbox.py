@@ -24,6 +24,7 @@ from ciphermq.cli.common.output import (
     report,
 )
 from ciphermq.cli.common.values import DurationParser, TimeParser
+from ciphermq.cli.messages.outbox_hints import OutboxHints, after_cancel
 from ciphermq.errors import StoreError, Unfinished, UsageError
 
 if TYPE_CHECKING:
@@ -39,15 +40,6 @@ group = typer.Typer(
     no_args_is_help=True,
     help="Relay an Outbox, and retry, resend or cancel its messages.",
 )
-
-_WHERE_TO_LOOK = {
-    "waiting": ": see the relay's log",
-    "sent": ": see the logs of the receiver and the relay",
-    "staged": ": `ciphermq outbox resend` has not finished. If it was interrupted, run it again",
-    "failed": ": see `ciphermq outbox failed`",
-    "rejected": ": repair the receiver and redrive it, or cancel it. If it has no dead letter, "
-    "give its id to `ciphermq outbox retry`",
-}
 
 _SQLITE_URL = "sqlite:///"  # `Service` takes such a DATABASE_URL too
 
@@ -148,7 +140,7 @@ def status(
 
     It also lists each destination that has messages, with the oldest one's id, and each revoked
     reader that was left out. For the keys that have waited longest, it names the message that
-    the others are held behind.
+    the others are held behind, and prints the commands that let the key go on.
     """
     import msgspec
 
@@ -156,17 +148,20 @@ def status(
     from ciphermq.client.outbox.recovery import lost_messages
     from ciphermq.client.outbox.status import read_backlogs, read_key_backlogs
 
+    hints = _hints(database)
     with _open(database) as outbox:
         found, backlogs = outbox.status(), store_of(outbox).read(read_backlogs())
         keys = store_of(outbox).read(read_key_backlogs(most_keys + 1)) if found.held else []
         if len(keys) > most_keys:
             keys.pop()
             print_note(f"more than {most_keys} keys have held messages: --keys lists more")
-        for name in sorted(store_of(outbox).read(lost_messages.unfinished())):
-            print_note(
-                f"`ciphermq outbox resend --to {name}` has not finished. If it was "
-                "interrupted, run it again"
-            )
+        retryable = _retryable(outbox) if any(it.first_status == "failed" for it in keys) else ()
+        resends = store_of(outbox).read(lost_messages.unfinished())
+    for name, since_ms in sorted(resends.items()):
+        print_note(
+            f"`ciphermq outbox resend --to {name}` has not finished. If it was interrupted, run: "
+            + hints.resend(name, since_ms)
+        )
     said = f"{found.waiting:,} waiting, {found.owed:,} without a receipt, {found.failed:,} failed"
     if found.waiting or found.owed:
         said += f"; the oldest has waited for {found.oldest_age:,.0f} s"
@@ -177,7 +172,7 @@ def status(
     if as_json:
         return
     if found.rejected:
-        print(f"{found.rejected:,} rejected and kept: see `ciphermq outbox rejected`")
+        print(f"{found.rejected:,} rejected and kept. To list them: {hints.outbox('rejected')}")
     if found.stalled_for:
         print(
             f"stalled: no confirm from the broker for {found.stalled_for:,.0f} s. A receiver "
@@ -187,9 +182,9 @@ def status(
     if found.held:
         print(f"{found.held:,} held for their keys, the oldest for {found.oldest_held_age:,.0f} s")
     for key in keys:
-        hint = _WHERE_TO_LOOK.get(key.first_status, "")
-        receivers = printable(",".join(key.receivers))
-        print(f"  {key.held:,} behind {key.first_id} ({key.first_status}) for {receivers}{hint}")
+        for line in hints.of_key(key, retryable):
+            print(printable(line))
+    print_note(hints.login_note if keys or resends or found.rejected else "")
     for reader, count in found.left_out.items():
         missed = counted(count, "message")
         print(f"{printable(reader)} was left out of {missed}, because it was revoked")
@@ -198,6 +193,12 @@ def status(
             ("to", "exchange", "queue or key", "messages", "oldest id"),
             ((",".join(to), *rest) for to, *rest in map(msgspec.structs.astuple, backlogs)),
         )
+
+
+def _retryable(outbox: OutboxBase) -> set[tuple[str, tuple[str, ...]]]:
+    """Return the id and the receivers of each failed copy that can be sent again."""
+    entries = (entry for entry in outbox.failed() if entry.retryable)
+    return {(message_id, entry.receivers) for entry in entries for message_id in entry.message_ids}
 
 
 @group.command()
@@ -323,15 +324,16 @@ def retry(
         count = outbox.retry(*chosen) + _retry_rejected(outbox, again)
     said = f"{counted(count, 'message')} to be sent again"
     if others := sum(entry.count for entry in entries if not entry.retryable):
-        said += f"; {_not_retried(others)}"
+        said += f"; {_not_retried(others, database)}"
     report(said, {"messages": count}, as_json=as_json)
     if (left := len(set(message_ids or ())) - count) > 0:
-        raise Unfinished(_not_retried(left))
+        raise Unfinished(_not_retried(left, database))
 
 
-def _not_retried(count: int) -> str:
+def _not_retried(count: int, database: str) -> str:
+    listing = _hints(database).outbox("failed")
     return (
-        f"{counted(count, 'message')} can't be retried: `ciphermq outbox failed` lists which can. "
+        f"{counted(count, 'message')} can't be retried: `{listing}` lists which can. "
         "A message that only lacks its receipt is sent again without a retry. "
         "Only an Outbox with an identity keeps failed payloads, until they expire or are cancelled"
     )
@@ -432,7 +434,8 @@ def cancel(
     without receipts.
 
     This recalls nothing from the broker, which gets even a delayed message at once. The command
-    says how many of the messages were sent already.
+    says how many of the messages were sent already, and prints the `ciphermq dead drop` that must
+    follow for each rejected one.
     """
     from ciphermq.client.outbox.base import store_of
     from ciphermq.client.outbox.recovery import lost_messages
@@ -462,10 +465,12 @@ def cancel(
         if name in partly_resent:
             print(
                 f"warning: a resend to {printable(name)} has not finished, so a key may now go on "
-                "without some lost messages. `ciphermq outbox resend` puts all lost ones back, "
-                "also those that were cancelled",
+                "without some lost messages. To put all lost ones back, also those that were "
+                f"cancelled: {printable(_hints(database).resend(name, partly_resent[name]))}",
                 file=sys.stderr,
             )
+    for line in after_cancel(done.sent_copies):
+        print(printable(line), file=sys.stderr if as_json else sys.stdout)
     if unfinished:
         raise Unfinished(unfinished)
 
@@ -557,8 +562,13 @@ def forget_failed(
         )
     said = f"{counted(count, 'failed message')} forgotten"
     if kept:
-        said += f"; {kept:,} kept for `ciphermq outbox retry`, which --retryable would discard"
+        retry_all = _hints(database).outbox("retry", "--all")
+        said += f"; {kept:,} kept for `{retry_all}`, which --retryable would discard"
     report(said, {"messages": count, "kept": kept}, as_json=as_json)
+
+
+def _hints(database: str) -> OutboxHints:
+    return OutboxHints(database, is_postgres=_is_postgres(database))
 
 
 def _is_postgres(database: str) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
+import shlex
 import signal
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -275,10 +276,10 @@ class _ReceiveRun:
     def _warn_of_refused(self, receiver: Receiver, queue: str) -> None:
         if (new := receiver.refused - self._refused) > 0:
             self._refused = receiver.refused
+            listing = printable(f"ciphermq dead list {shlex.quote(queue)}")
             print(
                 f"ciphermq: warning: {new} of the messages in {printable(queue)!r} failed "
-                f"verification or were not accepted; `ciphermq dead list {printable(queue)}` "
-                "shows why",
+                f"verification or were not accepted; `{listing}` shows why",
                 file=sys.stderr,
             )
 

@@ -111,6 +111,22 @@ def host_text(name: str | None, port: int | None) -> str:
     return f"{name or 'the default host'}{f':{port}' if port else ''}"
 
 
+def without_passwords(address: str) -> str:
+    """Return a well-formed URL or `key=value` text without its passwords, for showing it."""
+    text = address.strip()
+    if (url := _URL.fullmatch(text)) is None:
+        pairs = list(_PAIR.finditer(text))
+        public = [pair[0] for pair in pairs if not pair[1].endswith("password")]
+        return address if len(public) == len(pairs) else "".join(public).strip()
+    if url["query"]:
+        options = url["query"].split("&")
+        public = [it for it in options if not unquote(it.partition("=")[0]).endswith("password")]
+        text = (text[: url.start("query")] + "&".join(public)).removesuffix("?")
+    if url["password"] is not None:
+        text = text[: url.end("user")] + text[url.end("password") :]
+    return address if text == address.strip() else text
+
+
 def _settings(where: Any) -> dict[str, str]:
     if isinstance(where, str):
         text = where.strip()

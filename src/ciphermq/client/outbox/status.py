@@ -108,6 +108,7 @@ class KeyBacklog(msgspec.Struct, frozen=True):
     receivers: tuple[str, ...]
     first_status: str
     """The status of these receivers' copy. That of the message covers all its copies."""
+    queue: str
 
 
 def read_key_backlogs(most: int) -> Operation[list[KeyBacklog]]:
@@ -123,16 +124,18 @@ def read_key_backlogs(most: int) -> Operation[list[KeyBacklog]]:
     found = []
     for base, route, held in rows:
         if base:
-            receivers, status = yield from _read_copy(base, route)
-            found.append(KeyBacklog(ids.message_id(base, 0), held, receivers, status))
+            receivers, status, queue = yield from _read_copy(base, route)
+            found.append(KeyBacklog(ids.message_id(base, 0), held, receivers, status, queue))
     return found
 
 
-def _read_copy(base: bytes, route: int) -> Operation[tuple[tuple[str, ...], str]]:
-    """The receivers and the status of a key's first message on one route."""
+def _read_copy(base: bytes, route: int) -> Operation[tuple[tuple[str, ...], str, str]]:
+    """Return the receivers, the status and the queue of a key's first message on one route."""
     copy = "c.id = $1::bytea AND c.route = $2::bigint"
-    ((names, attempts, receipts, failures, done),) = yield Sql(
-        "SELECT (SELECT receivers FROM ciphermq_outbox_route WHERE id = $2::bigint),"
+    ((names, queue, attempts, receipts, failures, done),) = yield Sql(
+        # In PostgreSQL, a route that two transactions have stored at once is there twice.
+        "SELECT (SELECT max(receivers) FROM ciphermq_outbox_route WHERE id = $2::bigint),"
+        " (SELECT max(routing_key) FROM ciphermq_outbox_route WHERE id = $2::bigint),"
         f" (SELECT max(attempts) FROM ciphermq_outbox_waiting c WHERE {copy}),"
         f" (SELECT max(receipts) FROM ciphermq_outbox_waiting c WHERE {copy}),"
         f" (SELECT count(*) FROM ciphermq_outbox_failed c WHERE {copy} AND {key_holds.IS_FAILURE}),"
@@ -149,7 +152,8 @@ def _read_copy(base: bytes, route: int) -> Operation[tuple[tuple[str, ...], str]
     else:
         # A relay of 2.0.0b4 leaves the hold of a message that is done.
         status = "done" if done else "rejected"
-    return tuple((names or "").split(",")), status
+    receivers = tuple((names or "").split(","))
+    return receivers, status, queue or receivers[0]
 
 
 class RouteBacklog(msgspec.Struct, frozen=True):

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import inspect
+import shlex
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from itertools import islice
 from typing import Any, Final, TypeVar
 
 from ciphermq._common import clock, limits
@@ -26,7 +28,7 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
-from ciphermq.protocol import ids
+from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.bitmap import Bitmap
 
 STORE_PRUNE: Final = 3600.0  # limit
@@ -38,9 +40,13 @@ duplicate.
 """
 
 _TOO_OLD_REMEDY: Final = (
-    "the message may have been handled, so it gets no receipt, and its sender keeps sending it: "
-    "check its effect, and give its id to `ciphermq outbox cancel` at the sender"
+    "the message may have been handled, so it gets no receipt, and its sender keeps sending it. "
+    "Check its effect, and then run at the sender: ciphermq outbox cancel $DATABASE_URL {}"
 )
+"""The variable has no quotes, since a log in JSON would escape them."""
+
+_NAMED_IN_REMEDY: Final = 40
+"""The log cuts a longer text. The sender sends the batch's other messages again."""
 
 T = TypeVar("T")
 
@@ -357,7 +363,8 @@ def too_old(origin: DeliveryInfo, before_ms: int, place: str) -> BatchTooOld | N
         return None
     advice = ""
     if before_ms > clock.now_ms():
-        advice = ". The clocks were ahead: begin a new Inbox, and run `ciphermq dead redrive`"
+        redrive = f"ciphermq dead redrive {shlex.quote(_delivering_queue(origin))}"
+        advice = f". The clocks were ahead: begin a new Inbox, and run `{redrive}`"
     return BatchTooOld(
         f"the batch was made on {dates.to_text(made)}, and {place} keeps nothing from that time "
         f"(before {dates.to_text(before_ms)}), so it can't know whether the batch is new{advice}"
@@ -374,8 +381,11 @@ def refusal(origin: DeliveryInfo, bits: Bitmap, error: BatchError) -> Settlement
     """Log that messages are refused. They get no receipt: their ids may be those of done ones."""
     advice: dict[str, Any] = {}
     if isinstance(error, BatchTooOld) and origin.receipts:
-        first = ids.message_id(origin.batch_id, (bits & -bits).bit_length() - 1)
-        advice = {"sender": origin.sender, "message": first, "remedy": _TOO_OLD_REMEDY}
+        indices = islice(bitmap.indices(bits), _NAMED_IN_REMEDY)
+        named = [ids.message_id(origin.batch_id, index) for index in indices]
+        # Without `--to`, the other receivers would lose their copies too.
+        remedy = _TOO_OLD_REMEDY.format(shlex.join(["--to", origin.receiver, *named]))
+        advice = {"sender": origin.sender, "message": named[0], "remedy": remedy}
     _log.warning(
         "the inbox refuses a batch, which becomes a dead letter",
         queue=origin.queue,

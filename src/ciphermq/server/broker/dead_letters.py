@@ -60,8 +60,7 @@ def no_dead_letter(queue: str, broker_id: int) -> NotFound:
     """Return the error for a dead letter that doesn't wait in a queue."""
     return NotFound(
         f"no dead letter with the broker id {message_id(broker_id.to_bytes(16, 'big'), 0)} waits "
-        f"in {queue!r}, or a receiver holds it; `ciphermq dead list` shows the broker ids, which "
-        "differ from the ids that an Outbox returns"
+        f"in {queue!r}, or a receiver holds it"
     )
 
 

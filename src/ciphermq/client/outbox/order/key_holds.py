@@ -99,7 +99,7 @@ def find_ended(after: int) -> Operation[tuple[list[int], int]]:
     """Check a page of holds behind a `seq`. Returns those whose messages a process of an earlier
     release has ended, and the last `seq` unless this was the last page."""
     rows = yield Sql(
-        f"SELECT seq, {_IS_ALONE} FROM {_FAILED} f WHERE seq > $1::bigint"
+        f"SELECT seq, {IS_ALONE} FROM {_FAILED} f WHERE seq > $1::bigint"
         f" ORDER BY seq LIMIT {key_order.PAGE}",
         after,
     )
@@ -118,7 +118,7 @@ def release_ended(seqs: Sequence[int]) -> Operation[None]:
 
 _FAILURES: Final = _count(_FAILED, "f", f"{IS_FAILURE} AND code <> 'cancelled'")
 _CANCELLATIONS: Final = _count(_FAILED, "f", "code = 'cancelled' AND x.seq > f.seq")
-_IS_ALONE: Final = f"{IS_HOLD} AND {_count('ciphermq_outbox_waiting', 'f')} = 0 AND {_FAILURES} = 0"
+IS_ALONE: Final = f"{IS_HOLD} AND {_count('ciphermq_outbox_waiting', 'f')} = 0 AND {_FAILURES} = 0"
 """The condition that ``f`` is a hold whose message neither waits nor has failed."""
 
 
@@ -130,7 +130,7 @@ def _ended(seqs: Sequence[int]) -> Operation[dict[int, bytes]]:
         f"SELECT f.seq, f.id, receivers, routing_key, {_CANCELLATIONS}, (SELECT count(*)"
         " FROM ciphermq_outbox_outcome o WHERE o.id = f.id AND done = 1)"
         f" FROM {_FAILED} f JOIN ciphermq_outbox_route r ON r.id = f.route"
-        f" WHERE f.seq = ANY ($1::bigint[]) AND {_IS_ALONE}",
+        f" WHERE f.seq = ANY ($1::bigint[]) AND {IS_ALONE}",
         list(seqs),
     )
     outcomes = yield from _outcomes([row[1] for row in holds if row[-1]])

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import outcomes, rejected_messages
-from ciphermq.client.outbox.order import key_order
+from ciphermq.client.outbox.order import key_holds, key_order
 from ciphermq.client.outbox.store import OutboxStore
-from ciphermq.errors import UsageError
+from ciphermq.errors import NoReceipt, UsageError
 from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.bitmap import Bitmap
 
@@ -27,6 +27,15 @@ _COPIES: Final = (
 )
 
 
+class SentCopy(NamedTuple):
+    """A cancelled copy of a message, which may be a dead letter of its queue."""
+
+    message_id: str
+    queue: str
+    receivers: tuple[str, ...]
+    is_rejected: bool
+
+
 class Cancellation:
     """Cancels the copies of one receiver or of all, in short transactions, and counts them."""
 
@@ -35,6 +44,8 @@ class Cancellation:
         self.messages = 0
         self.already_sent = 0
         self._by_route: Counter[int] = Counter()
+        self.sent_copies: list[SentCopy] = []
+        """The cancelled copies that were rejected, and those that were named and only sent."""
         self._store = store
         self._write = store.bulk_writer()
         self._to = to
@@ -70,6 +81,7 @@ class Cancellation:
                     f"nothing was cancelled: {', '.join(self._receivers[route])} share one copy of "
                     f"{ids.message_id(base, index)}. Without --to, all of them lose it"
                 )
+        self._note_sent_copies(named | held, named)
         self._cancel(held)
         ordered = {base: named[base] for base in _held_first(found) if base in named}
         return self._cancel(ordered | named)
@@ -82,9 +94,28 @@ class Cancellation:
         asked = dict.fromkeys(_held_first(own), 0)
         for base, _, bits, *_ in own:
             asked[base] |= int.from_bytes(bits, "little") or 1  # a hold has no bits
+        self._note_sent_copies(asked, {})
         self._cancel(asked)
         others = {name for row in found for name in self._receivers[row[1]] if name != self._to}
         return others, any(row[0] is None for row in found)
+
+    def _note_sent_copies(
+        self, asked: Mapping[bytes, Bitmap], named: Mapping[bytes, Bitmap]
+    ) -> None:
+        """Find `sent_copies`, before the cancellation deletes their rows."""
+        rejections = self._store.read(rejected_messages.find(list(asked)))
+        copies = [(*row, False) for row in self._store.read(_sent_copies(list(named)))]
+        copies += [(each.base, each.route, each.bits, True) for each in rejections]
+        queues = self._store.read(_queues())
+        found = {}
+        for base, route, bits, is_rejected in copies:
+            if route not in queues or (self._to is not None and route not in self._own):
+                continue
+            for index in bitmap.indices(bits & asked[base]):
+                message_id = ids.message_id(base, index)
+                for queue, receivers in queues[route]:
+                    found[message_id, queue] = SentCopy(message_id, queue, receivers, is_rejected)
+        self.sent_copies += found.values()
 
     def _cancel(self, asked: Mapping[bytes, Bitmap]) -> int:
         before = self.messages
@@ -105,6 +136,35 @@ def _held_first(copies: Iterable[tuple[Any, ...]]) -> list[bytes]:
 def _receivers() -> Operation[dict[int, list[str]]]:
     rows = yield Sql("SELECT id, receivers FROM ciphermq_outbox_route")
     return {route: names.split(",") for route, names in rows}
+
+
+def _queues() -> Operation[dict[int, list[tuple[str, tuple[str, ...]]]]]:
+    """Return each route's queues with their receivers. Only the broker knows an exchange's."""
+    rows = yield Sql(
+        "SELECT id, receivers, routing_key FROM ciphermq_outbox_route WHERE exchange = ''"
+    )
+    queues = {}
+    for route, names, queue in rows:
+        receivers = tuple(names.split(","))
+        queues[route] = [(queue, receivers)] if queue else [(name, (name,)) for name in receivers]
+    return queues
+
+
+def _sent_copies(bases: Sequence[bytes]) -> Operation[list[tuple[bytes, int, Bitmap]]]:
+    """Return the id, the route and the messages of the rows that were sent and have no receipt, and
+    of the holds whose rejected payloads were not kept."""
+    found = []
+    for some in key_order.pages(bases):
+        found += yield Sql(
+            "SELECT id, route, unsettled FROM ciphermq_outbox_waiting"
+            " WHERE id = ANY ($1::bytea[]) AND attempts > 0"
+            " UNION ALL SELECT id, route, bits FROM ciphermq_outbox_failed f"
+            " WHERE id = ANY ($1::bytea[])"
+            f" AND (code = '{NoReceipt.code}' OR {key_holds.IS_ALONE})",
+            some,
+        )
+    # A hold has no bits.
+    return [(base, route, int.from_bytes(bits, "little") or 1) for base, route, bits in found]
 
 
 def _copies_by_id(bases: Sequence[bytes]) -> Operation[list[tuple[Any, ...]]]:

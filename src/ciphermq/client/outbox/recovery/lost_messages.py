@@ -148,13 +148,14 @@ def _unfinished_before(to: str, since_ms: int) -> Operation[int | None]:
     return stored_ms if stored_ms is not None and stored_ms < since_ms else None
 
 
-def unfinished() -> Operation[set[str]]:
-    """The receivers for which a `resend` has not yet put back all of the lost messages."""
+def unfinished() -> Operation[dict[str, int]]:
+    """Return the receivers for which a `resend` has not yet put back all of the lost messages, each
+    with the `since` of that call."""
     rows = yield Sql(
-        "SELECT source FROM ciphermq_outbox_source WHERE source LIKE $1::text",
+        "SELECT source, position FROM ciphermq_outbox_source WHERE source LIKE $1::text",
         f"{marks.RESENDING_SINCE}%",
     )
-    return {name.removeprefix(marks.RESENDING_SINCE) for (name,) in rows}
+    return {name.removeprefix(marks.RESENDING_SINCE): since_ms for name, since_ms in rows}
 
 
 def _finish(to: str, since_ms: int) -> Operation[None]:

@@ -5,9 +5,11 @@ Nothing that a batch is made of comes from the database unverified, if the Outbo
 
 from __future__ import annotations
 
+import os
 import shlex
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from ciphermq._common import clock, limits
@@ -247,11 +249,18 @@ class RowReader:
                 outbox=self._database.place,
                 code=error.code,
                 reason=str(_held(row, error)),
-                remedy="to discard them, run: ciphermq outbox cancel-foreign DATABASE "
-                f"--identity {identity}",
+                remedy="to discard them, run: ciphermq outbox cancel-foreign "
+                f"{self._database_argument()} --identity {identity}",
             )
         self.skipped[key_id] = error
         return True
+
+    def _database_argument(self) -> str:
+        """Name the Outbox in a command. PostgreSQL's address may have a password."""
+        place = self._database.place
+        if os.path.isfile(place):  # noqa: PTH113 - this never raises
+            return shlex.quote(str(Path(place).absolute()))
+        return "$DATABASE_URL"
 
     def _plaintext(self, row: StoredRow, *, has_keys: bool = True) -> bytes:
         if row.key_id is not None:

@@ -1,0 +1,107 @@
+"""Finds dead letters by the ids that an Outbox has given to its messages.
+
+The broker knows only broker ids. An Outbox's ids are sealed, so the receiver's identity has to open
+each dead letter to read them. A message that was sent again has a dead letter for each copy.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from ciphermq.cli.broker.peek import read_batches
+from ciphermq.errors import AccessRefused, NotFound, ReceiverFault, Unavailable, UsageError
+
+if TYPE_CHECKING:
+    from ciphermq.client.client import Client
+
+T = TypeVar("T")
+
+
+async def add_message_ids(client: Client, dead: str, rows: list[dict[str, Any]]) -> None:
+    """Add `ids` to the rows of `read_batches` that this client can open. A listing needs neither
+    the right nor the keys to do so."""
+    with suppress(AccessRefused, Unavailable, ReceiverFault):
+        await _open_rows(client, dead, rows)
+
+
+async def for_each_copy(
+    client: Client, dead: str, wanted: str, act: Callable[[str], Awaitable[T]]
+) -> list[T]:
+    """Call `act` with the broker id of each dead letter that `wanted` names, and return the
+    results. `wanted` is a broker id or a message's id.
+
+    Raises `NotFound` if there is no such dead letter.
+    """
+    try:
+        return [await act(wanted)]
+    except NotFound as error:
+        not_found = error
+    results = []
+    for broker_id in await _find_copies(client, dead, wanted, not_found):
+        try:
+            results.append(await act(broker_id))
+        except NotFound as error:  # the copy has left meanwhile, or its queue is gone
+            not_found = error
+    if not results:
+        raise not_found
+    return results
+
+
+async def _find_copies(client: Client, dead: str, wanted: str, not_found: NotFound) -> list[str]:
+    import uuid
+
+    message_id = str(uuid.UUID(wanted.strip()))
+    try:
+        rows, _ = await read_batches(client, dead, None, 0)
+    except AccessRefused:  # the rights for a broker id don't include `peek`
+        raise not_found from None
+    await _open_rows(client, dead, rows)
+    copies = [
+        (broker_id, row["sender"])
+        for row in rows
+        if "ids" in row
+        for broker_id, own_id in zip(row["broker_ids"], row["ids"], strict=True)
+        if own_id == message_id
+    ]
+    # A sender chooses its ids, so one sender could use the id of another's message.
+    if len({sender for _, sender in copies}) > 1:
+        named = ", ".join(f"{broker_id} from {sender}" for broker_id, sender in copies)
+        raise UsageError(f"several senders have used {message_id}. Give a broker id: {named}")
+    unread = [row for row in rows if row["dead"] and not _may_open(client, row)]
+    if not copies and unread:
+        from ciphermq.protocol.ids import group_owner
+
+        receiver = unread[0]["receivers"][0]
+        reader = shlex.quote(group_owner(receiver) or receiver)
+        raise NotFound(
+            f"{not_found}. If an Outbox has printed this id, repeat the command with "
+            f"--identity {reader}"
+        )
+    if not copies and any("ids" in row for row in rows):
+        raise NotFound(f"no dead letter with the id {message_id} waits in {dead!r}")
+    return [broker_id for broker_id, _ in copies]
+
+
+async def _open_rows(client: Client, dead: str, rows: list[dict[str, Any]]) -> None:
+    from ciphermq.client.dead_letters import MessageIdReader
+
+    reader = MessageIdReader(client._context, dead)  # noqa: SLF001
+    for row in rows:
+        if _may_open(client, row) and (found := await reader.read(row.get("broker_ids", []))):
+            row["ids"] = found
+
+
+def _may_open(client: Client, row: dict[str, Any]) -> bool:
+    from ciphermq.deployment import ADMINISTRATOR
+    from ciphermq.protocol.ids import group_owner
+
+    # Only a group's record names its members, and the administrator is rarely among them.
+    may_be_member = client.name != ADMINISTRATOR
+    return any(
+        client.name in (receiver, group_owner(receiver))
+        or (may_be_member and group_owner(receiver) is not None)
+        for receiver in row["receivers"]
+    )

@@ -1,0 +1,122 @@
+"""The commands that ``ciphermq outbox`` tells an operator to run next.
+
+Operators paste these commands. So each is whole, is quoted for a shell, and names one message and
+one receiver wherever the command allows that.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Container
+
+    from ciphermq.client.outbox.recovery.cancelling import SentCopy
+    from ciphermq.client.outbox.status import KeyBacklog
+
+_ADVICE = {
+    "waiting": "see the relay's log",
+    "sent": "see the logs of the receiver and the relay",
+    "staged": "a resend has not finished",
+    "failed": "see why it has failed, and correct that",
+    "rejected": "repair the receiver first",
+    "done": "a relay of 2.0.0b4 has not released its key",
+}
+
+
+class OutboxHints:
+    """Writes the commands for one Outbox."""
+
+    def __init__(self, database: str, *, is_postgres: bool) -> None:
+        """`database` is the argument that the operator has given."""
+        self.login_note = ""
+        """What the operator must know if the commands lack the address's password."""
+        self._database = shlex.quote(database)
+        if is_postgres:
+            self._hide_password(database)
+
+    def _hide_password(self, address: str) -> None:
+        """Keep a password out of the output, which ends up in tickets and logs."""
+        from ciphermq.client.database.address import without_passwords
+
+        if (public := without_passwords(address)) == address:
+            return
+        names = [name for name, value in os.environ.items() if value == address]
+        if variable := next(filter(str.isidentifier, sorted(names)), None):
+            self._database = f'"${variable}"'
+        else:
+            self._database = shlex.quote(public)
+            self.login_note = (
+                "these commands leave out the database's password: put it into PGPASSWORD or "
+                "~/.pgpass, or export the whole address as DATABASE_URL"
+            )
+
+    def outbox(self, command: str, *words: str) -> str:
+        """Return a ``ciphermq outbox`` command for this Outbox."""
+        return " ".join(["ciphermq outbox", command, self._database, *map(shlex.quote, words)])
+
+    def resend(self, to: str, since_ms: int) -> str:
+        """Return the command that finishes an interrupted resend."""
+        from ciphermq.crypto.pki import dates
+
+        return self.outbox("resend", "--to", to, "--since", dates.to_text(since_ms))
+
+    def of_key(
+        self, key: KeyBacklog, retryable: Container[tuple[str, tuple[str, ...]]]
+    ) -> list[str]:
+        """Return the lines that say what a key waits for, and how to make it go on.
+
+        `retryable` has the id and the receivers of each failed copy that can be sent again.
+        """
+        first, status = key.first_id, key.first_status
+        # A copy that several receivers share is the message's only one, and `--to` refuses it.
+        only_this_copy = ("--to", *key.receivers) if len(key.receivers) == 1 else ()
+        cancel = self.outbox("cancel", first, *only_this_copy)
+        retry = self.outbox("retry", first)
+        steps = {}
+        if status == "rejected":
+            steps["to have it handled"] = _dead("redrive", key.queue, key.receivers, first)
+            steps["if its dead letter is lost, first"] = retry
+            steps["to go on without it"] = cancel
+        elif status == "failed":
+            steps["to see why"] = self.outbox("failed", "--json")
+            if (first, key.receivers) in retryable:
+                steps["to send it again"] = retry
+            steps["to go on without it"] = cancel
+        elif status == "sent":
+            steps["to see if it is a dead letter"] = _dead("list", key.queue, key.receivers)
+        elif status == "done":
+            steps["to release the key"] = cancel
+        receivers = ",".join(key.receivers)
+        heading = f"  {key.held:,} behind {first} ({status}) for {receivers}: {_ADVICE[status]}"
+        return [heading, *(f"    {purpose}: {command}" for purpose, command in steps.items())]
+
+
+def after_cancel(copies: list[SentCopy]) -> list[str]:
+    """Return the lines that say how to drop the dead letters of cancelled messages."""
+    headings = {
+        True: "Now drop the dead letters, or the next redrive has these messages handled:",
+        False: "If these messages are dead letters, drop those, or a redrive has them handled:",
+    }
+    lines = []
+    for is_rejected, heading in headings.items():
+        commands = [
+            _dead("drop", copy.queue, copy.receivers, copy.message_id, "--yes")
+            for copy in copies
+            if copy.is_rejected == is_rejected
+        ]
+        if commands:
+            lines += [heading, *(f"  {command}" for command in commands)]
+    return lines
+
+
+def _dead(command: str, queue: str, receivers: tuple[str, ...], *words: str) -> str:
+    """Return a ``ciphermq dead`` command with an identity that can read the messages' ids."""
+    from ciphermq.protocol.ids import DEAD_PREFIX, group_owner
+
+    reader = group_owner(receivers[0]) or receivers[0]  # a group's owner is always a member
+    if queue.startswith("-"):  # the name would be taken for an option
+        queue = DEAD_PREFIX + queue
+    return shlex.join(["ciphermq", "dead", command, queue, *words, "--identity", reader])

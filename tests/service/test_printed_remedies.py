@@ -1,0 +1,206 @@
+"""A printed command repairs the stuck key that it names, and harms no other message or receiver.
+
+The shop books on two accounts, for two subscribers. Both reject the first booking of each account.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+from urllib.parse import unquote, urlsplit
+
+import pytest
+
+from ciphermq import Receipts, Service
+from ciphermq._common.clock import now_ms
+from ciphermq.cli.main import run
+from ciphermq.cli.messages.outbox import _open
+from ciphermq.client.database.address import without_passwords
+from ciphermq.client.outbox import outcomes
+from ciphermq.client.outbox.base import store_of
+from ciphermq.errors import NoReceipt
+from ciphermq.protocol import ids
+from support.printed_commands import paste, printed
+from support.waiting import until
+
+SUBSCRIBERS = ("billing", "mail")
+QUEUE = "billing/topic:bookings"
+
+
+class Ledgers:
+    def __init__(self, broker, where, directory, capsys):
+        self.broker = broker
+        self.where = str(where)
+        self.is_broken = True
+        self.admin = broker.connect_sync("admin")
+        self._capsys = capsys
+        self._subscribers = {name: self._subscriber(name, directory) for name in SUBSCRIBERS}
+        self.shop = Service("shop", database="unused.db", receipts=Receipts(resend_after=3600))
+        broker.run(self.shop, database=where)
+
+    def _subscriber(self, name, directory):
+        service = Service(name, database="unused.db")
+        service.on_start(lambda db: db.execute("CREATE TABLE ledger (booking text)"))
+
+        @service.handler(senders="shop", topic="bookings")
+        def book(booking: str, db, message):
+            if self.is_broken and booking.endswith("1"):
+                message.reject("bug")
+            else:
+                db.execute("INSERT INTO ledger VALUES (?)", [booking])
+
+        self.broker.run(service, database=directory / f"{name}-ledger.db")
+        return service
+
+    def book(self, *bookings):
+        options = {"to": SUBSCRIBERS, "topic": "bookings", "on_reject": "hold"}
+        with self.shop.transaction() as db:
+            return [self.shop.send(db, each, key=each[0], **options) for each in bookings]
+
+    def reject_both_accounts(self):
+        """Return the id of the first booking of the account a."""
+        first, *_ = self.book("a1", "a2", "b1", "b2")
+        self.until_rejected(keys=4)
+        self.is_broken = False
+        return first
+
+    def until_rejected(self, keys):
+        until(lambda: self.command("outbox", "status", self.where).count("(rejected)") == keys)
+        until(lambda: self.dead_letters() > 0)
+
+    def command(self, *words):
+        self._capsys.readouterr()
+        assert run(list(words)) == 0
+        return self._capsys.readouterr().out
+
+    def paste(self, command):
+        self._capsys.readouterr()
+        assert paste(command) == 0
+        return self._capsys.readouterr().out
+
+    def hint(self, message_id, beginning):
+        """Return the command that `outbox status` prints for billing's copy of a message."""
+        sections = self.command("outbox", "status", self.where).split(" behind ")
+        (own,) = (it for it in sections if it.startswith(message_id) and "for billing:" in it)
+        (command,) = printed(own, beginning)
+        return command
+
+    def dead_letters(self, queue=QUEUE):
+        rows = json.loads(self.command("dead", "list", "--json"))
+        return sum(row["messages_ready"] for row in rows if row["name"] == f"dead.{queue}")
+
+    def of(self, name):
+        with self._subscribers[name].transaction() as db:
+            return [row[0] for row in db.execute("SELECT booking FROM ledger ORDER BY rowid")]
+
+    def check_that_only_billing_has_gone_on(self, *bookings):
+        """All other keys are still held, and a redrive of everything then completes them."""
+        until(lambda: self.of("billing") == list(bookings))
+        until(lambda: self.command("outbox", "status", self.where).count("(rejected)") == 3)
+        assert self.of("mail") == []
+        for name in SUBSCRIBERS:
+            self.command("dead", "redrive", f"{name}/topic:bookings")
+        until(lambda: "b2" in self.of("billing") and len(self.of("mail")) == 4)
+        assert self.of("billing") == [*bookings, "b1", "b2"]
+        assert sorted(self.of("mail"), key=lambda booking: booking[0]) == ["a1", "a2", "b1", "b2"]
+
+
+@pytest.fixture
+def ledgers(where, broker, tmp_path, capsys, monkeypatch):
+    for name, value in broker.environment("admin").items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setenv("DATABASE_URL", str(where))
+    return Ledgers(broker, where, tmp_path, capsys)
+
+
+@pytest.mark.extended
+def test_the_printed_redrive_has_one_rejected_message_handled(ledgers):
+    first = ledgers.reject_both_accounts()
+    ledgers.paste(ledgers.hint(first, "dead redrive"))
+    ledgers.check_that_only_billing_has_gone_on("a1", "a2")
+
+
+@pytest.mark.extended
+def test_a_cancelled_message_stays_out_of_the_next_redrive_with_all_its_copies(ledgers):
+    first = ledgers.reject_both_accounts()
+    ledgers.paste(ledgers.hint(first, "outbox retry"))
+    until(lambda: ledgers.dead_letters() == 3)
+    ledgers.until_rejected(keys=4)
+    listed = ledgers.command("dead", "list", QUEUE, "--identity", "billing")
+    assert listed.count(first) == 2
+    shown = ledgers.command("dead", "show", QUEUE, first, "--identity", "billing", "--json")
+    assert [letter["id"] for letter in json.loads(shown)] == [first, first]
+
+    (drop,) = printed(ledgers.paste(ledgers.hint(first, "outbox cancel")), "dead drop")
+    assert ledgers.paste(drop).startswith("2 messages removed")
+    ledgers.check_that_only_billing_has_gone_on("a2")
+
+
+@pytest.mark.extended
+def test_the_printed_retry_replaces_a_lost_dead_letter(ledgers):
+    first = ledgers.reject_both_accounts()
+    ledgers.command("dead", "drop", QUEUE, first, "--yes", "--identity", "billing")
+    ledgers.paste(ledgers.hint(first, "outbox retry"))
+    until(lambda: ledgers.dead_letters() == 2)
+    ledgers.until_rejected(keys=4)
+    ledgers.paste(ledgers.hint(first, "dead redrive"))
+    ledgers.check_that_only_billing_has_gone_on("a1", "a2")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("remedy", "booked"), [("retry", ["a1", "a2"]), ("cancel", ["a2"])])
+def test_the_printed_commands_free_a_key_behind_a_failed_message(ledgers, remedy, booked):
+    ledgers.is_broken = False
+    ledgers.command("queues", "pause", QUEUE)
+    first, _ = ledgers.book("a1", "a2")
+    until(lambda: ledgers.of("mail") == ["a1", "a2"])
+    until(lambda: ledgers.admin.queue_info(QUEUE)["messages_ready"] == 1)
+    until(lambda: ledgers.shop.state(first).owing == ("billing",))
+    ledgers.paste(ledgers.hint(first, "dead list"))
+
+    ledgers.command("purge", QUEUE, "--yes")
+    ledgers.command("queues", "resume", QUEUE)
+    with _open(ledgers.where) as outbox:
+        oldest = "seq = (SELECT min(seq) FROM ciphermq_outbox_waiting)"
+        store_of(outbox).write(outcomes.fail_where(oldest, NoReceipt("late"), now_ms()))
+    assert first in ledgers.paste(ledgers.hint(first, "outbox failed"))
+    ledgers.paste(ledgers.hint(first, f"outbox {remedy}"))
+    until(lambda: ledgers.of("billing") == booked)
+    assert ledgers.of("mail") == ["a1", "a2"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("where", ["sqlite"], indirect=True)
+def test_an_administrator_is_told_which_identity_finds_an_outboxs_id(ledgers, capsys):
+    first = ledgers.reject_both_accounts()
+    assert run(["dead", "drop", QUEUE, first, "--yes"]) != 0
+    assert "--identity billing" in capsys.readouterr().err
+    unknown = ids.message_id(ids.new_batch_id(now_ms()), 0)
+    assert run(["dead", "drop", QUEUE, unknown, "--yes", "--identity", "billing"]) != 0
+    assert unknown in capsys.readouterr().err
+    assert ledgers.dead_letters() == 2
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("where", ["postgres"], indirect=True)
+def test_a_printed_command_has_no_password(ledgers, monkeypatch):
+    first = ledgers.reject_both_accounts()
+    monkeypatch.delenv("DATABASE_URL")
+    cancel = ledgers.hint(first, "outbox cancel")
+    assert urlsplit(shlex.split(cancel)[3]).password is None
+    monkeypatch.setenv("PGPASSWORD", unquote(urlsplit(ledgers.where).password))
+    assert ledgers.paste(cancel).startswith("1 message cancelled")
+
+
+@pytest.mark.parametrize(
+    ("address", "public"),
+    [
+        ("postgresql://shop:se@cret@db/shop", "postgresql://shop@db/shop"),
+        ("postgresql://db/shop?password=secret", "postgresql://db/shop"),
+        ("postgres://u:secret@db/shop?sslpassword=x&port=1", "postgres://u@db/shop?port=1"),
+        (r"host=db password='se cr\'et' dbname=shop", "host=db dbname=shop"),
+        (" postgresql://shop@db/shop", " postgresql://shop@db/shop"),
+    ],
+)
+def test_each_form_of_an_address_loses_only_its_passwords(address, public):
+    assert without_passwords(address) == public
