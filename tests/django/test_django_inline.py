@@ -84,6 +84,11 @@ class Cases:
         with self.assertRaisesMessage(UsageError, "atomic"):
             call_command(Command())
 
+    async def test_a_view_without_a_transaction_fails_under_the_async_client(self):
+        with self.assertRaisesMessage(UsageError, "atomic"):
+            await self.async_client.get("/bare")
+        await self.async_client.get("/atomic")
+
     def test_rollbacks_and_hooks(self):
         events.clear()
         inline = self.enterContext(InlineBroker())
@@ -106,6 +111,10 @@ class RolledBack(Cases, TestCase):
     @classmethod
     def setUpTestData(cls):
         service.send(connection, "fixture", to="app")
+
+    async def test_a_helper_may_rely_on_its_callers_transaction(self):
+        await self.async_client.get("/atomic")
+        await sync_to_async(service.send)(connection, "helper", to="app")
 
 class AsInTheGuide(BaseTestCase):
     def test_jobs_run_after_each_request(self):
@@ -141,5 +150,5 @@ def test_a_projects_tests_pass(tmp_path, request, vendor, runner, processes, sta
         (tmp_path / f"{name}.py").write_text(source)
     command = [sys.executable, "manage.py", "test", f"--parallel={processes}", start_method]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (done.returncode, "Ran 9 tests" in done.stderr) == (0, True), done.stdout + done.stderr
+    assert (done.returncode, "Ran 12 tests" in done.stderr) == (0, True), done.stdout + done.stderr
     assert ("the project's runner" in done.stdout) == (runner == "runner.Own")

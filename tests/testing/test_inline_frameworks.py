@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sqlite3
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
+from django.db import transaction
 from fastapi import FastAPI
 from flask import Flask, current_app
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import StaticPool, create_engine, event, text
+from sqlalchemy import StaticPool, create_engine, event, inspect, text
 from sqlalchemy.exc import OperationalError
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
 from ciphermq import Service
 from ciphermq.errors import UsageError
 from ciphermq.testing import InlineBroker
+from support.databases import django_connection
 
 CREATE = text("CREATE TABLE IF NOT EXISTS notes (what text)")
 INSERT = text("INSERT INTO notes VALUES (:what)")
@@ -250,6 +253,129 @@ def test_each_flask_application_has_its_own_database_in_memory():
             assert db.session.scalars(SELECT).all() == [f"mail in {name}", f"export in {name}"]
             db.session.remove()
             db.engine.dispose()
+
+
+def test_flasks_rollback_recipe_does_not_hide_a_forgotten_commit(engine):
+    app = Flask("app")
+    app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite://"
+    db = SQLAlchemy(app, session_options={"join_transaction_mode": "create_savepoint"})
+    service = Service("app", database=db)
+
+    with InlineBroker() as inline, app.app_context(), engine.connect() as connection:
+        connection.execute(INSERT, {"what": "fixture"})
+        db.engines[None] = connection
+        service.send(db.session, "committed", to="app")
+        db.session.commit()
+        with service.transaction() as session:
+            service.send(session, "block", to="app")
+            assert [each.text for each in inline.sent(service)] == ["committed"]
+        service.send(db.session, "forgotten", to="app")
+        assert [each.text for each in inline.sent(service)] == ["committed", "block"]
+        db.session.remove()
+
+
+def test_a_committed_send_is_listed_during_a_later_transaction(engine):
+    service = Service("app", database=engine)
+    with InlineBroker() as inline, Session(engine) as session:
+        service.send(session, "committed", to="app")
+        session.commit()
+        service.send(session, "open", to="app")
+        assert [each.text for each in inline.sent(service)] == ["committed"]
+
+
+def test_a_handler_uses_the_database_of_the_tests_flask_application():
+    db = SQLAlchemy()
+    service = Service("app", database=db)
+    apps, seen = [Flask("tested"), Flask("newest")], []
+    for app in apps:
+        app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite://"
+        db.init_app(app)
+
+    @service.handler(senders="app")
+    def job(what: str, _db):
+        seen.append(current_app.name)
+
+    with InlineBroker() as inline, apps[0].app_context():
+        inline.deliver(service, "", sender="app")
+    assert seen == ["tested"]
+
+
+@pytest.mark.parametrize("kind", ["engine", "sessions", "scoped", "rollback recipe"])
+@pytest.mark.parametrize("place", ["memory", "file"])
+async def test_services_work_on_aiosqlite(tmp_path, place, kind):
+    engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path / 'a' if place == 'file' else ''}")
+    sessions = async_sessionmaker(engine)
+    scoped = async_scoped_session(sessions, asyncio.current_task)
+    service = Service("app", database={"engine": engine, "scoped": scoped}.get(kind, sessions))
+
+    @service.handler(senders="app")
+    async def job(what: str, db):
+        async with service.transaction() as joined:
+            await joined.execute(INSERT, {"what": what})
+        int(what)
+
+    async with engine.begin() as connection:
+        await connection.execute(CREATE)
+    try:
+        async with engine.connect() as connection:
+            with InlineBroker() as inline:
+                if kind == "rollback recipe":
+                    inline.use(service, database=connection)
+                if kind == "scoped":
+                    scoped()
+                for what in ("1", "fails", "2"):
+                    async with service.transaction() as db:
+                        await service.send_async(db, what, to="app")
+                        assert what not in [each.text for each in inline.sent(service)]
+                await inline.run_until_idle_async(service, allow_errors=True)
+                assert [each.text for each in inline.sent(service)] == ["1", "fails", "2"]
+            assert (await connection.scalars(SELECT)).all() == ["1", "2"]
+            assert await connection.run_sync(lambda it: inspect(it).get_table_names()) == ["notes"]
+    finally:
+        await scoped.remove()
+        await engine.dispose()
+
+
+@pytest.mark.parametrize("engine", ["memory", "file"], indirect=True)
+@pytest.mark.parametrize("commits", ["never", "before", "after"])
+def test_the_table_of_marks_is_dropped_when_the_broker_stops(engine, commits):
+    service = Service("app", database=engine)
+    with Session(engine) as session:
+        with InlineBroker():
+            service.send(session, "", to="app")
+            if commits == "before":
+                session.commit()
+        if commits == "after":
+            session.commit()
+    assert inspect(engine).get_table_names() == ["notes"]
+
+
+def test_a_table_of_marks_in_a_locked_file_is_dropped_by_the_next_broker(tmp_path):
+    service = Service("app", database=tmp_path / "unused.db")
+    with closing(sqlite3.connect(tmp_path / "app.db")) as db, InlineBroker() as outer:
+        service.send(db, "outer", to="app")
+        db.commit()
+        with InlineBroker():
+            service.send(db, "inner", to="app")
+            db.commit()
+            db.execute("BEGIN IMMEDIATE")
+        db.rollback()
+        assert [each.text for each in outer.sent(service)] == ["outer"]
+        outer.stop()
+        assert db.execute("SELECT name FROM sqlite_master").fetchall() == []
+
+
+def test_use_makes_a_fixtures_atomic_block_the_tests_transaction(tmp_path):
+    options = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "app.db"}
+    with closing(django_connection("postgresql://", **options)) as db, InlineBroker() as inline:
+        service = Service("app", database=db)
+        with transaction.atomic(db.alias):
+            service.send(db, "uncommitted", to="app")
+            assert inline.sent(service) == []
+        with transaction.atomic(db.alias):
+            inline.use(service, database=db)
+            service.send(db, "in the test", to="app")
+            assert [each.text for each in inline.sent(service)] == ["uncommitted", "in the test"]
 
 
 SUITE = """

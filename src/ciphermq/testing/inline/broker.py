@@ -60,8 +60,9 @@ class InlineBroker:
 
         Args:
             service: The service.
-            database: What `Service` takes. Or the connection of SQLAlchemy, psycopg or asyncpg that
-                has the test's own transaction: the service then uses savepoints in that.
+            database: What `Service` takes, also on aiosqlite. Or the connection of SQLAlchemy,
+                Django, psycopg or asyncpg that has the test's own transaction: the service then
+                uses savepoints in that.
 
         Raises:
             UsageError: An argument is invalid.
@@ -75,7 +76,7 @@ class InlineBroker:
             service: The sender.
 
         Returns:
-            Its messages, oldest first, without those that were rolled back.
+            Its committed messages, oldest first.
         """
         return self._opened.sent(service)
 

@@ -12,10 +12,11 @@ from contextlib import (
     contextmanager,
     nullcontext,
 )
+from contextvars import Context, ContextVar
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
-from typing import Any
+from typing import Any, NamedTuple, cast
 
 from ciphermq.client.database import failures, guard
 from ciphermq.client.database.drivers import AsyncDriver, driver_of
@@ -28,6 +29,7 @@ from ciphermq.service.orm.sessions import in_greenlet
 from ciphermq.service.orm.sources import AlchemySource, DjangoSource, OrmSource
 from ciphermq.service.sqlite.file_database import SqliteFileDatabase
 from ciphermq.service.sqlite.orm_database import SqliteOrmDatabase
+from ciphermq.testing.inline.aiosqlite_database import AiosqliteDatabase, begin_on_aiosqlite
 
 
 def is_connection(value: object) -> bool:
@@ -37,20 +39,54 @@ def is_connection(value: object) -> bool:
     return failures.library(value) in ("psycopg", "asyncpg") and hasattr(value, "transaction")
 
 
+class _Pinned(NamedTuple):
+    owner: InlineDatabase
+    source: OrmSource | None
+    real: ServiceDatabase
+
+
+_pinned: ContextVar[_Pinned | None] = ContextVar("ciphermq_inline_database", default=None)
+
+
 class InlineDatabase:
-    """`real` returns the database for which `where` stands at present."""
+    """`choose` returns the database for which `where` stands at present."""
 
     def __init__(
-        self, where: Any, real: Callable[[], ServiceDatabase], connection: Any = None
+        self, where: Any, choose: Callable[[], ServiceDatabase], connection: Any = None
     ) -> None:
         self.where = where
-        self.real = real
+        self._choose = choose
         self._connection = connection
         self._warned: set[str] = set()
+        self._aiosqlite: dict[AlchemySource, AiosqliteDatabase] = {}
+        self._open_blocks: list[object] = []
+        """A token for each open block of `transaction` inside the test's transaction."""
 
     def inside(self, connection: object) -> InlineDatabase:
         """This database, within the test's transaction on `connection`."""
         return InlineDatabase(self.where, self.real, connection)
+
+    def real(self) -> ServiceDatabase:
+        """Return the database for which `where` stands at present."""
+        if (pinned := _pinned.get()) and pinned.owner is self:
+            return pinned.real
+        source = self._source()
+        if isinstance(source, AlchemySource) and source.is_async and source.vendor == "sqlite":
+            database = self._aiosqlite.setdefault(source, AiosqliteDatabase(source))
+            return cast("ServiceDatabase", database)
+        return self._choose()
+
+    def pin_in(self, context: Context) -> None:
+        """Make `where` stand for the present database in `context` too.
+
+        The test's context selects Flask's application, and a handler doesn't get that context.
+        """
+        context.run(_pinned.set, _Pinned(self, self._source(), self.real()))
+
+    def watch_own_block(self) -> Callable[[], bool]:
+        """Return a function that says whether the present block of `transaction` is still open."""
+        outermost = next(iter(self._open_blocks), None)
+        return lambda: outermost in self._open_blocks
 
     def test_connection(self) -> Any:
         """The connection with the test's transaction, or None. Django's doesn't count."""
@@ -67,6 +103,8 @@ class InlineDatabase:
         return bool(source.engine.url.database != url.database)
 
     def _source(self) -> OrmSource | None:
+        if (pinned := _pinned.get()) and pinned.owner is self:
+            return pinned.source
         return sources.source_of(self.where) if sources.is_orm(self.where) else None
 
     def _borrow(self, connection: Any) -> BorrowedConnection:
@@ -90,19 +128,39 @@ class InlineDatabase:
 
     # --- the blocks of `Service.transaction` ----------------------------------------------------
 
-    def transaction(self) -> AbstractContextManager[Any]:
+    @contextmanager
+    def transaction(self) -> Iterator[Any]:
         """See `ServiceDatabase.transaction`."""
         if (connection := self.test_connection()) is None:
-            return self.real().transaction()
-        return self._global_session_on(connection) or self._in_test(connection, encloses=False)
+            with self.real().transaction() as db:
+                yield db
+            return
+        block = self._global_session_on(connection) or self._in_test(connection, encloses=False)
+        with self._as_open_block(), block as db:
+            yield db
 
-    def transaction_async(self) -> AbstractAsyncContextManager[Any]:
+    @asynccontextmanager
+    async def transaction_async(self) -> AsyncIterator[Any]:
         """See `ServiceDatabase.transaction_async`."""
         if (connection := self.test_connection()) is None:
-            return self.real().transaction_async()
+            async with self.real().transaction_async() as db:
+                yield db
+            return
         if (continued := self._global_session_on(connection)) is not None:
-            return in_greenlet(continued)
-        return self._in_test_async(connection, encloses=False)
+            block = in_greenlet(continued)
+        else:
+            block = self._in_test_async(connection, encloses=False)
+        with self._as_open_block():
+            async with block as db:
+                yield db
+
+    @contextmanager
+    def _as_open_block(self) -> Iterator[None]:
+        self._open_blocks.append(token := object())
+        try:
+            yield
+        finally:
+            self._open_blocks.remove(token)
 
     def savepoint(self, borrowed: Any) -> AbstractContextManager[Any]:
         """See `ServiceDatabase.savepoint`."""
@@ -192,7 +250,10 @@ def _savepoint(connection: Any) -> Iterator[None]:
     if not connection.in_transaction():
         connection.begin()
     if connection.dialect.name == "sqlite":  # or the end of the savepoint would commit
-        begin_as_a_write_would(sources.sqlite_connection(connection))
+        if connection.dialect.is_async:
+            begin_on_aiosqlite(connection)
+        else:
+            begin_as_a_write_would(sources.sqlite_connection(connection))
 
     def refuse() -> None:
         raise guard.broken()

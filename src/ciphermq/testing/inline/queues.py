@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Literal
 
@@ -46,6 +47,8 @@ class RecordedSend:
         self.mark = SendMark(CommitStatus.COMMITTED)
         self.is_in_test_transaction = False
         """Whether it was sent inside the transaction that a test rolls back at its end."""
+        self.is_block_open: Callable[[], bool] = lambda: False
+        """Whether it waits for the end of a block that would be a transaction in production."""
 
     def queue_of(self, receiver: str) -> str:
         """The queue in which a receiver gets it, unless it goes through an exchange."""
@@ -78,7 +81,7 @@ class RecordedSend:
     def is_committed(self) -> bool:
         """Whether it is committed, as far as the test lets anything be."""
         if self.mark.status is CommitStatus.OPEN:
-            return self.is_in_test_transaction
+            return self.is_in_test_transaction and not self.is_block_open()
         return self.mark.status is CommitStatus.COMMITTED
 
 

@@ -6,10 +6,10 @@ The kind of database is that of `db`: a test may give its routes another than th
 from __future__ import annotations
 
 import sqlite3
-import sys
-import traceback
 from collections import deque
-from typing import Any, Final
+from contextlib import suppress
+from importlib import import_module
+from typing import Any
 
 from ciphermq.client.database import failures, private_attributes
 from ciphermq.client.database.application import ApplicationSide
@@ -18,6 +18,8 @@ from ciphermq.client.outbox.postgres.postgres_tables import TABLES
 from ciphermq.client.sqlite import begin_as_a_write_would
 from ciphermq.errors import UsageError
 from ciphermq.service.orm.sources import orm_connection, sqlite_connection
+from ciphermq.testing.inline import django_transactions
+from ciphermq.testing.inline.aiosqlite_database import aiosqlite_connection, begin_on_aiosqlite
 from ciphermq.testing.inline.marks import SendMark
 from ciphermq.testing.inline.postgres_marks import PostgresMark, subtransaction_id
 from ciphermq.testing.inline.sqlite_marks import SqliteMark
@@ -31,8 +33,6 @@ class _WithoutTables(ApplicationSide):
 
 _POSTGRES = _WithoutTables()
 
-_IN_AUTOCOMMIT: Final = ("django.core.handlers.base", "django.core.management.base")
-
 
 def mark(db: Any) -> SendMark:
     """Mark the open transaction of a blocking `db`. Raises `UsageError` without one."""
@@ -45,12 +45,18 @@ def mark(db: Any) -> SendMark:
         raw = sqlite_connection(connection)
         if not connection.in_transaction():  # or its `commit` would do nothing
             connection.begin()
-        return _mark_in_sqlite(raw)
+        return _mark_in_sqlite(raw, connection.get_transaction())
     return _mark_in_postgres(connection)
 
 
 async def mark_async(db: Any) -> SendMark:
     """Do what `mark` does, on an asynchronous `db`."""
+    if (connection := await aiosqlite_connection(db)) is not None:
+        if not await connection.run_sync(begin_on_aiosqlite):
+            raise _autocommit("execute BEGIN first")
+        blocking = connection.sync_connection
+        raw = blocking.connection.driver_connection
+        return await SqliteMark(raw, blocking.get_transaction()).write_async()
     xid = await _POSTGRES.run_async(db, subtransaction_id())
     driver: Any = driver_of(db)
     await driver.connect()
@@ -62,10 +68,38 @@ def is_django(db: object) -> bool:
     return failures.library(db) == "django" and hasattr(db, "in_atomic_block")
 
 
+def session_of(db: Any) -> Any:
+    """The blocking session of SQLAlchemy for which `db` stands, or None."""
+    if failures.library(db) != "sqlalchemy" or not hasattr(db, "get_bind"):
+        return None
+    session = db() if hasattr(db, "registry") else db  # a `scoped_session`
+    return getattr(session, "sync_session", session)
+
+
 def bound_connection(db: Any) -> Any:
     """The connection to which a test has bound this session of SQLAlchemy, or None."""
-    bind = getattr(db, "bind", None) if failures.library(db) == "sqlalchemy" else None
+    if (session := session_of(db)) is None:
+        return None
+    bind = db.bind
+    # With Flask-SQLAlchemy, a test puts its connection into `db.engines`, which `get_bind` reads.
+    if bind is None and not _is_services(session):
+        with suppress(import_module("sqlalchemy.exc").UnboundExecutionError):
+            bind = session.get_bind()
     return bind if hasattr(bind, "in_transaction") else None
+
+
+def is_on(db: Any, test_connection: object) -> bool:
+    """Whether `db`, which is no bound session, uses the connection of the test's transaction."""
+    if test_connection is None:
+        return False
+    if (session := session_of(db)) is not None:
+        return _is_services(session)
+    return db is test_connection or type(db) is not type(test_connection)
+
+
+def _is_services(session: object) -> bool:
+    """Whether a service has made this session, and joined it to a connection."""
+    return "get_bind" in vars(session)
 
 
 def engine_url(db: Any) -> Any:
@@ -80,15 +114,15 @@ def _mark_in_postgres(connection: object) -> SendMark:
     return PostgresMark(private_attributes.driver_connection(driver_of(connection).raw()), xid)
 
 
-def _mark_in_sqlite(raw: sqlite3.Connection) -> SendMark:
+def _mark_in_sqlite(raw: sqlite3.Connection, transaction: object = None) -> SendMark:
     if not begin_as_a_write_would(raw):
         raise _autocommit("execute BEGIN first")
-    return SqliteMark(raw)
+    return SqliteMark(raw, transaction).write()
 
 
 def _mark_in_django(db: Any) -> SendMark:
     db.validate_no_broken_transaction()
-    if db.get_autocommit() or _lacks_own_transaction(db):
+    if db.get_autocommit() or django_transactions.would_autocommit(db):
         raise _autocommit("send inside `with transaction.atomic():`, or set ATOMIC_REQUESTS")
     if db.vendor == "sqlite":
         return _mark_in_sqlite(sqlite_connection(db))
@@ -98,20 +132,6 @@ def _mark_in_django(db: Any) -> SendMark:
         return _mark_in_postgres(db)
     finally:
         db.queries_log = counted
-
-
-def _lacks_own_transaction(db: Any) -> bool:
-    """A TestCase's transaction would hide that this view, commit hook or management command fails
-    in production. Other code may rely on its caller's transaction."""
-    if not (db.atomic_blocks and getattr(db.atomic_blocks[-1], "_from_testcase", False)):
-        return False
-    for frame, _ in traceback.walk_stack(sys._getframe()):  # noqa: SLF001 - it is documented
-        module = frame.f_globals.get("__name__")
-        if module in ("unittest.suite", "_pytest.runner"):  # `test` is a command too
-            break
-        if module in _IN_AUTOCOMMIT or frame.f_code.co_name == "captureOnCommitCallbacks":
-            return True
-    return False
 
 
 def _autocommit(remedy: str) -> UsageError:

@@ -24,11 +24,13 @@ from ciphermq.service.service import Service
 from ciphermq.service.transactions import ServiceTransaction
 from ciphermq.service.unawaited import requiring_await
 from ciphermq.testing.engines import in_any_loop
-from ciphermq.testing.inline import sending
+from ciphermq.testing.inline import django_transactions, sending
+from ciphermq.testing.inline.call_context import CallContext
 from ciphermq.testing.inline.database import InlineDatabase, is_connection
 from ciphermq.testing.inline.queues import InlineQueues, RecordedSend, not_rolled_back
 from ciphermq.testing.inline.sent import SentMessage
 from ciphermq.testing.inline.session_commits import require_commit
+from ciphermq.testing.inline.sqlite_marks import MarkTable
 
 # ruff: noqa: SLF001 - a service shows its definition only to CipherMQ's own code
 
@@ -59,11 +61,14 @@ class InlineServices:
         self._services: dict[Service, InlineService] = {}
         outer = (each for each in reversed(stand_in.brokers) if isinstance(each, InlineServices))
         self._outer = next(outer, None)
+        self._mark_table = MarkTable()
+        django_transactions.adopt_open_blocks()
         stand_in.brokers.append(self)
 
     def close(self) -> None:
-        """Let the broker around this one count again."""
+        """Let the broker around this one count again, and drop this one's table of marks."""
         stand_in.brokers.remove(self)
+        self._mark_table.drop()
 
     def of(self, service: Service) -> InlineService:
         """The service's stand-in. It inherits the `use` of the broker around this one."""
@@ -85,7 +90,7 @@ class InlineServices:
         """See `InlineBroker.sent`."""
         name = self.of(service).name
         sends = [each for each in self.queues.sends if each.sent.sender == name and each.sent.to]
-        return [each.sent for each in not_rolled_back(sends)]
+        return [each.sent for each in not_rolled_back(sends) if each.is_committed]
 
 
 class InlineService:
@@ -112,6 +117,8 @@ class InlineService:
 
     def use(self, where: object) -> None:
         """See `InlineBroker.use`."""
+        if sending.is_django(where):
+            django_transactions.adopt_open_blocks()
         self.used = self.database.inside(where) if is_connection(where) else self._at(where)
 
     def _at(self, where: object) -> InlineDatabase:
@@ -136,13 +143,18 @@ class InlineService:
         send.mark = await sending.mark_async(db)
         return self._record(db, send)
 
-    def _record(self, db: object, send: RecordedSend) -> str:
+    def _record(self, db: Any, send: RecordedSend) -> str:
         note_send(db)
         bound = sending.bound_connection(db)
         known = self.database.test_connection()
         if bound and not known and failures.library(self.database.where) == "sqlalchemy":
             self.use(bound)  # on another connection, handlers would not see the test's rows
-        send.is_in_test_transaction = bool(bound or known or sending.is_django(db))
+        if sending.is_django(db):
+            send.is_in_test_transaction = db.in_atomic_block and db.commit_on_exit
+            send.is_block_open = django_transactions.watch_own_block(db)
+        else:
+            send.is_in_test_transaction = bool(bound) or sending.is_on(db, known)
+            send.is_block_open = self.database.watch_own_block()
         if bound:
             require_commit(db, send)
         self._sent_at = sending.engine_url(db) or self._sent_at
@@ -229,6 +241,7 @@ class InlineService:
         """Make the kind of call that suits `function`. If it `blocks`, it never suspends."""
         check = self.database.real().check_function
         if not handlers.starts_async(function, check):
+            plain = partial(CallContext(self.database).run, plain)
             with suppress(handlers.ReturnsCoroutine):
                 if not blocks and failures.library(self.database.where) == "django":
                     await import_module("asgiref.sync").sync_to_async(plain)()
@@ -237,6 +250,7 @@ class InlineService:
                 return
             with handlers.naming(function):
                 check(is_async=True)
+        asynchronous = partial(CallContext(self.database).run_async, asynchronous)
         # The application's pooled connections work only in the event loop of its lifespan.
         lifespan = _lifespans.get(self._service)
         running = _running_loop()

@@ -7,14 +7,14 @@ from typing import Any, Final
 
 from ciphermq.testing.inline.marks import CommitStatus
 from ciphermq.testing.inline.queues import RecordedSend
+from ciphermq.testing.inline.sending import session_of
 
 _UNCOMMITTED: Final = "ciphermq_inline_uncommitted"
 
 
 def require_commit(db: Any, send: RecordedSend) -> None:
     """Let `send` count only after the `commit` of `db`, a session that is bound to a connection."""
-    session = db() if hasattr(db, "registry") else db  # a `scoped_session`
-    session = getattr(session, "sync_session", session)
+    session = session_of(db)
     if _commits_otherwise(db) or _commits_otherwise(session):
         return
     if _UNCOMMITTED not in session.info:
@@ -28,7 +28,12 @@ def require_commit(db: Any, send: RecordedSend) -> None:
 
 def _commits_otherwise(session: object) -> bool:
     """Whether a service's block commits for it, or the test has replaced its `commit`."""
-    return not {"get_bind", "commit"}.isdisjoint(getattr(session, "__dict__", ()))
+    replaced = getattr(session, "__dict__", {})
+    if "get_bind" in replaced:
+        return True
+    # A block that has ended leaves the session's own method as an attribute.
+    own_commit = getattr(type(session), "commit", None)
+    return "commit" in replaced and getattr(replaced["commit"], "__func__", None) is not own_commit
 
 
 def _take(session: Any) -> list[RecordedSend]:

@@ -1,31 +1,122 @@
-"""The mark of a send in SQLite: a row with a random id."""
+"""The mark of a send in SQLite: a row with a random id, in a table that lasts as long as the
+`InlineBroker`."""
 
 from __future__ import annotations
 
+import asyncio
+import atexit
 import secrets
 import sqlite3
+import weakref
 from collections.abc import Sequence
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final, Self
 
 from ciphermq.testing.inline.marks import CommitStatus, SendMark
 
-# ruff: noqa: S608 - the statements contain only constants and numbers
+# ruff: noqa: S608 - the statements contain only our own names and numbers
 
-_TABLE: Final = "ciphermq_inline_marks"
+_DATABASES: Final = "PRAGMA database_list"
+
+
+class MarkTable:
+    """One broker's table of marks, in each database in which a service has sent.
+
+    Each broker has its own table, because brokers can be nested, and processes can share a file.
+    """
+
+    def __init__(self) -> None:
+        self.name = f"ciphermq_inline_marks_{secrets.token_hex(4)}"
+        self._newest: dict[object, SqliteMark] = {}
+        """The newest mark of each connection."""
+        self._files: set[str] = set()
+        _open_tables.append(self)
+
+    def note(self, mark: SqliteMark) -> None:
+        """Remember that the mark's database has this table."""
+        self._newest[mark.connection] = mark
+        if mark.file:
+            self._files.add(mark.file)
+
+    def drop(self) -> None:
+        """Drop the table everywhere. In a file that is locked, a later call drops it."""
+        _open_tables.remove(self)
+        for mark in self._newest.values():
+            # Only the sender's connection can reach a database in memory, or a table that it has
+            # not committed. That connection may be closed, or belong to another thread.
+            with suppress(sqlite3.Error):
+                if not mark.file or mark.read_row() is CommitStatus.OPEN:
+                    _rows(mark.connection, f"DROP TABLE IF EXISTS {self.name}")
+        _left_in_files.update((file, self.name) for file in self._files)
+        _drop_from_files()
+
+
+_open_tables: Final[list[MarkTable]] = []
+"""The tables of the open brokers. New marks go into the last one."""
+
+_left_in_files: Final[set[tuple[str, str]]] = set()
+"""The file and the name of each table that a stopped broker could not drop yet."""
+
+
+def _drop_from_files() -> None:
+    for file, table in list(_left_in_files):
+        try:
+            with _connect(file, timeout=0) as connection:
+                connection.execute(f"DROP TABLE IF EXISTS {table}")
+        except sqlite3.Error as error:
+            if getattr(error, "sqlite_errorname", "").startswith("SQLITE_BUSY"):
+                continue  # a fixture that outlasts the broker has a transaction open
+        _left_in_files.discard((file, table))
+
+
+@atexit.register
+def _drop_all() -> None:
+    """A module of tests may start a broker and never stop it."""
+    while _open_tables:
+        _open_tables[-1].drop()
+    _drop_from_files()
 
 
 class SqliteMark(SendMark):
-    """Making one writes its row in the open transaction of `connection`."""
+    """A mark on a connection of sqlite3 or aiosqlite, which `write` or `write_async` stores.
 
-    def __init__(self, connection: sqlite3.Connection) -> None:
+    `transaction` is SQLAlchemy's transaction on that connection, if there is one.
+    """
+
+    def __init__(self, connection: Any, transaction: Any = None) -> None:
         super().__init__()
-        self._connection = connection
+        self.connection = connection
+        self.file = ""
+        """The database's file, or empty text for a database in memory."""
+        # A strong reference would keep a forgotten session, and its lock, from being collected.
+        self._transaction = None if transaction is None else weakref.ref(transaction)
+        self._table = _open_tables[-1]
         self._id = secrets.randbits(63)
-        _rows(connection, f"CREATE TABLE IF NOT EXISTS {_TABLE} (id INTEGER PRIMARY KEY)")
-        _rows(connection, f"INSERT INTO {_TABLE} VALUES ({self._id})")
-        self._file: str = _rows(connection, "PRAGMA database_list")[0][2]
+
+    def write(self) -> Self:
+        """Write the row in the open transaction of sqlite3's connection."""
+        for statement in self._statements():
+            _rows(self.connection, statement)
+        return self._written_in(_rows(self.connection, _DATABASES))
+
+    async def write_async(self) -> Self:
+        """Write the row in the open transaction of aiosqlite's connection."""
+        for statement in self._statements():
+            await self.connection.execute_fetchall(statement)
+        return self._written_in(await self.connection.execute_fetchall(_DATABASES))
+
+    def _statements(self) -> tuple[str, str]:
+        return (
+            f"CREATE TABLE IF NOT EXISTS {self._table.name} (id INTEGER PRIMARY KEY)",
+            f"INSERT INTO {self._table.name} VALUES ({self._id})",
+        )
+
+    def _written_in(self, databases: list[Any]) -> Self:
+        self.file = databases[0][2]
+        self._table.note(self)
+        return self
 
     def read(self, marks: Sequence[Self]) -> list[CommitStatus]:
         return [each.read_row() for each in marks]
@@ -33,39 +124,64 @@ class SqliteMark(SendMark):
     def read_row(self) -> CommitStatus:
         """Only the sender's connection sees an uncommitted row, or a database in memory."""
         try:
-            if not self._is_in(self._connection):
+            if not self._is_in(self.connection):
                 return CommitStatus.ROLLED_BACK
         except sqlite3.ProgrammingError:  # it is closed, or belongs to another thread
-            if not self._file:
+            if not self.file:
                 raise AssertionError(
                     "a message was sent in a SQLite database in memory whose connection is closed "
                     "or another thread's: keep it open, with check_same_thread=False"
                 ) from None
             return CommitStatus.COMMITTED if self._is_in_file() else self._without_row()
-        if not self._connection.in_transaction or (self._file and self._is_in_file()):
+        if not self.connection.in_transaction:
             return CommitStatus.COMMITTED
-        return CommitStatus.OPEN
+        # The connection's open transaction may be a later one than that of the send.
+        is_committed = self._is_in_file() if self.file else self._has_transaction_ended()
+        return CommitStatus.COMMITTED if is_committed else CommitStatus.OPEN
+
+    def _has_transaction_ended(self) -> bool:
+        if self._transaction is None:
+            return False
+        transaction = self._transaction()
+        return transaction is None or not transaction.is_active
 
     def _without_row(self) -> CommitStatus:
         try:
-            is_open = self._connection.in_transaction
-        except sqlite3.ProgrammingError:  # it is closed
+            is_open = self.connection.in_transaction
+        except (sqlite3.ProgrammingError, ValueError):  # it is closed
             is_open = False
         return CommitStatus.OPEN if is_open else CommitStatus.ROLLED_BACK
 
     def _is_in_file(self) -> bool:
-        uri = f"{Path(self._file).as_uri()}?mode=rw"  # a deleted file must not be created again
-        with closing(sqlite3.connect(uri, uri=True)) as connection:
+        with _connect(self.file) as connection:
             return self._is_in(connection)
 
-    def _is_in(self, connection: sqlite3.Connection) -> bool:
+    def _is_in(self, connection: Any) -> bool:
+        table = self._table.name
         return bool(
-            _rows(connection, f"SELECT 1 FROM sqlite_master WHERE name = '{_TABLE}'")
-            and _rows(connection, f"SELECT 1 FROM {_TABLE} WHERE id = {self._id}")
+            _rows(connection, f"SELECT 1 FROM sqlite_master WHERE name = '{table}'")
+            and _rows(connection, f"SELECT 1 FROM {table} WHERE id = {self._id}")
         )
 
 
-def _rows(connection: sqlite3.Connection, statement: str) -> list[Any]:
-    with closing(connection.cursor()) as cursor:
-        cursor.row_factory = None
-        return cursor.execute(statement).fetchall()
+def _connect(file: str, timeout: float = 5) -> closing[sqlite3.Connection]:
+    uri = f"{Path(file).as_uri()}?mode=rw"  # a deleted file must not be created again
+    return closing(sqlite3.connect(uri, uri=True, timeout=timeout))
+
+
+def _rows(connection: Any, statement: str) -> list[Any]:
+    """Run a statement. Raises `sqlite3.ProgrammingError` if the connection can't be used."""
+    if isinstance(connection, sqlite3.Connection):
+        with closing(connection.cursor()) as cursor:
+            cursor.row_factory = None
+            return cursor.execute(statement).fetchall()
+
+    async def ask() -> list[Any]:
+        try:
+            return list(await connection.execute_fetchall(statement))
+        except ValueError as error:
+            raise sqlite3.ProgrammingError("aiosqlite's connection is closed") from error
+
+    # aiosqlite answers in any event loop, and the caller may be blocking its own.
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(asyncio.run, ask()).result()

@@ -1,0 +1,93 @@
+"""SQLAlchemy on aiosqlite, on which tests run an application that has PostgreSQL in production.
+
+A real service refuses this driver, so only an `InlineBroker` has transactions for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from typing import Any, NoReturn
+
+from ciphermq.client.database import failures
+from ciphermq.errors import UsageError
+from ciphermq.service.borrowed import BorrowedConnection
+from ciphermq.service.enclosing import EnclosingTransaction
+from ciphermq.service.orm.sessions import in_greenlet
+from ciphermq.service.orm.sources import AlchemySource
+
+
+async def aiosqlite_connection(db: Any) -> Any:
+    """Return the `AsyncConnection` that `db` is or has, or None if that is not on SQLite."""
+    if failures.library(db) != "sqlalchemy":
+        return None
+    db = db() if hasattr(db, "registry") else db  # an `async_scoped_session`
+    connection = await db.connection() if hasattr(db, "sync_session") else db
+    is_async = hasattr(connection, "sync_connection")
+    return connection if is_async and connection.dialect.name == "sqlite" else None
+
+
+def begin_on_aiosqlite(connection: Any) -> bool:
+    """Begin a transaction unless the connection autocommits, and return whether one is open.
+
+    `connection` is the blocking side of an `AsyncConnection`, so call this in its greenlet.
+    """
+    driver = connection.connection.driver_connection
+    if not connection.in_transaction():  # or its `commit` would do nothing
+        connection.begin()
+    if not driver.in_transaction and driver.isolation_level is not None:
+        connection.exec_driver_sql("BEGIN IMMEDIATE")
+    return bool(driver.in_transaction)
+
+
+class AiosqliteDatabase:
+    """The part of `ServiceDatabase` that an `InlineBroker` uses."""
+
+    def __init__(self, source: AlchemySource) -> None:
+        self._source = source
+        self._warned: set[str] = set()
+
+    def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
+        """Raise `UsageError` for a plain function."""
+        self._source.check(is_async=is_async)
+
+    def pooling(self, _size: object) -> AbstractAsyncContextManager[object]:
+        """Do nothing, because the engine has the pool."""
+        return nullcontext()
+
+    def transaction(self, *, alone: bool = False) -> NoReturn:
+        """Raise `UsageError`, as an asynchronous engine on PostgreSQL does."""
+        raise UsageError("the service's engine is asynchronous: write `async with`")
+
+    def savepoint(self, _borrowed: object) -> NoReturn:
+        """Raise `UsageError`, as `transaction` does."""
+        self.transaction()
+
+    @asynccontextmanager
+    async def transaction_async(self, *, alone: bool = False) -> AsyncIterator[Any]:
+        """See `ServiceDatabase.transaction_async`."""
+        if not alone and (continued := self._source.scope_transaction()) is not None:
+            connection = await self._source.scoped.connection()
+            await connection.run_sync(begin_on_aiosqlite)
+            async with in_greenlet(continued) as db:
+                yield db
+            return
+        async with self._source.connect() as connection:
+            borrowed = self._source.wrap(connection)
+            enclosing = EnclosingTransaction(self, borrowed, self._warned)
+            async with connection.begin():
+                await connection.run_sync(begin_on_aiosqlite)
+                with enclosing if alone else nullcontext():
+                    async with borrowed.working_async() as db:
+                        yield db
+            await borrowed.committed_async()
+
+    @asynccontextmanager
+    async def savepoint_async(self, borrowed: BorrowedConnection) -> AsyncIterator[Any]:
+        """See `ServiceDatabase.savepoint_async`."""
+        if self._source.sessions is None:
+            async with borrowed.connection.begin_nested():
+                yield borrowed.connection
+        else:
+            async with borrowed.savepoint_async() as db:
+                yield db

@@ -1,0 +1,45 @@
+"""The context variables of a handler's call under an `InlineBroker`.
+
+In production a handler runs far from the code that has sent its message. Inline it runs in the
+test's thread or task, where it would see the test's context variables: Flask's request, Django's
+active language and time zone, or the application's current user. So each call gets a new context.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from contextvars import Context, copy_context
+from importlib import import_module
+from types import SimpleNamespace
+from typing import Any, cast
+
+from ciphermq._common import django_connections
+from ciphermq._common.telemetry import sentry
+from ciphermq.client.receiving.calls.handler_tasks import in_context
+from ciphermq.testing.inline.database import InlineDatabase
+
+
+class CallContext:
+    """The context of one call. Create it in the test's context, which selects the database."""
+
+    def __init__(self, database: InlineDatabase) -> None:
+        self._context = Context()
+        # CipherMQ's own variables keep a call from waiting for a transaction that is around it.
+        for variable, value in copy_context().items():
+            if variable.name.startswith("ciphermq_"):
+                self._context.run(variable.set, value)
+        database.pin_in(self._context)
+        self._context.run(sentry.begin_call)
+
+    def run(self, function: Callable[[], None]) -> None:
+        """Call a plain function in this context."""
+        # While an event loop runs in a thread, as with Playwright, Django keeps that thread's
+        # connections in a context variable. The call needs them for the test's transaction.
+        for connection in django_connections.of_this_thread():
+            connections = import_module("django.db").connections
+            self._context.run(connections.__setitem__, connection.alias, connection)
+        self._context.run(function)
+
+    async def run_async(self, function: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Await a coroutine function in this context, and in the caller's task."""
+        await in_context(cast("Any", SimpleNamespace()), self._context, function())
