@@ -46,3 +46,35 @@ async def test_a_server_keeps_nothing_for_a_receiver_that_pauses(
         await broker.until(lambda _: not reader.queue.messages)
         messages._steps.resume()
         assert [message.text async for message in messages] == sent
+
+
+async def test_a_receiver_that_returns_during_the_requeue_gets_each_message_once(
+    broker, bob, monkeypatch
+):
+    from ciphermq.cluster.engine.deliveries.returns import Returns
+
+    send, may_publish = Returns._send, asyncio.Event()
+
+    async def send_late(*arguments, **options):
+        await may_publish.wait()
+        await send(*arguments, **options)
+
+    monkeypatch.setattr(Returns, "_send", send_late)
+    async with bob.receiver() as receiver:
+        for text in "abc":
+            await bob.sender("bob").send(text)
+        await broker.reaches("bob", 0, 3)
+        (reader,) = broker.engine._readers.of("bob")
+        broker.cut()
+        while reader.is_used:
+            await asyncio.sleep(0)
+        # The crash has changed the messages, so the server publishes a copy of each.
+        requeue = asyncio.create_task(broker.engine._returns.requeue_ready(reader))
+        await broker.until(lambda _: any(each.is_used for each in broker.engine._readers.of("bob")))
+        may_publish.set()
+        await requeue
+        for text in "abc":
+            message = await receiver.next()
+            message.ack()
+            assert (message.text, message.redelivered) == (text, True)
+        await broker.reaches("bob", 0, 0)

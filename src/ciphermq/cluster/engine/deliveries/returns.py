@@ -173,13 +173,16 @@ class Returns:
                 raise Unavailable(str(error)) from error
             raise
 
-    async def _send(self, entry: QueueEntry, name: str) -> None:
-        """Publish an entry as it is now; nothing if it was dropped meanwhile."""
+    async def _send(self, entry: QueueEntry, name: str, *, again: bool = False) -> None:
+        """Publish an entry as it is now, unless it was dropped meanwhile.
+
+        With `again`, the copy is marked as a redelivery.
+        """
         sealed = self._store.fresh(entry.batch.seq)
         if sealed is None or not entry.live:
             return
         state = messages.state_of(entry, self._clock.offset_ms)
-        await self._publish(sealed, state, name)
+        await self._publish(sealed, state, name, again=again)
         await self._payloads.moved(entry, name, state)
 
     async def _publish(
@@ -211,10 +214,10 @@ class Returns:
             await asyncio.gather(*map(asyncio.shield, self.publish_waiting(reader.queue)))
             if ready_entries(reader.queue):
                 await reader.take_requeued()
-        unchanged, channel = [], reader.channel
+        unchanged, copies, channel = [], [], reader.channel
+        # The client may come back at any moment. So this loop takes all entries without awaiting:
+        # otherwise the client could get a later entry first, and then that entry's copy as well.
         for entry in ready_entries(reader.queue):
-            if reader.channel is not channel:  # retained batches now have the new channel's tags
-                break
             if sealed and entry.batch.foreign:
                 continue
             origin = self._store.origin(entry.batch)
@@ -226,7 +229,8 @@ class Returns:
                 self._store.disown(entry.batch.seq)
                 self._intake.remove(entry)
                 continue
-            await self.send_back(entry, reader.name)
+            copies.append(self.send_back(entry, reader.name))
+        await asyncio.gather(*copies)
         await reader.requeue(unchanged, channel)
 
     def send_back(self, entry: QueueEntry, name: str) -> Awaitable[None]:
@@ -235,10 +239,11 @@ class Returns:
             return asyncio.shield(sending)  # one in back-off still looks as if nobody had it
         bits = entry.ready
         entry.held |= bits  # at once: nobody may get it while it is published
+        was_delivered = bool(entry.history and entry.history.deliveries)
 
         async def send() -> None:
             try:
-                await self._send(entry, name)
+                await self._send(entry, name, again=was_delivered)
             except Refused as error:
                 _log.warning("a batch can't be returned yet", reason=str(error))
                 if entry.live and bits:
